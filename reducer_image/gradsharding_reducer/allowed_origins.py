@@ -6,6 +6,7 @@ from __future__ import annotations
 import http.client
 import ssl
 import threading
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
@@ -65,8 +66,8 @@ def parse_address(url: str) -> Address:
 
 
 class AllowedOrigins:
-    """The allowed origins, and connections to them. TLS is set up when the first https connection
-    is made."""
+    """The allowed origins, and connections to them. TLS is set up once in a process: by ``prepare``,
+    or when the first https connection is made."""
 
     def __init__(
         self, origins: tuple[str, ...], ca_file: str | None = None, ca_pem: str | None = None
@@ -78,7 +79,6 @@ class AllowedOrigins:
             raise ReducerFailure(f"{ORIGINS_VARIABLE}: one of the origins {error}") from None
         self._ca_file = ca_file
         self._ca_pem = ca_pem
-        self._tls: ssl.SSLContext | None = None
         self._lock = threading.Lock()
 
     @staticmethod
@@ -87,6 +87,12 @@ class AllowedOrigins:
         return AllowedOrigins(
             origins, environment.get(CA_VARIABLE) or None, environment.get(CA_PEM_VARIABLE) or None
         )
+
+    def prepare(self) -> None:
+        """Read the certificates now, if any origin needs them. Raises ReducerFailure when they cannot
+        be read."""
+        if any(origin.startswith("https:") for origin in self._origins):
+            self._trust()
 
     def address(self, url: str, kind: UrlKind, source: int | None = None) -> Address:
         """Raises Refused (Denied, ``OriginNotAllowed``) when the URL leads elsewhere,
@@ -109,18 +115,20 @@ class AllowedOrigins:
 
     def _trust(self) -> ssl.SSLContext:
         with self._lock:  # prefetch threads ask at once, and each context would take megabytes
-            if self._tls is None:
-                context = ssl.create_default_context()
-                if self._ca_file or self._ca_pem:
-                    # Only their comments have other letters, which ssl does not take.
-                    pem = self._ca_pem and self._ca_pem.encode("ascii", "ignore").decode()
-                    try:
-                        context.load_verify_locations(self._ca_file, cadata=pem)
-                    except OSError as error:  # SSLError is one
-                        reason = error.strerror or type(error).__name__
-                        variable = CA_VARIABLE if self._ca_file else CA_PEM_VARIABLE
-                        raise ReducerFailure(
-                            f"{variable}: cannot read the certificates: {reason}"
-                        ) from None
-                self._tls = context
-            return self._tls
+            return _trusting(self._ca_file, self._ca_pem)
+
+
+@lru_cache(maxsize=1)
+def _trusting(ca_file: str | None, ca_pem: str | None) -> ssl.SSLContext:
+    """The system's certificates and these. Parsing them takes as long as reading 30 MB over TLS."""
+    context = ssl.create_default_context()
+    if ca_file or ca_pem:
+        # Only their comments have other letters, which ssl does not take.
+        pem = ca_pem and ca_pem.encode("ascii", "ignore").decode()
+        try:
+            context.load_verify_locations(ca_file, cadata=pem)
+        except OSError as error:  # SSLError is one
+            reason = error.strerror or type(error).__name__
+            variable = CA_VARIABLE if ca_file else CA_PEM_VARIABLE
+            raise ReducerFailure(f"{variable}: cannot read the certificates: {reason}") from None
+    return context

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -48,6 +49,10 @@ class Buffers:
             mapping = mmap.mmap(-1, starts[-1], flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         except (OSError, OverflowError):
             raise MemoryError(f"{starts[-1]} bytes of buffers") from None
+        # A fault for every 4 KiB costs a function of 128 MiB a second on AWS Lambda's share of a
+        # processor. Not every system or kernel has huge pages.
+        with suppress(AttributeError, OSError):
+            mapping.madvise(mmap.MADV_HUGEPAGE)
         pieces = [
             np.frombuffer(mapping, np.uint8, size, start)
             for size, start in zip(sizes, starts[:-1], strict=True)

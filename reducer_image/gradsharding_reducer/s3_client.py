@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
+from gradsharding_reducer.batches import receive_batch
 from gradsharding_reducer.failures import ReducerFailure, Refused, cancelled
 from gradsharding_reducer.task import Header, Outcome, Refusal, UrlKind
 
@@ -70,7 +71,6 @@ STREAM_BUFFER = 128 << 10
 under the cap. Two at once still fill the network of a function of AWS Lambda, where a round trip to the store takes less than 3 ms."""
 
 _SLICE = 1 << 20
-_BATCH = 1 << 20
 _ERROR_BODY = 4096
 _MEND_TLS = (
     "give its CA certificate to the function (spec.store.caSecretName, or GRADSHARDING_CA_FILE)"
@@ -100,7 +100,6 @@ class Channel:
         """An answer of which not all was read yet, and where it comes from."""
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._socket: socket.socket | None = None
-        self._woken_from = 1
         self.requests = 0
         self.retries = 0
         cancellation.on_cancel(self.interrupt)
@@ -233,7 +232,7 @@ class Channel:
         try:
             connection.endheaders()
             if self._socket is not connection.sock:
-                self._socket, self._woken_from = connection.sock, 1
+                self._socket = connection.sock
                 if self._receive_buffer is not None:
                     connection.sock.setsockopt(
                         socket.SOL_SOCKET, socket.SO_RCVBUF, self._receive_buffer
@@ -271,11 +270,9 @@ class Channel:
         # What came with the headers lies in the response's buffer: the socket must not be waited on
         # for that, too.
         at = response.fp.readinto1(view[: len(response.fp.peek())]) if len(view) else 0
+        assert self._socket is not None  # the response came from there
         while at < len(view):
-            self._wake_from(min(_BATCH, len(view) - at))
-            # readinto1 is one recv straight into the slot; readinto would loop, out of the
-            # deadline's sight.
-            received = response.fp.readinto1(view[at:])
+            received = receive_batch(self._socket, view[at:])
             if not received:
                 raise _Again(f"the body ended after {at} of {len(view)} bytes")
             at += received
@@ -283,19 +280,8 @@ class Channel:
                 raise _Again(f"only {at} of {len(view)} bytes came within {seconds:.1f} seconds")
             if self._cancellation.requested:
                 raise cancelled()
-        self._wake_from(1)
         assert response.length is not None  # whoever asks for a range has looked
         response.length -= len(view)  # http.client does not see what is read past it
-
-    def _wake_from(self, count: int) -> None:
-        """Let a recv return with ``count`` bytes, not with each segment: every return costs the
-        folding thread its turn.
-
-        Not with TLS, whose records have lengths of their own.
-        """
-        if self._woken_from != count and type(self._socket) is socket.socket:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
-            self._woken_from = count
 
     def get_header(self, header: Header, view: memoryview) -> None:
         """Read the output's header into ``view`` and check its digest."""

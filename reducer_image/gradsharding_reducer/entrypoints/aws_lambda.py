@@ -6,6 +6,7 @@ import base64
 import binascii
 import json
 import os
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -20,6 +21,11 @@ from gradsharding_reducer.task import ContractError
 
 TIMEOUT_MARGIN_SECONDS = 5.0
 """Kept between the end of the budget and Lambda's timeout, for the record and the answer."""
+
+# Lambda gives a whole processor until the handler is called, and then 7 % of one to 128 MiB. What is
+# wrong with the environment is said by the first call, whose answer somebody reads.
+with suppress(ReducerFailure):
+    AllowedOrigins.from_environment(os.environ).prepare()
 
 
 def handler(event: dict[str, Any], context: Any) -> dict[str, Any]:

@@ -3,11 +3,16 @@
 import base64
 import gzip
 import json
+import runpy
+import shutil
+import ssl
+from pathlib import Path
 
 import pytest
 from support.reducer.object_server import ObjectServer, error
 from support.reducer.shards import make_shard
 
+from gradsharding_reducer.entrypoints import aws_lambda
 from gradsharding_reducer.entrypoints.aws_lambda import handler
 from gradsharding_reducer.failures import ReducerFailure
 from gradsharding_reducer.task import ContractError, Outcome, ReduceResult
@@ -67,3 +72,31 @@ def test_a_failure_raises_a_sentence_without_urls(shard):
     with pytest.raises(ReducerFailure, match=r"416 InvalidRange") as caught:
         handler(plain(shard.task.to_json()), Context())
     assert "http" not in str(caught.value)
+
+
+@pytest.fixture
+def over_tls(monkeypatch, tmp_path):
+    """A task for a store with TLS, and the file that the function's environment says to trust."""
+    trusted = Path(shutil.copy(Path(__file__).parents[3] / "support/reducer/tls.pem", tmp_path))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(trusted)
+    with ObjectServer(tls=context) as server:
+        monkeypatch.setenv("GRADSHARDING_ALLOWED_ORIGINS", server.origin)
+        monkeypatch.setenv("GRADSHARDING_CA_FILE", str(trusted))
+        shard = make_shard(server, [("F32", 500)], [1, 2], part_bytes=3_000)
+        yield plain(shard.task.to_json()), trusted
+
+
+def test_certificates_are_read_while_the_function_starts_and_by_no_call(over_tls):
+    event, trusted = over_tls
+    started = runpy.run_path(aws_lambda.__file__)
+    trusted.unlink()
+    assert started["handler"](event, Context())["outcome"] == "Done"
+
+
+def test_certificates_that_cannot_be_read_fail_the_call_and_not_the_start(over_tls):
+    event, trusted = over_tls
+    trusted.unlink()
+    started = runpy.run_path(aws_lambda.__file__)
+    with pytest.raises(ReducerFailure, match="GRADSHARDING_CA_FILE"):
+        started["handler"](event, Context())
