@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import measured_store
-from experiments import GARBAGE_BYTES
+from experiments import GARBAGE_BYTES, form_of
 from functions import Functions
 from kept import PAPER_RESULTS, RESULTS, Kept, begun, publish, runs
 from native import Native
@@ -149,9 +149,9 @@ def run(
         bench = Bench(store, native, functions, pythons)
         bench.most_garbage = garbage
         for part in asked:
+            bench.make_room({form_of(s) for e in part.experiments for s in e.systems})
             for experiment in part.experiments:
                 measure(bench, kept, experiment)
-            bench.clear()
 
 
 if __name__ == "__main__":

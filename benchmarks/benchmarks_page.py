@@ -13,7 +13,7 @@ from benchmarks_trials import sections
 from crossover import section as crossover_section
 from crossover_measured import section as crossover_measured
 from largest import section as largest_section
-from updates import RANDOM_MODELS
+from updates import PERIOD, RANDOM_MODELS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from kept import Run
 
 VALUES = paragraph(
-    f"The clients' values come from {RANDOM_MODELS} random models. Ours, Flower and NVFlare read one object for each client; "
+    f"The clients' values come from {RANDOM_MODELS} random models, whose numbers repeat every {4 * PERIOD / 1e6:.0f} MB. "
+    "Ours, Flower and NVFlare read one object for each client; "
     "of those that the others read there is one for each random model, which several clients share: with 20 clients they read "
     "a fifth as many different bytes from disk, and the rest from the machine's cache."
 )
@@ -88,12 +89,16 @@ What is compared:
   call, where LIFL keeps its aggregators and places them: that was not built.
 * **server**: a process that keeps the sum of a round in memory. It idles between rounds, and costs its machine all the time.
   Its rounds, and those of Flower and NVFlare, are timed without the start and the end of the process, which else would stand all the
-  time. Functions are timed with theirs, and ours also with what its coordinator tries before: whether a function starts.
+  time. Functions are timed from their start to their answer, and ours also with what its coordinator tries before:
+  whether a function starts.
 * **flower** (`aggregate_arrayrecords` of Flower 1.42) and **nvflare** (`WeightedAggregationHelper` of NVFlare 2.9): their own
   code, with reads from S3 in front, each in its own environment.
 
 Models have the names and shapes of torchvision's parameters, all F32; running means and other buffers are left out, as in the
 paper's counts. {VALUES}
+
+The store shares the machine's processors with the functions, and a byte that it writes costs it far more than one that it reads.
+Without limits that is much of every round, and most of a tree's: see **CPU s of the store**. S3 would bring processors of its own.
 
 **÷ ours** is the median of the ratios turn by turn; of a system that ran less often than ours it is the ratio of the
 medians. MB are 10⁶ bytes, MiB 2²⁰: a cap of 4,096 MiB has 4,295 MB."""

@@ -8,7 +8,7 @@ from baselines.models.table import CLIENTS, COMPARED, TOO_LARGE
 from benchmarks_page import VALUES
 from benchmarks_tables import load, paragraph, table
 from benchmarks_trials import sections
-from functions import WHOLE_AT_START
+from functions import UP_TO_ANSWER, WHOLE_AT_START
 from kept import Run
 from paper_estimate import left
 from paper_matrix import parts
@@ -93,6 +93,11 @@ def _about(run: Run) -> Iterator[str]:
             "This run is older than [side by side](benchmarks.md), and its method, too. The rounds of server, Flower and NVFlare hold "
             "the start of their process. In the Lambda set functions had their share of a processor while they started, too, where "
             "Lambda gives a whole one: that makes calls with little memory seconds longer."
+        )
+    if UP_TO_ANSWER not in about.get("limits", ""):
+        yield paragraph(
+            "Calls of this run were timed until their interpreter was taken apart, which Lambda does not bill. That makes small "
+            "functions seconds longer, those of the paper's way and the published trees more than ours."
         )
     if said := load(run.trials):
         yield said

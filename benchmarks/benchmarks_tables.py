@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import textwrap
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -27,6 +27,31 @@ def spread(values: Iterable[float], form: str = ".3g") -> str:
     ordered = sorted(values)
     median, least, most = statistics.median(ordered), ordered[0], ordered[-1]
     return f"{median:{form}} ({least:{form}} … {most:{form}})"
+
+
+def picture(name: str, what: str) -> str:
+    """Show a file of the pictures' folder."""
+    return f"![{what}](benchmarks/{name})"
+
+
+def file_name(work: str) -> str:
+    """The name of a workload as a part of a file's."""
+    return "".join(c if c.isalnum() else "-" for c in work.lower()).replace("--", "-")
+
+
+def by_system(trials: Iterable[Trial]) -> dict[str, list[Trial]]:
+    """The trials of each row of a table, in the order in which they come."""
+    found: dict[str, list[Trial]] = {}
+    for trial in trials:
+        found.setdefault(trial.system, []).append(trial)
+    return found
+
+
+def repeats(groups: Mapping[Any, Sequence[Trial]]) -> str:
+    """How often each system ran."""
+    least, most = min(map(len, groups.values())), max(map(len, groups.values()))
+    count = f"{least} to {most}" if least < most else str(most)
+    return f"{count} repeat{'' if most == 1 else 's'}"
 
 
 def load(

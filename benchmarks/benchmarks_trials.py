@@ -6,13 +6,13 @@ import statistics
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from baselines.models.table import SWEEP as OF_THE_PAPER
 from benchmarks_equals import alike as alike_section
 from benchmarks_equals import section as equals_section
-from benchmarks_pictures import bars, lines
-from benchmarks_tables import spread, table
-from bills import billed_mib, dollars, each_ratio, gb_seconds, ratios, requests
-from experiments import ALIKE, CEILING, COST, GROWTH, SPEED, Trial
+from benchmarks_pictures import bars
+from benchmarks_sweep import apart, sweep
+from benchmarks_tables import by_system, file_name, picture, repeats, spread, table
+from bills import billed_mib, dollars, gb_seconds, ratios, requests
+from experiments import ALIKE, APART, CEILING, COST, GROWTH, SPEED, Trial
 from lambda_estimate import expected
 from lambda_scene import OnLambda
 from ours import Ours
@@ -31,8 +31,6 @@ CHEAPER_THAN_TREE = {"VGG-16": 8.0, "ResNet-18": 1.0}
 """The goals against the published tree, by model."""
 
 SERVERS = ("server", "flower", "nvflare")
-SPEED_UP = 14.0
-"""The goal of the sweep, from the fewest functions to the most."""
 
 
 def sections(trials: Sequence[Trial], pictures: Path) -> Iterator[str]:
@@ -41,7 +39,8 @@ def sections(trials: Sequence[Trial], pictures: Path) -> Iterator[str]:
         (SPEED, _speed),
         (CEILING, _ceilings),
         (COST, _cost),
-        (GROWTH, _sweep),
+        (GROWTH, sweep),
+        (APART, lambda work, rows, _pictures: apart(work, rows)),
         (ALIKE, lambda work, rows, _pictures: alike_section(work, rows)),
     ):
         for work in dict.fromkeys(t.work for t in trials if t.experiment == name):
@@ -53,17 +52,10 @@ def sections(trials: Sequence[Trial], pictures: Path) -> Iterator[str]:
             yield equals
 
 
-def _grouped(rows: Sequence[Trial]) -> dict[str, list[Trial]]:
-    found: dict[str, list[Trial]] = {}
-    for trial in rows:
-        found.setdefault(trial.system, []).append(trial)
-    return found
-
-
 def _finished(rows: Sequence[Trial]) -> tuple[dict[str, list[Trial]], str]:
     """The trials of systems that always finished, and a sentence on the others: what a round took
     until a function was killed is no figure."""
-    groups = _grouped(rows)
+    groups = by_system(rows)
     died = [name for name, found in groups.items() if any(t.oom for t in found)]
     names = ", ".join(died)
     said = f" Killed for its memory, and not in the table: **{names}**." if died else ""
@@ -80,23 +72,8 @@ def _beside(of: Sequence[Trial], ours: Sequence[Trial], value: Callable[[Trial],
     return f"{ratios(of, ours, value):.2f}" if ours else "-"
 
 
-def _repeats(groups: Group) -> str:
-    """How often each system ran."""
-    least, most = min(map(len, groups.values())), max(map(len, groups.values()))
-    count = f"{least} to {most}" if least < most else str(most)
-    return f"{count} repeat{'' if most == 1 else 's'}"
-
-
 def _mb(size: float) -> str:
     return f"{size / 1e6:,.0f}"
-
-
-def _file(work: str) -> str:
-    return "".join(c if c.isalnum() else "-" for c in work.lower()).replace("--", "-")
-
-
-def _picture(name: str, what: str) -> str:
-    return f"![{what}](benchmarks/{name})"
 
 
 def _speed(work: str, rows: Sequence[Trial], pictures: Path) -> str:
@@ -106,7 +83,7 @@ def _speed(work: str, rows: Sequence[Trial], pictures: Path) -> str:
             f" {rows[0].memory_mib:,} MiB are the most that Lambda gives, and no limit of a server."
         )
     ours = _ours(groups)
-    file = f"speed-{_file(work)}.png"
+    file = f"speed-{file_name(work)}.png"
     bars(
         pictures / file,
         {name: statistics.median(t.seconds for t in found) for name, found in groups.items()},
@@ -117,6 +94,7 @@ def _speed(work: str, rows: Sequence[Trial], pictures: Path) -> str:
             f"**{name}**" if found is ours else name,
             spread(t.seconds for t in found),
             _beside(found, ours, lambda t: t.seconds),
+            _of_the_store(found),
             str(found[0].calls),
             _mb(max(t.peak_at_once for t in found)),
             _mb(max(t.largest_peak for t in found)),
@@ -127,23 +105,30 @@ def _speed(work: str, rows: Sequence[Trial], pictures: Path) -> str:
         for name, found in groups.items()
     ]
     head = [
-        "system", "seconds: median (least … most)", "÷ ours", "calls", "MB of all processes at once", "MB of the largest",
+        "system", "seconds: median (least … most)", "÷ ours", "CPU s of the store", "calls",
+        "MB of all processes at once", "MB of the largest",
         "GETs / PUTs", "MB read / written", "largest error",
     ]  # fmt: skip
     return (
         f"## Speed without limits: {work}\n\n"
-        f"{_repeats(groups)}, functions of {rows[0].memory_mib:,} MiB. The error is the largest absolute difference of any "
-        f"element from the weighted mean in float64.{died}\n\n{table(head, body)}\n\n{_picture(file, 'Seconds of a round')}"
+        f"{repeats(groups)}, functions of {rows[0].memory_mib:,} MiB. The error is the largest absolute difference of any "
+        f"element from the weighted mean in float64.{died}\n\n{table(head, body)}\n\n{picture(file, 'Seconds of a round')}"
     )
 
 
+def _of_the_store(found: Sequence[Trial]) -> str:
+    """Its processor seconds in a round; empty where nobody looked."""
+    seconds = [t.store_cpu_seconds for t in found if t.store_cpu_seconds is not None]
+    return f"{statistics.median(seconds):.1f}" if seconds else ""
+
+
 def _ceilings(work: str, rows: Sequence[Trial], pictures: Path) -> str:
-    groups = _grouped(rows)
+    groups = by_system(rows)
     least = {
         name: min((t.memory_mib for t in found if not t.oom), default=0)
         for name, found in groups.items()
     }
-    file = f"ceiling-{_file(work)}.png"
+    file = f"ceiling-{file_name(work)}.png"
     bars(pictures / file, least, "smallest memory cap that finished, in MiB", log=True)
     body = [
         [
@@ -160,10 +145,10 @@ def _ceilings(work: str, rows: Sequence[Trial], pictures: Path) -> str:
         "killed for its memory under",
     ]  # fmt: skip
     return (
-        f"## Memory that a function needs: {work}\n\nOne trial for each cap, beginning with what functions held without one; a "
+        f"## Memory that a function needs: {work}\n\nOne trial for each cap; a "
         "function that dies is killed by the kernel. A process's peak counts what it shares with others, a cap counts that once: the "
         "memory of *lifl shared*, and of all of them the code of libraries that another process has loaded. So a cap may lie a little "
-        f"below a peak.\n\n{table(head, body)}\n\n{_picture(file, 'The smallest cap')}"
+        f"below a peak.\n\n{table(head, body)}\n\n{picture(file, 'The smallest cap')}"
     )
 
 
@@ -176,7 +161,7 @@ def _at_cap(found: Sequence[Trial], memory_mib: int) -> tuple[str, str]:
 def _cost(work: str, rows: Sequence[Trial], pictures: Path) -> str:
     groups, died = _finished(rows)
     ours = _ours(groups)
-    file = f"cost-{_file(work)}.png"
+    file = f"cost-{file_name(work)}.png"
     bars(
         pictures / file,
         {name: 1000 * statistics.median(map(dollars, found)) for name, found in groups.items()},
@@ -204,7 +189,8 @@ def _cost(work: str, rows: Sequence[Trial], pictures: Path) -> str:
     ]  # fmt: skip
     text = (
         f"## Cost on Lambda: {work}\n\nWith Lambda's limits, every system at the smallest cap under which it "
-        "finished above, and billed for the memory that its functions held: caps come in steps here, and not on Lambda. Prices of "
+        "finished in the same run, and billed for the memory that its functions held: "
+        "caps come in steps here, and not on Lambda. Prices of "
         f"{PRICES.date}, without the clients' own requests.{_unbilled(groups)}{died} The full and streamed "
         "trees use our reader, and pay for its requests; a tree of its own could do with one GET for each source and one PUT for each "
         f"call, which the last column but one counts.\n\n{table(head, body)}"
@@ -225,7 +211,7 @@ def _cost(work: str, rows: Sequence[Trial], pictures: Path) -> str:
             for name, found in groups.items()
             if found is not ours
         )
-    return f"{text}\n\n{_picture(file, 'Dollars for a thousand rounds')}"
+    return f"{text}\n\n{picture(file, 'Dollars for a thousand rounds')}"
 
 
 def _of_another_cut(name: str, found: Sequence[Trial], tree: Sequence[Trial]) -> str:
@@ -292,57 +278,3 @@ def _unbilled(groups: Group) -> str:
     calls = {found[0].calls for name, found in groups.items() if name.endswith(" published")}
     why = "make the tree's calls" if len(calls) == 1 else "are the tree's with a level more"
     return f" Of LIFL only the published variant was run: the two kinder ones {why}."
-
-
-def _sweep(work: str, rows: Sequence[Trial], pictures: Path) -> str:
-    groups, here = (
-        {
-            int(name.rpartition("=")[2]): found
-            for name, found in _grouped(rows).items()
-            if name.startswith(kind)
-        }
-        for kind in ("ours", "paper")
-    )
-    if not groups:
-        return f"## More shards: {work}\n\nOurs is yet to be run."
-    fewest, most = min(groups), max(groups)
-    ours = {m: ratios(groups[fewest], groups[m], lambda t: t.seconds) for m in groups}
-    theirs = {row.shards: row.wall_seconds for row in OF_THE_PAPER}
-    papers = {m: theirs[fewest] / seconds for m, seconds in theirs.items() if m in groups}
-    file = f"sweep-{_file(work)}.png"
-    lines(
-        pictures / file,
-        {"ours, measured here": ours, "the paper's own, on AWS": papers, "ideal": {m: m / fewest for m in groups}},
-        "functions", "times as fast as with the fewest",
-    )  # fmt: skip
-    body = [
-        [
-            str(m),
-            spread(t.seconds for t in groups[m]),
-            f"{ours[m]:.2f}",
-            f"{papers[m]:.2f}" if m in papers else "",
-            *([spread(t.seconds for t in here[m]) if m in here else ""] if here else []),
-        ]
-        for m in sorted(groups)
-    ]
-    head = ["M", "seconds: median (least … most)", "times as fast", "the paper's own, N=20 on AWS"]
-    head += (
-        [f"the paper's way, here, in {next(iter(here.values()))[0].memory_mib:,} MiB"]
-        if here
-        else []
-    )
-    turns = each_ratio(groups[fewest], groups[most], lambda t: t.seconds)
-    passed = ours[most] >= SPEED_UP
-    verdict = "PASS" if passed else "**FAIL**"
-    why = (
-        ""
-        if passed
-        else " What bounds it: [performance](performance.md#more-shards-on-one-machine)."
-    )
-    return (
-        f"## More shards: {work}\n\n{_repeats(groups)} with Lambda's limits, functions of "
-        f"{groups[fewest][0].memory_mib} MiB. Whole rounds, with what the operator's side does.\n\n{table(head, body)}\n\n"
-        f"Goal: {SPEED_UP:g} times as fast with {most} functions as with {fewest}. Measured {ours[most]:.2f} "
-        f"(turn by turn {min(turns):.2f} to {max(turns):.2f}): {verdict}.{why}\n\n"
-        f"{_picture(file, 'Speed-up by the number of shards')}"
-    )

@@ -7,7 +7,7 @@ to the cost trials that ``side_by_side.py`` keeps: seconds of a call whatever it
 to its first request; processor seconds of a GB that is read, divided by the processor that comes with
 the memory; and seconds of a GB that is moved::
 
-    billed = start * calls + processor * read / share + moving * (read + written)
+    billed = start * calls + processor * (read + WRITING * written) / share + moving * (read + written)
 
 The families are functions that hold whole objects (the paper's, and the published trees), and those
 with our reader (ours, and the full and streamed trees). Memory is the least that holds what a
@@ -29,10 +29,11 @@ from benchmarks_tables import paragraph, table
 from bills import billed_mib, gb_seconds
 from experiments import COST, SHARDS, Trial
 from functions import MB_PER_PROCESSOR
-from lambda_estimate import HELD_OBJECTS
+from held import likely_mib
 from systems import Tree
 from updates import Workload
 
+from gradsharding.planning.cheapest import CPU_TO_READ, CPU_TO_WRITE
 from gradsharding.planning.cost import Work
 from gradsharding.platforms.aws_lambda.prices import PRICES, estimate, function_usd
 
@@ -46,8 +47,9 @@ OURS, PAPER, TREE = f"ours M={SHARDS}", f"paper M={SHARDS}", "tree published"
 SYSTEMS = (OURS, PAPER, TREE, "tree full", "tree streamed", "lifl published")
 WHOLE_OBJECTS = (PAPER, TREE, "lifl published")
 
-RUNTIME_MIB = 64
-"""Beside the objects that a function holds; with it every cap that was measured comes out."""
+WRITING = 1 + CPU_TO_WRITE / CPU_TO_READ
+"""A byte that is written takes the processor so many times as long as one that is read, since it is
+hashed, too. The ratio is the planner's, and not fitted."""
 
 LEAST_MIB = 128
 SEARCHED_MIB = range(8, 1025)
@@ -121,21 +123,15 @@ def needs(system: str, size: int) -> Needs:
         work = Work(size, _HEADER_BYTES, CLIENTS, readers=0)
         ours = estimate(work, LEAST_MIB, SHARDS, SHARDS)
         return Needs(LEAST_MIB, ours.shards, read, size, ours.gets, ours.puts - CLIENTS)
+    memory_mib = max(LEAST_MIB, ceil(likely_mib(system, CLIENTS, size)))
     if system == PAPER:
-        memory_mib = memory_for(HELD_OBJECTS["published"] / SHARDS, size)
         return Needs(memory_mib, SHARDS, read, size, SHARDS * CLIENTS, SHARDS)
     tree = Tree(*system.split())
-    memory_mib = memory_for(HELD_OBJECTS[tree.variant], size)
     work_of = Workload(layouts.small(size // 4), CLIENTS)
     calls = [call for level in tree.levels(work_of, "") for call in level]
     sources = sum(len(call.sources) for call in calls)
     # The fewest that there can be: those which our reader needs are no tree's.
     return Needs(memory_mib, len(calls), sources * size, len(calls) * size, sources, len(calls))
-
-
-def memory_for(objects: float, size: int) -> int:
-    """What a function needs that holds so many objects of ``size`` bytes."""
-    return max(LEAST_MIB, ceil(objects * size / MIB + RUNTIME_MIB))
 
 
 def usd(system: str, size: int, figures: Mapping[str, Fitted], with_clients: bool = False) -> float:
@@ -182,7 +178,8 @@ def section(trials: Sequence[Trial], pictures: Path) -> str | None:
             f"## From which size on: 43 to 512 MiB, N={CLIENTS}, modelled",
             paragraph(
                 "$ for 1,000 rounds, by a model whose figures are fitted to the cost trials above (`python "
-                "benchmarks/crossover.py`). Seconds of a call whatever it reads, processor seconds of a GB that is read, divided by the "
+                "benchmarks/crossover.py`). Seconds of a call whatever it reads, processor seconds of a GB that is read "
+                f"(one that is written counts {WRITING:.1f} times), divided by the "
                 f"processor that comes with the memory, and seconds of a GB that is moved: {_words(figures[TREE])} for "
                 f"functions that hold whole objects, {_words(figures[OURS])} for those with our reader. Only their sum means "
                 "something: they share the time between them, and none is a duration by itself. Each function has "
@@ -254,7 +251,7 @@ def _words(one: Fitted) -> str:
 
 def _terms(calls: float, read: float, written: float, memory_mib: float) -> tuple[float, ...]:
     share = min(1.0, memory_mib / MB_PER_PROCESSOR)
-    return calls, read / GB / share, (read + written) / GB
+    return calls, (read + WRITING * written) / GB / share, (read + written) / GB
 
 
 def main() -> int:

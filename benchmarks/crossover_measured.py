@@ -12,7 +12,7 @@ from benchmarks_tables import load, machine, paragraph, spread, table
 from bills import billed_mib, dollars, ratios
 from crossover import CLIENTS, MIB, OURS, PAPER, TREE
 from experiments import COST
-from functions import WHOLE_AT_START
+from functions import UP_TO_ANSWER, WHOLE_AT_START
 from updates import Workload
 
 if TYPE_CHECKING:
@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from kept import Run
 
 COMPARED = (OURS, PAPER, TREE)
+
+_OLDER = (
+    " The rounds of {} MiB are of earlier runs than the model: ours made more requests in them, and all calls were timed until "
+    "their interpreter was taken apart."
+)
 
 
 def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
@@ -38,6 +43,7 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
     words: dict[str, list[str]] = {TREE: [], PAPER: []}
     distances: dict[str, float] = {}
     cheaper: list[str] = []
+    older: list[str] = []
     for work, size in works.items():
         run = next((run for run in alike if run.table(COST, work)), None)
         trials = run.table(COST, work) if run else []
@@ -65,6 +71,8 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
                 ]
             )
         sizes.append(f"{size / MIB:.0f}")
+        if UP_TO_ANSWER not in run.surroundings["limits"]:
+            older.append(sizes[-1])
         dearer = ratios(groups[TREE], groups[OURS], dollars) <= 1
         cheaper = [] if dearer else [*cheaper, sizes[-1]]
         for system, beside in words.items():
@@ -87,6 +95,7 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
                 "system at the smallest cap under which it finished in the same run, and billed for what it held (`make bench-paper "
                 f"ARGS='--only crossover-{sizes[0]}'`, and so on). The model above has seen none of them. "
                 + load(seen, "each round that has one")
+                + (_OLDER.format(", ".join(older)) if older else "")
             ),
             table(head, rows),
             paragraph(

@@ -31,6 +31,9 @@ GARBAGE_BYTES = 10 * 10**9
 """Of outputs that are gone but whose disk space is not: above it the bucket is made anew."""
 
 SPEED, CEILING, COST, GROWTH, ALIKE = "speed", "ceiling", "cost", "sweep", "alike"
+APART = "apart"
+"""Rounds whose functions run a few at a time, and are timed as if all had begun together."""
+
 UPLOAD = "upload"
 """No round, but the writing of one form of all updates, which is kept for estimates. Its system is
 the form."""
@@ -152,3 +155,5 @@ class Trial:
     """The largest absolute difference from the mean in float64."""
     load: float | None = None
     """Of the machine before the trial, over a minute; None: it was not looked at."""
+    store_cpu_seconds: float | None = None
+    """What the store took of the processors that it shares with the functions; None: likewise."""

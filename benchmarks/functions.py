@@ -28,6 +28,9 @@ MB_PER_PROCESSOR = 1769
 WHOLE_AT_START = "a whole one before"
 """So runs say of the processor that they had this; older ones did not."""
 
+UP_TO_ANSWER = "timed up to its answer"
+"""So runs say of a call; in older ones it went on until its interpreter was taken apart."""
+
 PASSED_ON = ("PATH", "LD_LIBRARY_PATH")
 
 _PROBE_CAP = 32 * MIB

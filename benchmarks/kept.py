@@ -10,11 +10,11 @@ from __future__ import annotations
 import json
 from bisect import bisect_left
 from dataclasses import asdict
-from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from experiments import CAPS, CEILING, SPEED, UPLOAD, Trial
+from experiments import CAPS, CEILING, UPLOAD, Trial
+from held import likely_mib
 from report import machine
 
 if TYPE_CHECKING:
@@ -135,18 +135,17 @@ def write(file: Path, document: Any) -> None:
 
 
 def next_cap(kept: Run, work: Workload, system: Any) -> int | None:
-    """The next of CAPS to try; None: the smallest is found. Begins with what functions held without a cap
-    and goes on beside it; by halving where nobody has seen that."""
+    """The next of CAPS to try; None: the smallest is found. Begins with what the system's functions
+    should need and the cap beside it, since a round of a large model takes minutes; by halving where these
+    two do not settle it."""
     tried = kept.find(CEILING, work.name, system.name)
     low = max((CAPS.index(t.memory_mib) + 1 for t in tried if t.oom), default=0)
     high = min((CAPS.index(t.memory_mib) for t in tried if not t.oom), default=len(CAPS)) - 1
     if low > high:
         return None
-    # Who died without a cap has no peak, and is tried with the most.
-    peaks = [t.largest_peak or inf for t in kept.find(SPEED, work.name, system.name)]
-    if not peaks:
+    if len(tried) >= 2:
         return CAPS[(low + high) // 2]
-    likely = bisect_left(CAPS, min(peaks) / 2**20)
+    likely = bisect_left(CAPS, likely_mib(system.name, work.clients, work.layout.size))
     return CAPS[min(max(low, likely), high)]
 
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from baselines.models.systems import Call, predict
 from experiments import CAPS
+from held import models_held
 from lambda_account import TIMEOUT_SECONDS
 from ours import Ours
-from systems import Paper, Tree
+from systems import Paper
 from updates import NPY_HEADER
 
 from gradsharding.api.platforms import LAMBDA
@@ -26,10 +27,6 @@ if TYPE_CHECKING:
 MIB = 1 << 20
 RUNTIME_MIB = 120
 """Python, numpy and boto3 in a function, with something to spare."""
-
-HELD_OBJECTS = {"published": 3, "full": 1, "streamed": 0}
-"""How many whole objects a function holds, by the variant: body, decoded array and sum; the sum;
-none."""
 
 OUT_OF_AWS_GB = 0.09
 """Dollars a GB: https://aws.amazon.com/s3/pricing/"""
@@ -70,13 +67,7 @@ class Bill(NamedTuple):
 def least_memory(system: OnLambda, work: Workload) -> int:
     """Where to begin to look for the smallest memory that is enough: what a function has to hold
     says it. Those that stream begin at the least that Lambda gives."""
-    inner, size = system.system, work.layout.size
-    objects = 0.0
-    if isinstance(inner, Paper):
-        objects = HELD_OBJECTS["published"] / inner.shards
-    elif isinstance(inner, Tree):
-        objects = HELD_OBJECTS[inner.variant]
-    needed = objects * size / MIB + RUNTIME_MIB
+    needed = models_held(system.system.name, work.clients) * work.layout.size / MIB + RUNTIME_MIB
     return next((cap for cap in CAPS if cap >= needed), CAPS[-1])
 
 

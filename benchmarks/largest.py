@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from benchmarks_tables import paragraph, table
-from crossover import CLIENTS, MIB, OURS, PAPER, RUNTIME_MIB
-from experiments import SHARDS
-from lambda_estimate import HELD_OBJECTS
+from crossover import CLIENTS, MIB, OURS, PAPER
+from held import RUNTIME_MIB, models_held
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizes import choose
@@ -14,21 +13,14 @@ CAPS = (128, 256, 512, 1024, 1769, 3008, 10_240)
 _MANY_SHARDS = 10_000
 """So that time is no matter: each function writes a part."""
 
-
-def held(clients: int) -> dict[str, float]:
-    """How many models one function holds at a time, by system, in a round of so many clients. Of Flower
-    and NVFlare it was found by measuring."""
-    return {
-        PAPER: HELD_OBJECTS["published"] / SHARDS,
-        f"paper M={_MANY_SHARDS:,}": HELD_OBJECTS["published"] / _MANY_SHARDS,
-        "tree and lifl published": HELD_OBJECTS["published"],
-        "tree and lifl full": HELD_OBJECTS["full"],
-        "lifl shared": 1,
-        "server": 1,
-        "flower": clients + 2.3,
-        "nvflare": 2.9,
-    }
-
+_ROWS = {
+    PAPER: PAPER,
+    f"paper M={_MANY_SHARDS:,}": f"paper M={_MANY_SHARDS}",
+    "tree and lifl published": "tree published",
+    "tree and lifl full": "tree full",
+    **{name: name for name in ("lifl shared", "server", "flower", "nvflare")},
+}
+"""For which system each row stands."""
 
 _LARGEST_OBJECT = 5 << 40
 _HEADER_BYTES = 16 << 10
@@ -70,7 +62,8 @@ def section() -> str:
     """What the page says."""
     rows = [[f"**{OURS.partition(' ')[0]}**", *(f"{largest_of_ours(cap):,}" for cap in CAPS)]]
     rows += [
-        [name, *(f"{largest(of, cap):,}" for cap in CAPS)] for name, of in held(CLIENTS).items()
+        [name, *(f"{largest(models_held(system, CLIENTS), cap):,}" for cap in CAPS)]
+        for name, system in _ROWS.items()
     ]
     return "\n\n".join(
         [

@@ -81,10 +81,19 @@ class MeasuredStore:
             if before == found:
                 return found
 
+    def cpu_seconds(self) -> float:
+        """What the store has taken of the processors until now."""
+        found = re.search(r"^process_cpu_seconds_total (\S+)", self._metrics(), re.MULTILINE)
+        assert found is not None, "Prometheus's library counts it on Linux"
+        return float(found[1])
+
     def _look(self, bucket: str) -> Traffic:
+        return counted(self._metrics(), bucket)
+
+    def _metrics(self) -> str:
         url = f"http://127.0.0.1:{self.metrics_port}/metrics"
         with urllib.request.urlopen(url, timeout=10) as answer:
-            return counted(answer.read().decode(), bucket)
+            return answer.read().decode()
 
 
 def counted(metrics: str, bucket: str) -> Traffic:

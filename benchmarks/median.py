@@ -94,7 +94,7 @@ def main() -> int:
         for name, system, memory_mib in systems:
             load, begun = os.getloadavg()[0], time.monotonic()
             ran = system.run(scene, work, memory_mib)
-            seconds = time.monotonic() - begun - ran.process_seconds
+            seconds = time.monotonic() - begun - ran.uncounted_seconds
             differs = "" if ran.oom else f"{error(work, download(bucket, ran.outputs)):.1e}"
             end = "killed for its memory" if ran.oom else f"{seconds:.1f}"
             held = "" if ran.oom else f"{most_at_once(ran.calls) / 1e6:,.0f}"

@@ -36,11 +36,14 @@ ON_LAMBDA = {"platform": LAMBDA.name, "lambda": {"functionName": "measured-here"
 class MeasuredPlatform(LocalPlatform):
     """The local platform, whose calls are timed, and find the store at a door of their own."""
 
-    def __init__(self, scene: Scene, memory_mib: int) -> None:
+    def __init__(self, scene: Scene, memory_mib: int, at_once: int) -> None:
+        """More calls than ``at_once`` take turns, which the round does not know of."""
         share = scene.size(memory_mib).share
         super().__init__(tuple(scene.functions.throttled(REDUCER, share)))
         self._scene = scene
         self._prepared = False
+        self._turns = asyncio.Semaphore(at_once)
+        self._moments: list[float] = []
         self.costs: list[CallCost] = []
         self.oom = False
 
@@ -60,6 +63,15 @@ class MeasuredPlatform(LocalPlatform):
         await super().release()
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:
+        """One call, when its turn has come."""
+        async with self._turns:
+            return await self._timed(task, attempt)
+
+    def seconds_of_turns(self) -> float:
+        """By how much all calls together took longer than the longest of them."""
+        return max(self._moments) - min(self._moments) - max(cost.seconds for cost in self.costs)
+
+    async def _timed(self, task: ReduceTask, attempt: int) -> ReduceResult:
         """One call through a free door. The loop must not wait for it: there are enough."""
         with self._scene.doors.one() as endpoint:
             moved = through(task, self._scene.bucket(endpoint), self._scene.bucket_name)
@@ -74,7 +86,9 @@ class MeasuredPlatform(LocalPlatform):
                 return result
             finally:
                 # Whatever the end, Lambda would bill it.
-                self.costs.append(CallCost(0, time.monotonic() - started, peak))
+                ended = time.monotonic()
+                self._moments += started, ended
+                self.costs.append(CallCost(0, ended - started, peak))
 
 
 @dataclass(frozen=True)
@@ -83,6 +97,9 @@ class Ours:
 
     shards: int
     method: str = "FedAvg"
+    waves: int = 1
+    """The functions run in so many groups, one after another, where the machine cannot give all of them
+    their share at once. Of their time only that of the longest call counts then."""
 
     @property
     def name(self) -> str:
@@ -95,7 +112,8 @@ class Ours:
 
     async def _run(self, scene: Scene, work: Workload, memory_mib: int) -> Ran:
         output = f"out/{next(scene.numbers)}.safetensors"
-        bucket, platform = scene.bucket(), MeasuredPlatform(scene, memory_mib)
+        bucket = scene.bucket()
+        platform = MeasuredPlatform(scene, memory_mib, self.shards // self.waves)
         try:
             spec = self._spec(scene, work, memory_mib, output)
             finished = await run_round(
@@ -106,7 +124,8 @@ class Ours:
             scene.functions.sweep()
         if not finished.succeeded and not platform.oom and "emory" not in finished.reason:
             raise FunctionBroke(f"{self.name}: {finished.reason}: {finished.message}")
-        return Ran(not finished.succeeded, tuple(platform.costs), (output,))
+        uncounted = platform.seconds_of_turns() if self.waves > 1 and finished.succeeded else 0.0
+        return Ran(not finished.succeeded, tuple(platform.costs), (output,), uncounted)
 
     def _spec(self, scene: Scene, work: Workload, memory_mib: int, output: str) -> RoundSpec:
         server = scene.store.server

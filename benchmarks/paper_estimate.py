@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from experiments import (
     ALIKE,
     AMPLE_MIB,
+    APART,
     CEILING,
     COST,
     GARBAGE_BYTES,
@@ -44,7 +45,9 @@ if TYPE_CHECKING:
     from updates import Workload
 
 MIB = 1 << 20
-CAPS_TRIED = 4
+CAPS_TRIED = 2
+"""The likely one, and its neighbour."""
+
 LIMITED = {COST: True, GROWTH: True, ALIKE: True, SPEED: False, CEILING: False}
 STORE_BYTES = 10**9
 """Of memory, for the store and the program itself."""
@@ -192,7 +195,8 @@ def expect(part: Part, kept: Run, measured: Measured, garbage: int = GARBAGE_BYT
         work = experiment.work
         for system, count in left(kept, experiment).values():
             trials += count
-            seconds += count * measured.seconds(system, work, experiment.limited)
+            waves = system.waves if experiment.name == APART else 1
+            seconds += count * waves * measured.seconds(system, work, experiment.limited)
             written += count * round_of(system, work).written
             largest = max(largest, round_of(system, work).written)
             memory = max(memory, measured.memory(system, work, experiment.memory_mib or AMPLE_MIB))
@@ -201,9 +205,7 @@ def expect(part: Part, kept: Run, measured: Measured, garbage: int = GARBAGE_BYT
         size = sum(forms.values())
         disk = size + min(written, garbage + largest)
         uploads = measured.upload_seconds(size * (1 + written // max(1, garbage)))
-        memory += STORE_BYTES + max(
-            min(e.work.held_bytes, e.work.layout.size * e.work.distinct) for e in part.experiments
-        )
+        memory += STORE_BYTES
     return Expected(trials, seconds, uploads, disk, memory)
 
 

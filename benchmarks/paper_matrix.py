@@ -10,6 +10,7 @@ import layouts
 from experiments import (
     ALIKE,
     AMPLE_MIB,
+    APART,
     CEILING,
     COST,
     GROWTH,
@@ -43,6 +44,9 @@ SWEEP = (1, 2, 4, 8, 16)
 SWEEP_MIB = {"ours": 256, "paper": 3008}
 """What functions of the sweep have; the paper's as in the paper."""
 
+AT_ONCE = 4
+"""So many functions of the sweep get their whole share on two cores, beside the store."""
+
 
 @dataclass(frozen=True)
 class Part:
@@ -71,6 +75,7 @@ def parts(pythons: Sequence[str]) -> list[Part]:
     return [
         *found,
         *_whole("vgg16", Workload(layouts.vgg16(), CLIENTS, "vgg-20"), everyone),
+        _apart(Workload(layouts.vgg16(), CLIENTS, "vgg-20")),
         _sweep(Workload(layouts.vgg16(), CLIENTS, "vgg-20")),
         *_whole("gpt2-large", Workload(layouts.gpt2_large(), FEW_CLIENTS, "gpt2"), everyone),
         *_whole("5gb", Workload(layouts.five_gigabytes(), FEW_CLIENTS, "5gb"), everyone),
@@ -103,6 +108,12 @@ def _alike(work: Workload) -> Part:
         "alike",
         tuple(Experiment(ALIKE, work, (ours, theirs), 3, True, mib) for theirs, ours, mib in pairs),
     )
+
+
+def _apart(work: Workload) -> Part:
+    """Both ends of the sweep, without the machine as its bound."""
+    ends = (Ours(SWEEP[0]), Ours(SWEEP[-1], waves=SWEEP[-1] // AT_ONCE))
+    return Part("sweep-apart", (Experiment(APART, work, ends, 3, True, SWEEP_MIB["ours"]),))
 
 
 def _sweep(work: Workload) -> Part:

@@ -41,10 +41,11 @@ def folder() -> Path | None:
 
 
 def sweep(parent: Path) -> None:
-    """Remove the cgroups of commands that have ended; the others are busy and stay."""
+    """Remove the cgroups of commands that have ended; that of one which lives may be empty still."""
     for cgroup in parent.glob(f"{_NAME}*"):
-        with contextlib.suppress(OSError):
-            cgroup.rmdir()
+        if not Path("/proc", cgroup.name.removeprefix(_NAME)).exists():
+            with contextlib.suppress(OSError):
+                cgroup.rmdir()
 
 
 def main(arguments: list[str]) -> None:

@@ -54,8 +54,9 @@ class Ran(NamedTuple):
     oom: bool
     calls: tuple[CallCost, ...]
     outputs: tuple[str, ...]
-    process_seconds: float = 0.0
-    """In which a server started and ended that else would stand all the time. They are none of the round's."""
+    uncounted_seconds: float = 0.0
+    """Those that are none of the round's: in which a server started and ended that else would stand all the
+    time, or by which calls took longer because they had to take turns."""
 
 
 class Reduced(NamedTuple):

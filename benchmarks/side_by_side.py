@@ -28,7 +28,7 @@ import measured_store
 from benchmarks_page import write_page
 from benchmarks_paper import write_paper_page
 from experiments import CEILING, GARBAGE_BYTES, UPLOAD, Trial, form_of, plan
-from functions import WHOLE_AT_START, Functions
+from functions import UP_TO_ANSWER, WHOLE_AT_START, Functions
 from kept import (
     CLUSTER_RESULTS,
     GROWTH_RESULTS,
@@ -91,6 +91,12 @@ class Bench:
             UPLOAD, work.name, form, 0, 0, False, seconds, bytes_in=size, load=round(load, 1)
         )
 
+    def make_room(self, forms: set[str]) -> None:
+        """Remove everything, unless these forms are there already: they should not have to share the
+        disk with forms that nobody reads any more."""
+        if not forms <= self._forms:
+            self.clear()
+
     def clear(self) -> None:
         """Remove everything, which gives the disk space back."""
         self._store.server.remove_bucket(BUCKET)
@@ -114,11 +120,12 @@ class Bench:
     ) -> Trial:
         """One round, with its result held against the reference; its outputs are removed."""
         work, bucket = experiment.work, scene.bucket()
-        load = os.getloadavg()[0]
+        load, store_before = os.getloadavg()[0], self._store.cpu_seconds()
         before, begun = self._store.traffic(BUCKET), time.monotonic()
         ran = system.run(scene, work, memory_mib)
-        seconds = time.monotonic() - begun - ran.process_seconds
+        seconds = time.monotonic() - begun - ran.uncounted_seconds
         traffic = self._store.traffic(BUCKET).since(before)
+        store_cpu_seconds = self._store.cpu_seconds() - store_before
         self.garbage += traffic.bytes_in
         error = 0.0
         if not ran.oom:
@@ -139,6 +146,7 @@ class Bench:
             *traffic,
             error,
             round(load, 1),
+            round(store_cpu_seconds, 2),
         )
 
 
@@ -243,7 +251,7 @@ def limits(functions: Functions) -> str:
     return (
         f"{functions.enforced}; in the Lambda set {LAMBDA_BYTES_PER_SECOND / 1e6:.0f} MB/s for each "
         "function over TLS, and a processor share of its memory / 1,769 MiB once it has loaded its code, "
-        f"{WHOLE_AT_START}, as far as those of the machine go round"
+        f"{WHOLE_AT_START}, as far as those of the machine go round; a call is {UP_TO_ANSWER}"
     )
 
 

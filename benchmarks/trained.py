@@ -7,7 +7,7 @@ has made of the round before. What differs in the end is what the systems have r
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -15,7 +15,7 @@ from experiments import form_of
 from functions import FunctionBroke
 from layouts import Layout
 from threadpoolctl import threadpool_limits
-from updates import Workload, download
+from updates import Workload, download, weighted_mean
 
 from gradsharding.demo import training
 
@@ -58,6 +58,7 @@ class Difference(NamedTuple):
 class Trained(Workload):
     """The updates of one round, each client's own."""
 
+    updates: tuple[Flat, ...] = field(default=(), repr=False)
     examples: tuple[int, ...] = ()
 
     @property
@@ -69,6 +70,14 @@ class Trained(Workload):
     def distinct(self) -> int:
         """No two clients share a model."""
         return self.clients
+
+    def values(self, number: int, start: int, end: int) -> Flat:
+        """Elements of one client's update."""
+        return self.updates[number][start:end]
+
+    def exact(self, start: int, end: int) -> NDArray[np.float64]:
+        """Elements of the weighted mean in float64."""
+        return weighted_mean((update[start:end] for update in self.updates), self.weights)
 
 
 class Training:
@@ -116,7 +125,7 @@ class Training:
     def work(self, updates: Sequence[Flat], prefix: str) -> Trained:
         """These updates as what systems aggregate."""
         examples = tuple(map(len, self.clients))
-        return Trained(self.layout, len(updates), prefix, _models=list(updates), examples=examples)
+        return Trained(self.layout, len(updates), prefix, tuple(updates), examples)
 
 
 class Aggregated(NamedTuple):
@@ -133,7 +142,7 @@ def aggregate(scene: Scene, system: Any, work: Trained) -> Aggregated:
     work.upload(bucket, form_of(system))
     begun = time.monotonic()
     ran = system.run(scene, work, MEMORY_MIB)
-    seconds = time.monotonic() - begun - ran.process_seconds
+    seconds = time.monotonic() - begun - ran.uncounted_seconds
     if ran.oom:
         raise FunctionBroke(f"{system.name} needs more than {MEMORY_MIB} MiB for this model")
     model = np.concatenate(list(download(bucket, ran.outputs)))

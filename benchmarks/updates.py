@@ -5,6 +5,9 @@ share in turns, while their weights are their own. Ours, Flower and NVFlare read
 object of each client. The paper's functions and the trees read flat ``.npy`` objects, of which
 there is one for each *random model*: clients that share a model share its objects, which spares the
 disk, and favours the baselines where the machine caches.
+
+A random model is ``PERIOD`` random numbers over and over, so that gigabytes are made and checked as
+fast as they are copied.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ import io
 import itertools
 import json
 import urllib.request
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from functools import cache, lru_cache
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import urllib3
@@ -34,12 +38,13 @@ RANDOM_MODELS = 4
 NPY_HEADER = 128
 """Bytes before the elements of a flat ``.npy``, as numpy writes it."""
 
-HELD_BYTES = 3 << 30
-"""Of random models that a workload holds; larger ones are made anew for each reading."""
+PERIOD = 4_000_037
+"""Elements after which a random model repeats. It is a prime, so that no shard, part or block that
+lands in the place of another has that one's values."""
 
 _PART = 16 << 20
 _TILE = 1 << 20
-"""Both in elements; a part is so many tiles."""
+"""Elements that are uploaded, and that are checked, at once."""
 
 _LIFETIME = timedelta(hours=6)
 
@@ -51,8 +56,6 @@ class Workload:
     layout: Layout
     clients: int
     prefix: str = "work"
-    held_bytes: int = HELD_BYTES
-    _models: list[NDArray[np.float32]] = field(default_factory=list, repr=False)
 
     @property
     def name(self) -> str:
@@ -93,19 +96,12 @@ class Workload:
         ]
 
     def model(self, number: int) -> NDArray[np.float32]:
-        """The values of one random model, made once."""
-        while len(self._models) < self.distinct:
-            tiles = [self._tile(len(self._models), at) for at in range(self._tiles)]
-            self._models.append(np.concatenate(tiles))
-        return self._models[number]
+        """All values of one random model."""
+        return self.values(number, 0, self.layout.elements)
 
     def values(self, number: int, start: int, end: int) -> NDArray[np.float32]:
         """Elements of one random model, whatever its size."""
-        if self.layout.size * self.distinct <= self.held_bytes:
-            return self.model(number)[start:end]
-        first = start // _TILE
-        tiles = [self._tile(number, at) for at in range(first, -(-end // _TILE))]
-        return np.concatenate(tiles)[start - first * _TILE : end - first * _TILE]
+        return _repeating(_random_period(number), start, end)
 
     def parts(
         self, number: int, start: int = 0, end: int | None = None
@@ -114,17 +110,6 @@ class Workload:
         end = self.layout.elements if end is None else end
         for at in range(start, end, _PART):
             yield self.values(number, at, min(at + _PART, end))
-
-    @property
-    def _tiles(self) -> int:
-        return -(-self.layout.elements // _TILE)
-
-    def _tile(self, number: int, at: int) -> NDArray[np.float32]:
-        """A tile follows from its number alone, so that no model need be held."""
-        size = min(_TILE, self.layout.elements - at * _TILE)
-        values = np.random.default_rng((number, at)).standard_normal(size, np.float32)
-        values *= np.float32(0.05)
-        return values
 
     def cuts(self, shards: int) -> list[tuple[int, int]]:
         """Where the paper's clients cut their updates: M pieces of nearly the same length."""
@@ -180,11 +165,32 @@ class Workload:
 
     def exact(self, start: int, end: int) -> NDArray[np.float64]:
         """Elements of the weighted mean in float64."""
-        found = np.zeros(end - start)
-        for number in range(self.distinct):
-            share = sum(self.weights[number :: self.distinct])
-            found += self.values(number, start, end).astype(np.float64) * share
-        return found / sum(self.weights)
+        shares = tuple(sum(self.weights[n :: self.distinct]) for n in range(self.distinct))
+        return _repeating(_mean_period(shares), start, end)
+
+
+@cache
+def _random_period(number: int) -> NDArray[np.float32]:
+    return np.random.default_rng(number).standard_normal(PERIOD, np.float32) * np.float32(0.05)
+
+
+@lru_cache(maxsize=1)
+def _mean_period(weights: tuple[int, ...]) -> NDArray[np.float64]:
+    return weighted_mean(map(_random_period, range(len(weights))), weights)
+
+
+def _repeating(period: NDArray[Any], start: int, end: int) -> NDArray[Any]:
+    """Elements ``[start, end)`` of a period that follows itself for ever."""
+    begins = range(start - start % PERIOD, end, PERIOD)
+    return np.concatenate([period[max(0, start - begin) : end - begin] for begin in begins])
+
+
+def weighted_mean(
+    models: Iterable[NDArray[np.float32]], weights: Sequence[int]
+) -> NDArray[np.float64]:
+    """In float64: what every system's result is held against."""
+    pairs = zip(models, weights, strict=True)
+    return sum(model.astype(np.float64) * weight for model, weight in pairs) / sum(weights)
 
 
 def safetensors_header(layout: Layout, examples: int) -> bytes:

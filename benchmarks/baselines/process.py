@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 
-def answer(handle: Callable[[Mapping[str, Any]], dict[str, Any]]) -> None:
+def answer(handle: Callable[[Mapping[str, Any]], dict[str, Any]]) -> NoReturn:
     """Be one function: a JSON job from standard input, its answer to standard output, with the peak of
     memory and the seconds that the job took, without the start and the end of the process."""
     begun = time.monotonic()
     done = handle(json.load(sys.stdin))
     worked = time.monotonic() - begun
     sys.stdout.write(json.dumps({**done, "peak_bytes": peak_bytes(), "worked": worked}) + "\n")
+    leave(0)
+
+
+def leave(status: int) -> NoReturn:
+    """End without taking the interpreter apart. A function of a cloud is billed up to its answer, and
+    with a small share of a processor those that have loaded boto3 would take seconds more."""
+    sys.stdout.flush()
+    os._exit(status)
 
 
 def peak_bytes() -> int:

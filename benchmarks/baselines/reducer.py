@@ -3,10 +3,10 @@ entry point on AWS Lambda has, whose imports these are."""
 
 from __future__ import annotations
 
-import sys
+from process import leave
 
 import gradsharding_reducer.entrypoints.aws_lambda  # noqa: F401
 from gradsharding_reducer.entrypoints.pipe import main
 
 if __name__ == "__main__":
-    sys.exit(main())
+    leave(main())

@@ -87,11 +87,11 @@ def test_what_was_kept_is_not_left(kept):
 
     asked = part("vgg16-cost")
     caps, cost = asked.experiments
-    assert left(kept, caps)["ours M=4"][1] == 4
+    assert left(kept, caps)["ours M=4"][1] == 2
     assert left(kept, cost)["ours M=4"][1] == 3
     kept.add(trial("ceiling", caps.work.name, "ours M=4", memory_mib=768))
     kept.add(trial("cost", cost.work.name, "ours M=4", repeat=1))
-    assert left(kept, caps)["ours M=4"][1] == 3
+    assert left(kept, caps)["ours M=4"][1] == 1
     assert left(kept, cost)["ours M=4"][1] == 2
     everything(kept, asked)
     assert left(kept, caps) == left(kept, cost) == {}
@@ -160,17 +160,17 @@ def test_a_part_is_estimated_from_what_is_left(kept):
     (asked,) = chosen([part("vgg16-cost")], [], ["ours M=4"], 3)
     found = expect(asked, kept, Measured(rows))
     size = 4 * 134_301_514
-    assert found.trials == 4 + 3
-    assert found.seconds == pytest.approx(7 * 30 * 21 / 5)
-    assert found.disk == 20 * size + 7 * size
+    assert found.trials == 2 + 3
+    assert found.seconds == pytest.approx(5 * 30 * 21 / 5)
+    assert found.disk == 20 * size + 5 * size
     assert found.uploading == pytest.approx(20 * size / 10**8)
     assert found.memory > 4 * 10**8
     tight = expect(asked, kept, Measured(rows), garbage=size)
     assert tight.disk == 20 * size + 2 * size
-    assert tight.uploading == pytest.approx(8 * found.uploading)
+    assert tight.uploading == pytest.approx(6 * found.uploading)
     text = words({"vgg16-cost": found, "again": found})
-    assert "vgg16-cost            7     0.3" in text
-    assert "together             14     0.5" in text
+    assert "vgg16-cost            5     0.2" in text
+    assert "together             10     0.4" in text
     assert together({"one": found, "two": found}).disk == found.disk
     everything(kept, asked)
     assert expect(asked, kept, Measured(rows))[:4] == (0, 0.0, 0.0, 0)
@@ -265,6 +265,32 @@ def test_only_the_forms_that_are_read_are_uploaded_and_other_workloads_go():
     bench.upload(two, "updates")
     bench.upload(two, "updates")
     assert store.did == ["remove", "create", "two: updates"]
+
+
+def test_a_part_finds_the_updates_that_the_one_before_left():
+    from side_by_side import Bench
+
+    store = Buckets()
+    bench, work = Bench(store, None, None, {}), Work("one", store)
+    for form in ("updates", "whole"):
+        bench.upload(work, form)
+    bench.make_room({"updates"})
+    assert bench.upload(work, "updates") is None
+    bench.make_room({"updates", "shards-8"})
+    assert store.did[-1] == "remove"
+
+
+def test_rounds_whose_functions_took_turns_say_so_and_pass_no_goal(tmp_path):
+    from benchmarks_trials import sections
+
+    rows = [
+        trial("apart", VGG_4, "ours M=16", calls=16, seconds=20.0, gb_seconds=288.0),
+        trial("apart", VGG_4, "ours M=1", calls=1, seconds=300.0, gb_seconds=299.0),
+    ]
+    (page,) = sections(rows, tmp_path)
+    assert "| ours M=16 | 20 (20 … 20) | 15.00 | 18 (18 … 18) |" in page
+    assert "no round's wall time" in page.replace("\n", " ")
+    assert "PASS" not in page
 
 
 def test_the_page_says_what_was_run_and_what_not(kept, tmp_path):

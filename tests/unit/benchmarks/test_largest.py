@@ -5,15 +5,16 @@ import re
 
 def test_whoever_finished_or_was_killed_is_where_the_table_says():
     from experiments import CEILING
-    from largest import held, largest
+    from held import models_held
+    from largest import largest
     from side_by_side import RESULTS, Kept
 
     tried = 0
     for trial in Kept(RESULTS, anew=False).trials:
-        family = re.sub("^(tree|lifl)", "tree and lifl", trial.system)
-        models = held(int(trial.work.rpartition("=")[2]))
-        models = models.get(trial.system) or models.get(family)
-        if trial.experiment == CEILING and models is not None:
+        if trial.experiment != CEILING:
+            continue
+        models = models_held(trial.system, int(trial.work.rpartition("=")[2]))
+        if models:
             tried += 1
             mebibytes = int(re.search("([0-9]+) MiB", trial.work)[1])
             assert (mebibytes > largest(models, trial.memory_mib)) == trial.oom, trial

@@ -82,22 +82,31 @@ def test_the_smallest_cap_is_found_by_halving(kept, need, least):
     bench = Systems({"server": need})
     measure(bench, kept, alone)
     assert smallest(kept, alone.work, System("server")) == least
-    assert len(bench.tried) <= 5
+    assert len(bench.tried) <= 2 + 4, "the likely cap, its neighbour, and halves of ten"
     asked = len(bench.tried)
     measure(bench, kept, alone)
     assert len(bench.tried) == asked
 
 
-def test_the_smallest_cap_is_looked_for_beside_what_was_held_without_one(kept):
-    from experiments import CEILING, SPEED, Trial
-    from side_by_side import measure, smallest
+@pytest.mark.parametrize(
+    ("system", "need", "caps"),
+    [
+        ("ours M=4", 110, [128]),
+        ("paper M=4", 450, [512, 384]),
+        ("tree published", 1600, [1769, 1024]),
+        ("server", 800, [768, 1024]),
+    ],
+)
+def test_the_smallest_cap_is_looked_for_beside_the_likely_one(kept, system, need, caps):
+    import layouts
+    from experiments import CEILING
+    from side_by_side import measure
+    from updates import Workload
 
-    alone = experiment(CEILING, ["server"], repeats=1, memory_mib=None)
-    kept.add(Trial(SPEED, alone.work.name, "server", 10_240, 0, False, largest_peak=500 << 20))
-    bench = Systems({"server": 500})
-    measure(bench, kept, alone)
-    assert smallest(kept, alone.work, System("server")) == 512
-    assert [cap for _, cap, _ in bench.tried] == [512, 384]
+    alone = experiment(CEILING, [system], repeats=1, memory_mib=None)
+    bench = Systems({system: need})
+    measure(bench, kept, replace(alone, work=Workload(layouts.vgg16(), 4)))
+    assert [cap for _, cap, _ in bench.tried] == caps
 
 
 def test_with_four_clients_lifl_is_the_tree():

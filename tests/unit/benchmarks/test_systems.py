@@ -33,9 +33,27 @@ def test_systems(scene):
     assert run(Paper(4)) == (4, 80, 4)
     assert run(SharedLifl()) == (11, 20, 1)
     assert run(Server("server")) == (1, 20, 1)
-    assert Server("server").run(scene, work, 512).process_seconds > 0
+    assert Server("server").run(scene, work, 512).uncounted_seconds > 0
     assert run(Tree("tree", "full"))[0] == 5
     assert run(Tree("lifl", "streamed"), 128)[0] == 11
+
+
+def test_of_calls_that_take_turns_only_the_longest_counts(scene):
+    from dataclasses import replace
+
+    from ours import Ours
+    from updates import download
+
+    scene, work = scene
+    work = replace(work, clients=2)
+    work.upload_updates(scene.bucket())
+    store_before = scene.store.cpu_seconds()
+    ran = Ours(2, waves=2).run(scene, work, 256)
+    assert scene.store.cpu_seconds() > store_before
+    assert work.error(download(scene.bucket(), ran.outputs)) < 1e-6
+    shorter, _longer = sorted(call.seconds for call in ran.calls)
+    assert ran.uncounted_seconds >= shorter
+    assert Ours(2).run(scene, work, 256).uncounted_seconds == 0
 
 
 HELPER = """

@@ -61,19 +61,28 @@ def test_the_error_is_that_of_the_weighted_mean():
         work.error([mean[1:]])
 
 
-def test_a_model_that_is_too_large_to_be_held_has_the_same_values():
-    """Read in pieces that begin and end anywhere, across tiles of 2^20 elements."""
+def test_a_model_has_the_same_values_in_whichever_pieces_it_is_read():
     import layouts
-    import updates
+    from updates import PERIOD, Workload
 
-    held = updates.Workload(layouts.small(2_500_000), 2)
-    values = held.model(1)
-    work = updates.Workload(layouts.small(2_500_000), 2, held_bytes=0)
-    for start, end in ((0, 10), (1_048_570, 1_048_590), (5, 2_400_000), (2_499_990, values.size)):
+    work = Workload(layouts.small(2 * PERIOD + 500), 2)
+    values = work.model(1)
+    assert values.size == work.layout.elements
+    for start, end in ((0, 10), (PERIOD - 5, PERIOD + 5), (PERIOD, 2 * PERIOD), (5, values.size)):
         assert np.array_equal(work.values(1, start, end), values[start:end])
     assert np.array_equal(np.concatenate(list(work.parts(1, 3))), values[3:])
-    exact = held.exact(0, values.size)
+    exact = np.average([work.model(0), values], axis=0, weights=work.weights)
     pieces = np.split(exact.astype(np.float32), [1, 1_500_000])
-    assert work.error(pieces) == held.error(pieces) < 1e-7
+    assert work.error(pieces) < 1e-7
     with pytest.raises(ValueError, match="elements"):
         work.error([*pieces, pieces[0]])
+
+
+def test_parts_in_the_wrong_order_are_an_error_though_models_repeat():
+    import layouts
+    from updates import Workload
+
+    work = Workload(layouts.small(9 << 20), 2)
+    mean = work.exact(0, work.layout.elements).astype(np.float32)
+    first, second, rest = np.split(mean, [4 << 20, 8 << 20])
+    assert work.error([second, first, rest]) > 0.1
