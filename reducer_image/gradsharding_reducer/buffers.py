@@ -24,7 +24,7 @@ class Buffers:
     asks for.
 
     malloc would keep freed buffers of this size for later, so that a server's next, smaller shard
-    would look as large as the last one. Pages that are never touched take no memory.
+    would look as large as the last one. Pages may be of 2 MiB, so ask for no more than will be used.
     """
 
     def __init__(

@@ -163,8 +163,8 @@ class _Invocation:
             for part in task.parts
         ]
         every = [block for part_blocks in plan for block in part_blocks]
-        has_state = task.server is not None and task.server.outputs
-        vectors = [self._in_state(block) for block in every] if has_state else []
+        reads_state = any(source.role == STATE for source in sources)
+        vectors = [self._in_state(block) for block in every] if reads_state else []
         jobs = len(every) * len(sources)
         # All memory of the invocation is taken here, in one go, and no larger than this task needs.
         self._buffers = Buffers(
