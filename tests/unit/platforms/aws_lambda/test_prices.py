@@ -26,8 +26,8 @@ def test_a_round_by_hand():
     # 64 MB on one function: two parts, for which the updates of two clients are asked for once
     found = estimate(Work(64_000_000, 1_000, 2), 256, 1, 1)
     assert (found.sizing.part_bytes, found.sizing.range_bytes) == (32_000_500, 32_002_048)
-    assert found.gets == 18 + 2 * 2 + 3 + 2 + 1 + 2
-    assert found.puts == 13 + 1 + 2 + 1 + 2
+    assert found.gets == 19 + 2 + 1 + 2 + 1 + 2
+    assert found.puts == 12 + 2 + 1 + 2
     share = 256 / 1769
     upload = 0.074 + 32.0005 / 60 + 0.0320005 * 1.6 / share
     read = 128.002e6 / 75e6
@@ -36,7 +36,7 @@ def test_a_round_by_hand():
     assert found.billed_seconds == pytest.approx(busy)
     assert found.seconds == pytest.approx(busy + 31 * 0.074)
     assert found.usd_functions == pytest.approx(busy * 0.25 * 0.0000166667 + 0.0000002)
-    assert found.usd_store == pytest.approx(30 * 0.0000004 + 19 * 0.000005)
+    assert found.usd_store == pytest.approx(27 * 0.0000004 + 17 * 0.000005)
 
 
 def test_arm_costs_a_fifth_less_and_takes_as_long():
@@ -109,8 +109,8 @@ def test_the_bill_is_that_of_the_report_lines():
     )
     assert found["gb_seconds"] == 3.0
     assert (found["calls"], found["estimated_calls"]) == (2, 0)
-    assert found["gets"] == 18 + 2 * 2 + 3 + 2 + (3 + 1) + 3
-    assert found["puts"] == 13 + 1 + 2 + 3 + 2
+    assert found["gets"] == 19 + 2 + 1 + 2 + (3 + 1) + 3
+    assert found["puts"] == 12 + 2 + 3 + 2
     store = found["gets"] * 0.0000004 + found["puts"] * 0.000005
     assert found["usd_x86_64"] == pytest.approx(3 * 0.0000166667 + 0.0000004 + store, abs=1e-9)
     assert found["usd_arm64"] == pytest.approx(3 * 0.0000133334 + 0.0000004 + store, abs=1e-9)
@@ -121,8 +121,8 @@ def test_the_bill_has_the_index_and_the_files_that_readers_get():
         ran = manifest_of(attempt()) | {"participants": [{}] * clients}
         return measured_cost(ran | {"files": [{"parts": [1, 1]}] * files})["gets"]
 
-    assert gets(3, files=0) - gets(2, files=0) == 2 + 1
-    assert gets(3, files=3) - gets(2, files=3) == 2 + 4
+    assert gets(3, files=0) - gets(2, files=0) == 1 + 1
+    assert gets(3, files=3) - gets(2, files=3) == 1 + 4
 
 
 def test_plan_and_bill_count_the_same_uploads_of_a_large_model():
@@ -217,6 +217,6 @@ def test_a_round_that_failed_has_a_bill_without_readers():
     assert found["cost"] == measured_cost(json.loads(json.dumps(found)))
     assert found["cost"]["calls"] == len(found["attempts"]) > 0
     with_state = measured_cost(found | {"state": [{}, {}]})
-    assert with_state["puts"] - found["cost"]["puts"] >= 2 * 7
+    assert with_state["puts"] - found["cost"]["puts"] >= 2 * 6
     done = found | {"output": {"bytes": 12_000}}
     assert measured_cost(done)["gets"] - found["cost"]["gets"] == len(found["participants"])
