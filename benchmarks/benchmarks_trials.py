@@ -148,7 +148,8 @@ def _ceilings(work: str, rows: Sequence[Trial], pictures: Path) -> str:
         f"## Memory that a function needs: {work}\n\nOne trial for each cap; a "
         "function that dies is killed by the kernel. A process's peak counts what it shares with others, a cap counts that once: the "
         "memory of *lifl shared*, and of all of them the code of libraries that another process has loaded. So a cap may lie a little "
-        f"below a peak.\n\n{table(head, body)}\n\n{picture(file, 'The smallest cap')}"
+        "below a peak. A cap can be found while the machine does other work, so the seconds here compare no systems."
+        f"\n\n{table(head, body)}\n\n{picture(file, 'The smallest cap')}"
     )
 
 
