@@ -97,7 +97,7 @@ def _about(run: Run) -> Iterator[str]:
     if UP_TO_ANSWER not in about.get("limits", ""):
         yield paragraph(
             "Calls of this run were timed until their interpreter was taken apart, which Lambda does not bill. That makes small "
-            "functions seconds longer, those of the paper's way and the published trees more than ours."
+            "functions of every system longer."
         )
     if said := load(run.trials):
         yield said

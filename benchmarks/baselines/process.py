@@ -24,7 +24,7 @@ def answer(handle: Callable[[Mapping[str, Any]], dict[str, Any]]) -> NoReturn:
 
 def leave(status: int) -> NoReturn:
     """End without taking the interpreter apart. A function of a cloud is billed up to its answer, and
-    with a small share of a processor those that have loaded boto3 would take seconds more."""
+    with a small share of a processor that end is long."""
     sys.stdout.flush()
     os._exit(status)
 
