@@ -25,10 +25,12 @@ def bars(file: Path, values: Mapping[str, float], what: str, log: bool = False) 
     names = list(reversed(values))
     colours = [OURS if name.startswith("ours") else THEIRS for name in names]
     drawn = axes.barh(names, [values[name] for name in names], color=colours)
-    axes.bar_label(drawn, [f"{values[name]:.3g}" for name in names], padding=3, fontsize=8)
+    labels = [format(values[name], ",.0f" if values[name] >= 100 else ".3g") for name in names]
+    axes.bar_label(drawn, labels, padding=3, fontsize=8)
     axes.set_xlabel(what)
     if log:
         axes.set_xscale("log", base=2)
+        axes.xaxis.set_major_formatter("{x:,.0f}")
     axes.margins(x=0.12)
     axes.spines[["top", "right"]].set_visible(False)
     _save(figure, file)

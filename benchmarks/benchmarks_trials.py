@@ -129,7 +129,8 @@ def _ceilings(work: str, rows: Sequence[Trial], pictures: Path) -> str:
         for name, found in groups.items()
     }
     file = f"ceiling-{file_name(work)}.png"
-    bars(pictures / file, least, "smallest memory cap that finished, in MiB", log=True)
+    shown = {name if cap else f"{name}: none finished": cap for name, cap in least.items()}
+    bars(pictures / file, shown, "smallest memory cap that finished, in MiB", log=True)
     body = [
         [
             name,

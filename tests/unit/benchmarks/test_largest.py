@@ -6,11 +6,12 @@ import re
 def test_whoever_finished_or_was_killed_is_where_the_table_says():
     from experiments import CEILING
     from held import models_held
+    from kept import PAPER_RESULTS, RESULTS, Kept, runs
     from largest import largest
-    from side_by_side import RESULTS, Kept
 
+    large = [t for run in runs(PAPER_RESULTS) for t in run.trials if "ResNet" not in t.work]
     tried = 0
-    for trial in Kept(RESULTS, anew=False).trials:
+    for trial in [*Kept(RESULTS, anew=False).trials, *large]:
         if trial.experiment != CEILING:
             continue
         models = models_held(trial.system, int(trial.work.rpartition("=")[2]))
