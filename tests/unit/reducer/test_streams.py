@@ -37,6 +37,11 @@ def gets(server, count):
     return [server.count("GET", f"update-{i}") for i in range(count)]
 
 
+def ranges(server):
+    """Sorted, since several threads ask and any of them may be the first."""
+    return sorted(headers["Range"] for headers in server.headers if "Range" in headers)
+
+
 @pytest.mark.parametrize("prefetch", [1, 3, 7])
 @pytest.mark.parametrize("method", ["FedAvg", "FedMedian"])
 def test_each_object_is_asked_for_once(server, prefetch, method):
@@ -68,10 +73,7 @@ def test_a_client_with_another_order_of_tensors_is_asked_once_for_each_piece(ser
 def test_only_what_the_task_has_is_asked_for(server):
     shard = make_shard(server, [("F32", 30_000)], [1, 2], 40_000, is_streamed=True)
     run(server, replace(shard.task, parts=shard.task.parts[:2]))
-    assert [h["Range"] for h in server.headers if "Range" in h] == [
-        "bytes=8-80007",
-        "bytes=9-80008",
-    ]
+    assert ranges(server) == ["bytes=8-80007", "bytes=9-80008"]
 
 
 def test_an_answer_that_breaks_off_is_asked_for_from_that_block_on(server):
@@ -93,10 +95,9 @@ def test_an_answer_that_breaks_off_is_asked_for_from_that_block_on(server):
     result = run(server, shard.task)
     assert (result.gets, result.retries) == (3, 1)
     assert body_of(server, result) == shard.header + shard.expected
-    ranges = [h["Range"] for h in server.headers if "Range" in h]
     # A part of 40,000 bytes had come, and a block of the next one.
-    assert ranges[-1] == f"bytes={9 + 40_000 + 8192}-120008"
-    assert len(ranges) == 3
+    again = f"bytes={9 + 40_000 + 8192}-120008"
+    assert ranges(server) == sorted(["bytes=8-120007", "bytes=9-120008", again])
 
 
 def test_a_cancelled_task_wakes_whoever_waits_for_a_turn():
