@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 
 _BLOCK_BYTES = 1 << 20
-_LOOKED_AT = 4096
 _SENT_BYTES = 64 << 10
 """A connection has ten seconds to take so much, however slow its line is."""
 
@@ -41,6 +40,8 @@ class Content(ABC):
     """What is uploaded; a context manager. Many threads may read it."""
 
     size: int
+    is_quick_to_check = False
+    """Whether ``check_unchanged`` takes no time, however large the content is."""
 
     def __enter__(self) -> Self:
         return self
@@ -90,6 +91,8 @@ class Content(ABC):
 
 class FileContent(Content):
     """A file, which stays open."""
+
+    is_quick_to_check = True
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -152,8 +155,8 @@ class MemoryContent(Content):
         return copy
 
     def check_unchanged(self) -> None:
-        """Raises UpdateError when the tensors were trained on. A spot check: a step of training changes something at
-        the beginning of nearly every tensor."""
+        """Raises UpdateError when the tensors were trained on. It reads all of them, since a step may
+        change only some rows of one."""
         if self._state() != self._before:
             raise UpdateError(
                 "the tensors changed while they were being uploaded: "
@@ -163,7 +166,7 @@ class MemoryContent(Content):
     def _state(self) -> int:
         found = 0
         for piece in self._pieces:
-            found = crc32(piece[:_LOOKED_AT], found)
+            found = crc32(piece, found)
         return found
 
 

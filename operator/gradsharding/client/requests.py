@@ -15,7 +15,7 @@ from gradsharding.client.parallel import is_given_up
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store import xml as s3_xml
 from gradsharding.store.body import read_body
-from gradsharding.store.refusal import no_answer, refusal
+from gradsharding.store.refusal import TOO_MANY_HEADERS, is_about_headers, no_answer, refusal
 from gradsharding.store.signatures import keep_out_of_logs
 
 if TYPE_CHECKING:
@@ -156,7 +156,9 @@ class Requests:
                 cause = "no connection"
             except urllib3.exceptions.ReadTimeoutError:
                 cause = "no answer in time"
-            except urllib3.exceptions.HTTPError:
+            except urllib3.exceptions.HTTPError as error:
+                if is_about_headers(error):
+                    raise refusal(origin, where, action, 200, TOO_MANY_HEADERS) from None
                 cause = "the connection broke"
             else:
                 answer = Answer(response.status, response.headers, content)

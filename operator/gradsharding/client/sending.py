@@ -13,6 +13,7 @@ from gradsharding.client.content import Body
 from gradsharding.client.parallel import run_all
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.store import xml as s3_xml
+from gradsharding.store.refusal import TOO_MANY_HEADERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -97,12 +98,12 @@ class _Sending:
         self._done = self.sent = 0
 
     def existing(self) -> Answer | None:
-        """What is under the key. A client that may only write does not learn it; the condition of
-        its write decides then."""
+        """What is under the key. A client that may only write does not learn it, nor does anybody of an
+        object with too much metadata; the condition of the write decides then."""
         try:
             return self._store.head(self._key)
         except StoreRefused as error:
-            if error.code != "AccessDenied":
+            if error.code not in ("AccessDenied", TOO_MANY_HEADERS):
                 raise
             return None
 
@@ -222,7 +223,9 @@ class _Sending:
         """Send these bytes of the content. They are read once for their digest and once while they are
         sent, and the store refuses any others."""
         framing = {**self._checksum(*span), "Content-Length": str(span[1] - span[0])}
-        self._content.check_unchanged()
+        # A part is no object yet: the check before the parts are joined is the one that counts.
+        if span == (0, self._content.size) or self._content.is_quick_to_check:
+            self._content.check_unchanged()
         try:
             answer = self._store.ask(
                 action,

@@ -97,3 +97,11 @@ def no_answer(origin: str, bucket: str, action: str, cause: str) -> StoreUnreach
         f"The store {origin} gave no clear answer when asked to {action} in bucket {bucket!r} ({cause}): "
         f"{perhaps}check the endpoint and that the store runs, then try again."
     )
+
+
+def is_about_headers(error: Exception) -> bool:
+    """Whether urllib3 met more or longer headers than Python reads. An object's metadata are headers."""
+    from http.client import HTTPException, LineTooLong  # It loads ssl, which few commands need.
+
+    why = error.args[-1] if error.args else None
+    return type(why) is HTTPException or isinstance(why, LineTooLong)

@@ -13,7 +13,6 @@ import time
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
-from http.client import HTTPException, LineTooLong
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
@@ -31,7 +30,7 @@ from gradsharding.store import xml as s3_xml
 from gradsharding.store.body import read_body
 from gradsharding.store.clock import SKEW, clock_offset
 from gradsharding.store.endpoint import of_aws
-from gradsharding.store.refusal import TOO_MANY_HEADERS, no_answer, refusal
+from gradsharding.store.refusal import TOO_MANY_HEADERS, is_about_headers, no_answer, refusal
 from gradsharding.store.signatures import keep_out_of_logs
 from gradsharding.store.signer import Signer
 
@@ -207,7 +206,7 @@ class Transport:
                 cause = _cause(error)  # nothing was sent: that may always be repeated
             except HTTPError as error:
                 self._check_certificate(error)
-                if _is_about_headers(error):
+                if is_about_headers(error):
                     raise refusal(self.origin, self.bucket, action, 200, TOO_MANY_HEADERS) from None
                 cause = _cause(error)
                 if once:
@@ -301,12 +300,6 @@ def client_of(endpoint: str, ca_pem: str | None, retry_policy: RetryPolicy) -> u
         timeout=urllib3.Timeout(connect=retry_policy.connect, read=retry_policy.read),
         ssl_context=trust_of(ca_pem) if endpoint.startswith("https://") else None,
     )
-
-
-def _is_about_headers(error: HTTPError) -> bool:
-    """Whether an answer has more or longer headers than Python reads. An object's metadata are headers."""
-    why = error.args[-1] if error.args else None
-    return type(why) is HTTPException or isinstance(why, LineTooLong)
 
 
 def _cause(error: HTTPError) -> str:

@@ -184,14 +184,15 @@ def test_parts_of_another_content_are_not_joined(embedded, key, big):
     assert bucket.get(key) == body
 
 
+@pytest.mark.parametrize("rows", [slice(None), [MIB // 4, -2]], ids=["dense", "sparse"])
 @pytest.mark.parametrize("snapshot", [False, True])
-def test_tensors_that_are_trained_on_meanwhile(embedded, key, snapshot):
+def test_tensors_that_are_trained_on_meanwhile(embedded, key, snapshot, rows):
     """They are sent from where they lie, unless a snapshot was asked for."""
     bucket, store = embedded
     weights = np.ones(11 * MIB // 4, np.float32)
 
     def train(_done, _all):
-        weights.__iadd__(1)
+        weights[rows] += 1
 
     def send():
         options = {"num_examples": 7, "part_bytes": PART, "snapshot": snapshot}
@@ -205,6 +206,16 @@ def test_tensors_that_are_trained_on_meanwhile(embedded, key, snapshot):
             send()
         assert bucket.stat(key) is None
     assert list(bucket.list_uploads(key)) == []
+
+
+def test_an_update_with_too_much_metadata_can_be_replaced(embedded, key):
+    """As the round advises that has rejected it."""
+    bucket, store = embedded
+    store.ask("write", "PUT", key, signed={f"x-amz-meta-m{n}": "1" for n in range(120)}, body=b"x")
+    tensors = {"w": np.ones(3, np.float32)}
+    with pytest.raises(StoreRefused, match="--replace"):
+        upload(tensors, store, key, num_examples=7)
+    assert upload(tensors, store, key, num_examples=7, replace=True).etag == bucket.stat(key).etag
 
 
 def test_tensors_take_no_memory_of_their_own(embedded, key):
