@@ -118,14 +118,16 @@ def test_a_line_that_is_slow_and_steady_is_no_failure():
         def take():
             connection, _ = server.accept()
             with connection:
-                while sum(taken) < 8 << 20:
-                    taken.append(len(connection.recv(64 << 10)))
-                    time.sleep(0.02)
+                begun = time.monotonic()
+                while sum(taken) < 8 << 20 and (some := connection.recv(64 << 10)):
+                    taken.append(len(some))
+                    # By the clock, so that the delays of a busy machine do not add up.
+                    time.sleep(max(0, begun + sum(taken) / 1.1e6 - time.monotonic()))
                 connection.sendall(b"HTTP/1.1 200 OK\r\nETag: e\r\nContent-Length: 0\r\n\r\n")
 
         thread = threading.Thread(target=take, daemon=True)
         thread.start()
-        impatient = RetryPolicy(connect=1.0, tries=1)
+        impatient = RetryPolicy(connect=3.0, tries=1)
         port = server.getsockname()[1]
         store = Store(f"http://127.0.0.1:{port}", "b", "KEY", "SECRET", retry_policy=impatient)
         with MemoryContent([memoryview(bytes(8 << 20))]) as content:
