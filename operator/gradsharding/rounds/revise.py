@@ -35,6 +35,10 @@ UNPINNED = "had its pinned version removed during the round"
 OVERLOADED = "was given more metadata during the round than an answer can hold"
 """Why an update that was there is left out."""
 
+_MUCH_METADATA = 50
+"""Entries that explain why a function cannot read what the operator can: Python reads a hundred
+headers, and a proxy on the functions' way adds its own."""
+
 
 def reduce(context: Context, observation: Observation, revision: Revision) -> Step:
     """Nothing is decided yet: judge the answers, or call what is missing."""
@@ -214,6 +218,8 @@ def vanished(
             try:
                 info = context.updates.stat(key)
                 if index in told and info is not None and info.etag == etag:
+                    if len(info.metadata) > _MUCH_METADATA:
+                        return ExcludedUpdate(participant.key, None, OVERLOADED)
                     # An answer to a GET of a range has a header more, which may be the one too many.
                     context.updates.read_first(key, 1, etag)
             except ObjectGone:

@@ -131,6 +131,11 @@ class S3Bucket:
         """What ``stat`` says of the object with this ETag, and its first ``length`` bytes. Raises as
         ``read``."""
         answer = self._range(key, 0, length, etag, None)
+        if answer.headers["Content-Range"].endswith("/*"):  # A proxy need not know the size.
+            info = self.stat(key)
+            if info is None or info.etag != etag:
+                raise self._gone(key, 404 if info is None else 412)
+            return info, answer.body
         try:
             return _described(key, answer.headers), answer.body
         except s3_xml.AnswerError:  # the body is the client's own, and no error to be read
@@ -149,14 +154,9 @@ class S3Bucket:
             action, "GET", key, _version(version_id), headers=pin, limit=limit
         )
         if answer.status == 412:
-            raise ObjectGone(
-                f"The object {key!r} in bucket {self.name!r} is another one now: it was overwritten.",
-                412,
-            )
+            raise self._gone(key, 412)
         if answer.no_such_key:
-            raise ObjectGone(
-                f"The object {key!r} in bucket {self.name!r} is gone: it was removed.", 404
-            )
+            raise self._gone(key, 404)
         if answer.status != 206:
             raise self._refusal(answer, action)
         got = re.fullmatch(
@@ -366,6 +366,10 @@ class S3Bucket:
         if answer.is_busy:
             raise no_answer(self.origin, self.name, action, answer.code or f"HTTP {answer.status}")
         raise self._refusal(answer, action)
+
+    def _gone(self, key: str, status: int) -> ObjectGone:
+        how = "another one now: it was overwritten" if status == 412 else "gone: it was removed"
+        return ObjectGone(f"The object {key!r} in bucket {self.name!r} is {how}.", status)
 
     def _refusal(self, answer: Answer, action: str) -> StoreRefused:
         code = answer.code or ("MalformedAnswer" if 200 <= answer.status < 300 else "")

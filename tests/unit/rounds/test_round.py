@@ -727,8 +727,11 @@ def test_metadata_that_no_answer_can_hold_costs_one_client_his_place(bucket, pla
     assert "more metadata" in document(bucket)["rejected"][0]["reason"]
 
 
-def test_nor_does_it_end_a_round_that_has_begun(bucket):
-    """The content is the same, and so is its ETag."""
+@pytest.mark.parametrize("operator_reads", [90, 200])
+def test_nor_does_it_end_a_round_that_has_begun(bucket, monkeypatch, operator_reads):
+    """The content is the same, and so is its ETag. The operator has room for more metadata than
+    functions where a proxy adds headers on their way."""
+    monkeypatch.setattr("support.memory_store.MOST_METADATA", operator_reads)
     updates = fill(bucket)
     key = f"{PREFIX}1.safetensors"
 

@@ -243,6 +243,15 @@ class TestHostileAnswers:
             bucket.read("x", 0, 10, "etag")
         assert refused.value.code == "MalformedAnswer"
 
+    def test_a_size_that_a_range_does_not_tell_is_asked_for(self):
+        about = {"ETag": '"etag"', "Last-Modified": "Fri, 25 Dec 2026 04:00:00 GMT"}
+        answers = (206, b"01", {**about, "Content-Range": "bytes 0-1/*"}), (200, b"01234", about)
+        with scripted(*answers) as bucket:
+            info, first = bucket.read_first("x", 2, "etag")
+        assert (info.size, first) == (5, b"01")
+        with scripted(*answers) as bucket, pytest.raises(ObjectGone, match="overwritten"):
+            bucket.read_first("x", 2, "an-older-one")
+
     def test_a_redirect_is_not_followed_but_its_region_is_named(self):
         moved = (301, error("PermanentRedirect"), elsewhere("eu-west-1"))
         with (
