@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import time
 from typing import Any
 
 BATCH = 1 << 20
@@ -16,14 +17,15 @@ _TAKEN = 32 << 10
 """More than OpenSSL may have taken from the kernel without having handed it on, which is one record."""
 
 
-def receive_batch(sock: socket.socket, view: memoryview) -> int:
+def receive_batch(sock: socket.socket, view: memoryview, deadline: float) -> int:
     """Receive into the beginning of ``view``, and say how many bytes; 0: the connection has ended.
 
-    The peer must have promised all of ``view``, since this may wait for up to BATCH of it. Raises
-    OSError, after which the socket is of no more use.
+    The peer must have promised all of ``view``, since this may wait for up to BATCH of it. No wait but
+    the first begins after ``deadline``, in seconds of ``time.monotonic``. Raises OSError, after which
+    the socket is of no more use.
     """
     if isinstance(sock, ssl.SSLSocket):
-        received = _records(sock, view)
+        received = _records(sock, view, deadline)
     else:
         _wake_from(sock, min(BATCH, len(view)))
         received = sock.recv_into(view)
@@ -31,7 +33,7 @@ def receive_batch(sock: socket.socket, view: memoryview) -> int:
     return received
 
 
-def _records(sock: ssl.SSLSocket, view: memoryview) -> int:
+def _records(sock: ssl.SSLSocket, view: memoryview, deadline: float) -> int:
     """OpenSSL gives one record of 16 KiB for each call, and any of the calls may have to wait. So a
     batch is half of what is sure to come at most: as much again follows its last record."""
     batch = max(1, min(BATCH, (len(view) - _TAKEN) // 2))
@@ -40,6 +42,9 @@ def _records(sock: ssl.SSLSocket, view: memoryview) -> int:
     at, length = 0, len(view)
     while at < batch and (received := read(length - at, view[at:])):
         at += received
+        # Where a kernel wakes for every record, each of them has the socket's timeout anew.
+        if time.monotonic() > deadline:
+            break
     return at
 
 

@@ -272,7 +272,7 @@ class Channel:
         at = response.fp.readinto1(view[: len(response.fp.peek())]) if len(view) else 0
         assert self._socket is not None  # the response came from there
         while at < len(view):
-            received = receive_batch(self._socket, view[at:])
+            received = receive_batch(self._socket, view[at:], deadline)
             if not received:
                 raise _Again(f"the body ended after {at} of {len(view)} bytes")
             at += received

@@ -5,6 +5,7 @@ import socket
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,7 @@ def ends(request):
 def received(sock, length):
     """What came of so many bytes, and in how many batches."""
     view, at, batches = memoryview(bytearray(length)), 0, 0
-    while at < length and (count := receive_batch(sock, view[at:])):
+    while at < length and (count := receive_batch(sock, view[at:], inf)):
         at, batches = at + count, batches + 1
     return bytes(view[:at]), batches
 
@@ -76,6 +77,13 @@ def test_a_body_that_ends_early_gives_what_came(ends):
     beside.submit(send, server, BODY[:50_000], RECORD)
     beside.submit(socket.socket.shutdown, server, socket.SHUT_WR)
     assert received(client, len(BODY))[0] == BODY[:50_000]
+
+
+def test_a_batch_ends_at_the_deadline_where_the_kernel_wakes_for_every_byte(ends, monkeypatch):
+    client, server, _ = ends
+    monkeypatch.setattr("gradsharding_reducer.batches._wake_from", lambda _sock, _count: None)
+    server.sendall(b"x")
+    assert receive_batch(client, memoryview(bytearray(len(BODY))), -inf) == 1
 
 
 def test_a_peer_that_trickles_does_not_hold_a_batch_for_ever(ends):
