@@ -48,6 +48,12 @@ _TILE = 1 << 20
 
 _LIFETIME = timedelta(hours=6)
 
+_UNTIL_THERE_IS_ROOM = urllib3.Retry(
+    12, connect=2, status_forcelist=[500], backoff_factor=0.5, backoff_max=10, raise_on_status=False
+)
+"""85 seconds. SeaweedFS looks at its disk once a minute: one that was nearly full refuses for so long
+after a bucket was removed."""
+
 
 @dataclass(frozen=True)
 class Workload:
@@ -220,13 +226,15 @@ def put(bucket: S3Bucket, key: str, header: bytes, pieces: Iterable[NDArray[np.f
     """Write header and values as one object, each piece as a part, without a copy of all of it."""
     upload = bucket.create_upload(key)
     etags = {}
-    with urllib3.PoolManager() as pool:
+    with urllib3.PoolManager(retries=_UNTIL_THERE_IS_ROOM) as pool:
         for number, values in enumerate(pieces, start=1):
             body = b"".join([header if number == 1 else b"", memoryview(values).cast("B")])
             url = bucket.presign_part(key, upload, number, _LIFETIME)
             answer = pool.request("PUT", url, body=body)
             if answer.status != 200:
-                raise SystemExit(f"The store refused part {number} of {key} ({answer.status}).")
+                raise SystemExit(
+                    f"The store refused part {number} of {key} ({answer.status}): see that its disk has room, and run this again."
+                )
             etags[number] = answer.headers["ETag"].strip('"')
     if bucket.complete_upload(key, upload, etags) is not Completion.COMPLETED:
         raise SystemExit(f"The store did not complete the upload of {key}.")

@@ -2,10 +2,14 @@
 results against."""
 
 import io
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.scripted_server import Reply, serving
+
+from gradsharding.store import Completion
 
 
 def test_the_layouts_have_as_many_parameters_as_the_paper_counts():
@@ -86,3 +90,17 @@ def test_parts_in_the_wrong_order_are_an_error_though_models_repeat():
     mean = work.exact(0, work.layout.elements).astype(np.float32)
     first, second, rest = np.split(mean, [4 << 20, 8 << 20])
     assert work.error([second, first, rest]) > 0.1
+
+
+def test_an_upload_waits_for_a_store_that_still_believes_its_disk_full():
+    from updates import put
+
+    replies = iter([Reply(500), Reply(200, headers={"ETag": "e"})])
+    with serving(lambda _: next(replies)) as (endpoint, requests):
+        bucket = SimpleNamespace(
+            create_upload=str,
+            presign_part=lambda *_: endpoint,
+            complete_upload=lambda *_: Completion.COMPLETED,
+        )
+        put(bucket, "key", b"header", [np.zeros(1, np.float32)])
+    assert [request.body for request in requests] == [b"header" + bytes(4)] * 2
