@@ -8,7 +8,7 @@ from baselines.models.table import CLIENTS, COMPARED, TOO_LARGE
 from benchmarks_page import VALUES
 from benchmarks_tables import load, paragraph, table
 from benchmarks_trials import sections
-from functions import UP_TO_ANSWER, WHOLE_AT_START
+from functions import UP_TO_ANSWER
 from kept import Run
 from paper_estimate import left
 from paper_matrix import parts
@@ -87,12 +87,6 @@ def _about(run: Run) -> Iterator[str]:
         yield "\n".join(
             f"* {name}: {f'`{text}`' if name == 'command' else text}"
             for name, text in about.items()
-        )
-    if WHOLE_AT_START not in about.get("limits", ""):
-        yield paragraph(
-            "This run is older than [side by side](benchmarks.md), and its method, too. The rounds of server, Flower and NVFlare hold "
-            "the start of their process. In the Lambda set functions had their share of a processor while they started, too, where "
-            "Lambda gives a whole one: that makes calls with little memory seconds longer."
         )
     if UP_TO_ANSWER not in about.get("limits", ""):
         yield paragraph(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from baselines.models.table import SWEEP as OF_THE_PAPER
 from benchmarks_pictures import lines
 from benchmarks_tables import by_system, file_name, paragraph, picture, repeats, spread, table
-from bills import each_ratio, ratios
+from bills import billed_seconds, each_ratio, ratios
 from paper_matrix import AT_ONCE
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def apart(work: str, rows: Sequence[Trial]) -> str:
             name,
             spread(t.seconds for t in found),
             f"{ratios(fewest, found, lambda t: t.seconds):.2f}",
-            spread(t.gb_seconds * 1024 / t.memory_mib / t.calls for t in found),
+            spread(billed_seconds(t) / t.calls for t in found),
             f"{max(t.error for t in found):.1e}",
         ]
         for name, found in groups.items()

@@ -24,6 +24,11 @@ def billed_mib(trial: Trial) -> int:
     return min(trial.memory_mib, max(LEAST_MIB, ceil(trial.largest_peak / 2**20)))
 
 
+def billed_seconds(trial: Trial) -> float:
+    """Of all its calls together."""
+    return trial.gb_seconds * 1024 / trial.memory_mib
+
+
 def gb_seconds(trial: Trial) -> float:
     """Of that memory, for as long as the functions ran: with the processor of their cap, which is not less."""
     return trial.gb_seconds * billed_mib(trial) / trial.memory_mib

@@ -26,7 +26,7 @@ import layouts
 import numpy as np
 from benchmarks_pictures import dollars_by_size
 from benchmarks_tables import paragraph, table
-from bills import billed_mib, gb_seconds
+from bills import billed_mib, billed_seconds, gb_seconds
 from experiments import COST, SHARDS, Trial
 from functions import MB_PER_PROCESSOR
 from held import likely_mib
@@ -93,7 +93,10 @@ def fit(trials: Sequence[Trial]) -> dict[str, Fitted] | None:
         if len({t.work for t in rows}) < 2 or len(rows) < 4:
             return None
         left = [
-            [term / billed(t) for term in _terms(t.calls, t.bytes_out, t.bytes_in, t.memory_mib)]
+            [
+                term / billed_seconds(t)
+                for term in _terms(t.calls, t.bytes_out, t.bytes_in, t.memory_mib)
+            ]
             for t in rows
         ]
         figures, _ = nnls(np.array(left), np.ones(len(rows)))
@@ -107,12 +110,7 @@ def measured(trials: Sequence[Trial]) -> list[Trial]:
     for trial in trials:
         if trial.experiment == COST and trial.system in SYSTEMS and not trial.oom:
             groups.setdefault((trial.system, trial.work), []).append(trial)
-    return [sorted(rows, key=billed)[len(rows) // 2] for rows in groups.values()]
-
-
-def billed(trial: Trial) -> float:
-    """Seconds of all its calls."""
-    return trial.gb_seconds * 1024 / trial.memory_mib
+    return [sorted(rows, key=billed_seconds)[len(rows) // 2] for rows in groups.values()]
 
 
 @cache

@@ -12,7 +12,7 @@ from benchmarks_tables import load, machine, paragraph, spread, table
 from bills import billed_mib, dollars, ratios
 from crossover import CLIENTS, MIB, OURS, PAPER, TREE
 from experiments import COST
-from functions import UP_TO_ANSWER, WHOLE_AT_START
+from functions import UP_TO_ANSWER
 from updates import Workload
 
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
     """What the page says; None while nothing was measured. ``fitted`` are the trials that the
     model follows from."""
     figures = crossover.fit(fitted)
-    alike = [run for run in later if WHOLE_AT_START in run.surroundings.get("limits", "")]
     works = {Workload(layout, CLIENTS).name: layout.size for layout in layouts.crossover()}
     if figures is None:
         return None
@@ -45,7 +44,7 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
     cheaper: list[str] = []
     older: list[str] = []
     for work, size in works.items():
-        run = next((run for run in alike if run.table(COST, work)), None)
+        run = next((run for run in later if run.table(COST, work)), None)
         trials = run.table(COST, work) if run else []
         groups = {s: [t for t in trials if t.system == s] for s in COMPARED}
         if run is None or not all(groups.values()):
@@ -71,7 +70,7 @@ def section(fitted: Sequence[Trial], later: Sequence[Run]) -> str | None:
                 ]
             )
         sizes.append(f"{size / MIB:.0f}")
-        if UP_TO_ANSWER not in run.surroundings["limits"]:
+        if UP_TO_ANSWER not in run.surroundings.get("limits", ""):
             older.append(sizes[-1])
         dearer = ratios(groups[TREE], groups[OURS], dollars) <= 1
         cheaper = [] if dearer else [*cheaper, sizes[-1]]

@@ -25,9 +25,6 @@ MIB = 1 << 20
 MB_PER_PROCESSOR = 1769
 """Of Lambda: the memory that comes with a whole processor."""
 
-WHOLE_AT_START = "a whole one before"
-"""So runs say of the processor that they had this; older ones did not."""
-
 UP_TO_ANSWER = "timed up to its answer"
 """So runs say of a call; in older ones it went on until its interpreter was taken apart."""
 

@@ -28,7 +28,7 @@ import measured_store
 from benchmarks_page import write_page
 from benchmarks_paper import write_paper_page
 from experiments import CEILING, GARBAGE_BYTES, UPLOAD, Trial, form_of, plan
-from functions import UP_TO_ANSWER, WHOLE_AT_START, Functions
+from functions import UP_TO_ANSWER, Functions
 from kept import (
     CLUSTER_RESULTS,
     GROWTH_RESULTS,
@@ -251,7 +251,7 @@ def limits(functions: Functions) -> str:
     return (
         f"{functions.enforced}; in the Lambda set {LAMBDA_BYTES_PER_SECOND / 1e6:.0f} MB/s for each "
         "function over TLS, and a processor share of its memory / 1,769 MiB once it has loaded its code, "
-        f"{WHOLE_AT_START}, as far as those of the machine go round; a call is {UP_TO_ANSWER}"
+        f"a whole one before, as far as those of the machine go round; a call is {UP_TO_ANSWER}"
     )
 
 

@@ -335,15 +335,12 @@ def test_the_papers_way_of_the_sweep_stands_beside_ours(kept, tmp_path):
 
 def test_the_measured_crossover_stands_beside_the_model(kept):
     import crossover_measured
-    from functions import WHOLE_AT_START
     from kept import RESULTS, Kept, Run
 
     fitted = Kept(RESULTS, anew=False).trials
     assert crossover_measured.section(fitted, []) is None
     everything(kept, part("crossover-85"))
     assert crossover_measured.section([], [kept]) is None
-    assert crossover_measured.section(fitted, [kept]) is None, "its functions start otherwise"
-    kept.surroundings = {"limits": WHOLE_AT_START}
     page = crossover_measured.section(fitted, [kept])
     assert "## From which size on, measured: 85 MiB, N=20" in page
     held = 954 / 1024  # of what its functions had

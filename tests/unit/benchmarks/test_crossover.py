@@ -45,7 +45,8 @@ def test_one_workload_is_too_little_to_fit_to(trials, tmp_path):
 
 
 def test_the_model_is_near_everything_that_was_measured(trials):
-    from crossover import SYSTEMS, billed, fit, measured
+    from bills import billed_seconds
+    from crossover import SYSTEMS, fit, measured
 
     figures, rows = fit(trials), measured(trials)
     assert len(rows) == 2 * len(SYSTEMS) - 1, "with 4 clients LIFL is the tree"
@@ -55,7 +56,7 @@ def test_the_model_is_near_everything_that_was_measured(trials):
         )
         # With ResNet-18 the full and the streamed tree are the same to the model, and their single
         # rounds took 8.1 and 6.0 GB-seconds: no figures are within 15 % of both.
-        assert modelled == pytest.approx(billed(row), rel=0.25), (row.system, row.work)
+        assert modelled == pytest.approx(billed_seconds(row), rel=0.25), (row.system, row.work)
 
 
 def test_requests_and_memory_are_those_that_were_measured(trials):
