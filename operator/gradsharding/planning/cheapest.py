@@ -35,9 +35,9 @@ CPU_TO_CONNECT = 3.8e-3
 """Processor seconds of one more connection over TLS (measured). A function that streams has one for each
 object, others a few."""
 
-CPU_TO_BEGIN = 2.5e-3
+CPU_TO_BEGIN = 0.6e-3
 """Processor seconds by which each block of an object costs more, however long it is, in a function with a
-small share of a processor: measured with a seventh, by cgroups. It is here so that blocks are not short without
+small share of a processor: measured with a fourteenth, by cgroups. It is here so that blocks are not short without
 need; how much of it AWS has is not known, and estimates (``cost.py``) leave it out."""
 
 CPU_TO_READ = (0.37 + 0.20 + 0.15) / 1e9

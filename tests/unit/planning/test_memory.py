@@ -269,7 +269,7 @@ def test_where_requests_cost_memory_goes_into_parts_and_ranges(memory_mib, sourc
 
 @pytest.mark.parametrize(
     ("sources", "memory_mib", "is_streamed"),
-    [(2, 128, True), (20, 128, True), (50, 128, True), (100, 128, False)],
+    [(2, 128, True), (20, 128, True), (100, 128, True), (250, 128, False)],
 )  # fmt: skip
 def test_where_requests_cost_an_object_is_asked_for_once(sources, memory_mib, is_streamed):
     """Unless there are so many that connecting and short blocks cost more, or long ranges fit anyway; and
