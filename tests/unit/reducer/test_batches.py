@@ -79,11 +79,12 @@ def test_a_body_that_ends_early_gives_what_came(ends):
     assert received(client, len(BODY))[0] == BODY[:50_000]
 
 
-def test_a_batch_ends_at_the_deadline_where_the_kernel_wakes_for_every_byte(ends, monkeypatch):
-    client, server, _ = ends
-    monkeypatch.setattr("gradsharding_reducer.batches._wake_from", lambda _sock, _count: None)
-    server.sendall(b"x")
-    assert receive_batch(client, memoryview(bytearray(len(BODY))), -inf) == 1
+@pytest.mark.parametrize("ends", ["tls"], indirect=True)
+def test_after_the_deadline_a_batch_waits_for_no_second_record(ends):
+    client, server, beside = ends
+    beside.submit(send, server, BODY, RECORD)
+    assert receive_batch(client, memoryview(bytearray(len(BODY))), -inf) == RECORD
+    assert received(client, len(BODY) - RECORD)[0] == BODY[RECORD:]
 
 
 def test_a_peer_that_trickles_does_not_hold_a_batch_for_ever(ends):
