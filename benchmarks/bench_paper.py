@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import measured_store
+from arguments import positive, writable_folder
 from experiments import GARBAGE_BYTES, form_of
 from functions import Functions
 from kept import PAPER_RESULTS, RESULTS, Kept, begun, publish, runs
@@ -85,8 +86,13 @@ def main() -> int:
     add("--plan", action="store_true", help="only say what is left and what it will take")
     add("--only", action="append", default=[], metavar="PART", help="may be repeated; default: all")
     add("--systems", action="append", default=[], metavar="NAME", help="may be repeated, likewise")
-    add("--repeats", type=int, default=3, metavar="K", help="at most so many of each (3)")
-    add("--folder", metavar="DIR", help="where the store keeps its data (the temporary folder)")
+    add("--repeats", type=positive, default=3, metavar="K", help="at most so many of each (3)")
+    add(
+        "--folder",
+        type=writable_folder,
+        metavar="DIR",
+        help="where the store keeps its data (the temporary folder)",
+    )
     add("--garbage", type=float, default=GARBAGE_BYTES / 1e9, metavar="GB",
         help="outputs that are gone keep so much disk at most, then updates are uploaded anew (10)")  # fmt: skip
     add("--anew", action="store_true", help="forget what was measured on this machine")

@@ -18,6 +18,7 @@ import tempfile
 from pathlib import Path
 
 import numpy as np
+from arguments import positive
 
 from gradsharding.formats.serialize import to_safetensors
 from gradsharding.store.embedded import EmbeddedStore
@@ -51,8 +52,8 @@ def measure(store: EmbeddedStore, way: str, mib: int) -> dict[str, int]:
 def main() -> None:
     """Print one line for each way."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mib", type=int, default=64, help="the size of the model")
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--mib", type=positive, default=64, help="the size of the model")
+    parser.add_argument("--repeats", type=positive, default=3)
     given = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as folder,

@@ -26,6 +26,7 @@ from typing import Any
 import growth_plan
 import growth_rounds
 import side_by_side
+from arguments import positive, writable_folder
 from report import surroundings
 
 RESULTS = Path(__file__).parent / "results" / "growth.json"
@@ -56,10 +57,15 @@ def main() -> int:
     )
     add = parser.add_argument
     add("--only", choices=PARTS, action="append", help="may be repeated; default: all")
-    add("--most-clients", type=int, default=growth_rounds.DEFAULT.clients[-1], metavar="N")
-    add("--most-mib", type=int, default=growth_rounds.DEFAULT.models_mib[-1], metavar="MIB")
-    add("--repeats", type=int, default=3, metavar="K", help="default: 3")
-    add("--folder", metavar="DIR", help="where the store keeps its data: up to 26 GB")
+    add("--most-clients", type=positive, default=growth_rounds.DEFAULT.clients[-1], metavar="N")
+    add("--most-mib", type=positive, default=growth_rounds.DEFAULT.models_mib[-1], metavar="MIB")
+    add("--repeats", type=positive, default=3, metavar="K", help="default: 3")
+    add(
+        "--folder",
+        type=writable_folder,
+        metavar="DIR",
+        help="where the store keeps its data: up to 26 GB",
+    )
     options = parser.parse_args()
     for part in options.only or PARTS:
         if part == "plan":

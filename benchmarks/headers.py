@@ -18,6 +18,8 @@ import threading
 import time
 from typing import TYPE_CHECKING
 
+from arguments import positive
+
 from gradsharding.rounds import header_worker
 from gradsharding.rounds.collect import Collector
 from gradsharding.store import ObjectInfo
@@ -76,9 +78,9 @@ def cpu_seconds() -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--clients", type=int, default=1000)
-    parser.add_argument("--tensors", type=int, default=10_000)
-    parser.add_argument("--layouts", type=int, default=1)
+    parser.add_argument("--clients", type=positive, default=1000)
+    parser.add_argument("--tensors", type=positive, default=10_000)
+    parser.add_argument("--layouts", type=positive, default=1)
     parser.add_argument("--hostile", action="store_true")
     asked = parser.parse_args()
     updates = Updates(asked.clients, asked.tensors, asked.layouts, asked.hostile)

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import layouts
 import measured_store
+from arguments import positive
 from benchmarks_tables import spread
 from experiments import SHARDS
 from report import surroundings
@@ -70,8 +71,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--shards", type=int, default=SHARDS, help=f"default: {SHARDS}")
-    parser.add_argument("--turns", type=int, default=5, help="default: 5")
+    parser.add_argument("--shards", type=positive, default=SHARDS, help=f"default: {SHARDS}")
+    parser.add_argument("--turns", type=positive, default=5, help="default: 5")
     options = parser.parse_args()
     print("\n".join(f"* {key}: {value}" for key, value in surroundings().items()))
     print(

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 import layouts
 import measured_store
 import numpy as np
+from arguments import positive, writable_folder
 from experiments import SHARDS
 from functions import Functions
 from ours import Ours
@@ -66,10 +67,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--clients", type=int, default=20, help="default: 20")
-    parser.add_argument("--mib", type=int, default=512, help="of the model; default: 512")
-    parser.add_argument("--flower-mib", type=int, metavar="MIB", help="cap; default: 3/4 of memory")
-    parser.add_argument("--folder", metavar="DIR", help="where the store keeps its data")
+    parser.add_argument("--clients", type=positive, default=20, help="default: 20")
+    parser.add_argument("--mib", type=positive, default=512, help="of the model; default: 512")
+    parser.add_argument(
+        "--flower-mib", type=positive, metavar="MIB", help="cap; default: 3/4 of memory"
+    )
+    parser.add_argument(
+        "--folder", type=writable_folder, metavar="DIR", help="where the store keeps its data"
+    )
     options = parser.parse_args()
     if "flower" not in interpreters():
         raise SystemExit("There is no Flower here: make bench, or make flower, sets it up.")

@@ -15,6 +15,7 @@ import time
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
+from arguments import positive
 
 from gradsharding.planning.sizes import choose
 from gradsharding_reducer.elements import of
@@ -119,8 +120,8 @@ def rate(method: AggregationMethod, dtype: str, arrays: Sequence[np.ndarray]) ->
 def main() -> None:
     """Print the table of ``docs/performance.md``."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n\n")[0])
-    parser.add_argument("--sources", type=int, default=20, help="updates (20)")
-    parser.add_argument("--repeats", type=int, default=7, help="turns (7)")
+    parser.add_argument("--sources", type=positive, default=20, help="updates (20)")
+    parser.add_argument("--repeats", type=positive, default=7, help="turns (7)")
     parser.add_argument("--only", action="append", metavar="NAME", help="may be repeated")
     options = parser.parse_args()
     found = contenders(options.sources)

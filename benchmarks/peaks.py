@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import measured_store
+from arguments import positive, writable_folder
 from median import model
 from updates import Workload, put, safetensors_header
 
@@ -137,11 +138,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--clients", type=int, default=20, help="default: 20")
-    parser.add_argument("--mib", type=int, default=2048, help="of the model; default: 2048")
-    parser.add_argument("--cap", type=int, default=256, help="MiB of a function; default: 256")
+    parser.add_argument("--clients", type=positive, default=20, help="default: 20")
+    parser.add_argument("--mib", type=positive, default=2048, help="of the model; default: 2048")
+    parser.add_argument("--cap", type=positive, default=256, help="MiB of a function; default: 256")
     parser.add_argument("--only", action="append", choices=contenders(), help="may be repeated")
-    parser.add_argument("--folder", metavar="DIR", help="where the store keeps its data")
+    parser.add_argument(
+        "--folder", type=writable_folder, metavar="DIR", help="where the store keeps its data"
+    )
     options = parser.parse_args()
     work, there, missed = Workload(model(options.mib), options.clients), "", 0
     os.environ.setdefault(VARIABLE, "sixteen and more characters")

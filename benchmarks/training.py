@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 import measured_store
 import side_by_side
+from arguments import writable_folder
 from benchmarks_training import training_sections
 from experiments import SHARDS
 from functions import Functions
@@ -106,7 +107,12 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--quick", action="store_true", help="a small one; keeps nothing")
-    parser.add_argument("--folder", metavar="DIR", help="where the store keeps its data: 15 GB")
+    parser.add_argument(
+        "--folder",
+        type=writable_folder,
+        metavar="DIR",
+        help="where the store keeps its data: 15 GB",
+    )
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     setting = QUICK if options.quick else Setting()
