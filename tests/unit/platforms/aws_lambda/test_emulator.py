@@ -4,7 +4,6 @@ Needs aws-lambda-rie (LAMBDA_RIE or PATH) and the right to make memory cgroups.
 """
 
 import asyncio
-import itertools
 import json
 import signal
 import threading
@@ -169,11 +168,14 @@ def test_a_function_that_crashes_has_failed(task_root, tmp_path):
 def test_a_whole_round_with_four_shards_throttling_and_a_killed_environment(task_root, tmp_path):
     """Refused with 429 at first, one environment killed at work: the same bits as on local
     processes."""
-    reads, fronts = itertools.count(), []
+    reading, fronts = threading.Lock(), []
 
     def kill_once(op, key):
-        if fronts and op.startswith("http GET") and "updates" in key and next(reads) == 5:
-            fronts[0].kill()
+        """Before any update is read: later the one that is hit might have answered already."""
+        if op.startswith("http GET") and "updates" in key:
+            with reading:
+                if fronts:
+                    fronts.pop().kill()
 
     updates = [(tensors(seed, 90_000), 10 + seed) for seed in range(3)]
     function = {"memoryMiB": 128, "shards": SHARDS, "maxConcurrency": SHARDS, "timeoutSeconds": 60}
@@ -197,7 +199,6 @@ def test_a_whole_round_with_four_shards_throttling_and_a_killed_environment(task
         ) as front:
             fronts.append(front)
             finished = asyncio.run(run(LambdaPlatform(front.name, endpoint=front.url), OUTPUT))
-            fronts.clear()
         assert finished.succeeded, finished
         assert front.most_at_once > 1
         assert_mean(bucket, updates)
