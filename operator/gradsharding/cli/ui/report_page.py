@@ -110,8 +110,9 @@ def _facts(document: Document) -> Iterable[tuple[str, str]]:
         )
     if plan:
         sizes = [in_bytes(_number(plan.get(name))) for name in ("part_bytes", "range_bytes")]
+        shards, parts = len(plan.get("shards") or ()), plan.get("parts")
         how = (
-            f"revision {plan.get('revision')}: {len(plan.get('shards') or ())} shards, {plan.get('parts')} parts "
+            f"revision {plan.get('revision')}: {shards} shard{'s' * (shards != 1)}, {parts} part{'s' * (parts != 1)} "
             f"of {sizes[0]}, ranges of {sizes[1]}, {plan.get('prefetch')} in flight"
         )
         yield "plan", how + (", each update asked for once" if plan.get("is_streamed") else "")
