@@ -2,6 +2,9 @@
 PYTHON ?= python3
 BIN := .venv/bin
 ARGS ?=
+# Most locked modules are never imported, so Python compiles each on first use and caches the result.
+INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help demo bench bench-paper test quick soak docs torch jax flower nvflare lint format lock images kind e2e e2e-kind clean
@@ -82,7 +85,7 @@ clean:  ## Remove environments, caches and generated output
 .venv-%/ready: requirements/%.lock
 	@echo "Setting up .venv-$* from its lock (once) ..."
 	@$(PYTHON) -m venv --clear .venv-$*
-	@.venv-$*/bin/python -m pip install --quiet --disable-pip-version-check --require-hashes -r $<
+	@.venv-$*/bin/python $(INSTALL) --require-hashes -r $<
 	@touch $@
 
 # The stamp is the last step: an interrupted setup starts again.
@@ -90,6 +93,6 @@ clean:  ## Remove environments, caches and generated output
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required, and $(PYTHON) is older. Use make PYTHON=python3.12 ..."; exit 1; }
 	@echo "Setting up .venv from the lock (once, about a minute) ..."
 	@$(PYTHON) -m venv --clear .venv
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements/dev.lock
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
+	@$(BIN)/python $(INSTALL) --require-hashes -r requirements/dev.lock
+	@$(BIN)/python $(INSTALL) --no-deps --no-build-isolation --editable .
 	@touch $@
