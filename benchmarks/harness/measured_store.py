@@ -72,14 +72,17 @@ class MeasuredStore:
     def traffic(self, bucket: str) -> Traffic:
         """Return the counters of a bucket.
 
-        The store counts a request after responding, so this polls until two readings agree.
+        The store counts a request after responding, so this polls until no request is in flight and two
+        readings agree.
         """
-        found = self._read_counters(bucket)
+        before = None
         while True:
-            time.sleep(_SETTLE_SECONDS)
-            before, found = found, self._read_counters(bucket)
-            if before == found:
+            metrics = self._metrics()
+            found = None if requests_in_flight(metrics) else parse_counters(metrics, bucket)
+            if found is not None and found == before:
                 return found
+            before = found
+            time.sleep(_SETTLE_SECONDS)
 
     def cpu_seconds(self) -> float:
         """Return the store's CPU time so far."""
@@ -87,13 +90,16 @@ class MeasuredStore:
         assert found is not None, "the Prometheus client exports this on Linux"
         return float(found[1])
 
-    def _read_counters(self, bucket: str) -> Traffic:
-        return parse_counters(self._metrics(), bucket)
-
     def _metrics(self) -> str:
         url = f"http://127.0.0.1:{self.metrics_port}/metrics"
         with urllib.request.urlopen(url, timeout=10) as response:
             return response.read().decode()
+
+
+def requests_in_flight(metrics: str) -> int:
+    """Return the number of requests that the store has begun but not yet counted."""
+    gauges = re.findall(r"^SeaweedFS_s3_in_flight_requests\{.*\} (\S+)$", metrics, re.MULTILINE)
+    return sum(int(float(value)) for value in gauges)
 
 
 def parse_counters(metrics: str, bucket: str) -> Traffic:

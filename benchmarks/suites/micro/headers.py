@@ -96,8 +96,11 @@ def main() -> None:
     gaps: list[float] = []
 
     def tick() -> None:
-        last = time.monotonic()
-        while not done.wait(0.001):
+        """Take at least one sample, however soon the collection ends."""
+        last, is_done = time.monotonic(), False
+        while not is_done:
+            time.sleep(0.001)
+            is_done = done.is_set()
             now = time.monotonic()
             gaps.append(now - last)
             last = now

@@ -9,9 +9,12 @@ import pytest
 sys.path.append(str(Path(__file__).parents[3] / "benchmarks"))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def backend(tmp_path_factory):
-    """A running store and capped functions. Mark its tests with ``xdist_group("benchmarks")``."""
+    """A running store and capped functions. Mark its tests with ``xdist_group("benchmarks")``.
+
+    The scope is the module, so that neither the store nor the functions' cgroup outlives its tests.
+    """
     from harness.backend import local_backend
     from harness.functions import Functions
 

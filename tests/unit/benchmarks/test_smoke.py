@@ -1,16 +1,21 @@
 """Run each suite end to end at its smallest size, on one shared store."""
 
+import socket
 import sys
+import threading
+import time
+from urllib.parse import urlsplit
 
 import pytest
 from baselines.ours import GradsSharding
 from baselines.systems import Paper, Server, SharedLifl, Tree
 from harness import layouts
 from harness.functions import Size
+from harness.measured_store import requests_in_flight
 from harness.native import Native
 from harness.reducer_runs import ReducerRunner
 from harness.results import COST, SPEED, UPLOAD, ResultFile
-from harness.updates import Workload, download
+from harness.updates import URL_LIFETIME, Workload, download
 from reporting.pages import render_training
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
@@ -18,6 +23,7 @@ from suites.micro import peaks, reducer
 from suites.scaling import rounds
 from suites.training import main as training
 from suites.training.federation import Setting
+from support.sweeps import soak
 
 pytestmark = [pytest.mark.server, pytest.mark.xdist_group("benchmarks")]
 
@@ -112,6 +118,22 @@ def test_grouped_round_counts_only_its_longest_invocation(backend):
     assert outcome.uncounted_seconds >= shorter
 
 
+def test_traffic_waits_for_requests_in_flight(backend):
+    store, name = backend.store, backend.bucket_name
+    before = store.traffic(name)
+    url = urlsplit(backend.bucket().presign_put("slow", URL_LIFETIME))
+    head = f"PUT {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: 2\r\n\r\n"
+    with socket.create_connection((url.hostname, url.port)) as client:
+        client.sendall(head.encode() + b"a")
+        while not requests_in_flight(store._metrics()):
+            time.sleep(0.01)
+        rest = threading.Timer(0.5, client.sendall, [b"b"])
+        rest.start()
+        traffic = store.traffic(name).since(before)
+        rest.join()
+    assert traffic.puts == 1
+
+
 HELPER = """
 from pathlib import Path
 def quotas(): return Path("/proc/self/cgroup").read_text().count("gradsharding-bench-")
@@ -153,7 +175,7 @@ def test_training_suite(backend):
     assert "| Paper M=1 |" in render_training(result)
 
 
-@pytest.mark.parametrize("dtype", ["F32", "BF16"])
+@pytest.mark.parametrize("dtype", ["F32", soak("BF16")])
 def test_reducer_suite(backend, native, dtype):
     runner = ReducerRunner.on(backend.store.access(backend.bucket_name))
     updates = [runner.upload("reducer.npy", 17 * MIB, dtype)] * 2
