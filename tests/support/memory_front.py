@@ -30,6 +30,18 @@ class Server(ThreadingHTTPServer):
         self.server_address = self.socket.getsockname()
         self.server_name, self.server_port = "127.0.0.1", self.server_address[1]
 
+    def serve_until_closed(self) -> None:
+        """Accept connections until the store is closed. Unlike ``serve_forever``, never polls."""
+        while not self.store.closed:
+            self.handle_request()
+
+    def wake(self) -> None:
+        """Interrupt the wait for a connection."""
+        socket.create_connection(("127.0.0.1", self.server_port)).close()
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return not self.store.closed
+
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore disconnects and the deliberate exceptions of hooks."""
 

@@ -81,9 +81,7 @@ class MemoryStore:
         self._server = Server(("127.0.0.1", 0), Front)
         self._server.store = self
         self.origin = f"http://127.0.0.1:{self._server.server_port}"
-        self._thread = threading.Thread(
-            target=self._server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True
-        )
+        self._thread = threading.Thread(target=self._server.serve_until_closed, daemon=True)
         self._thread.start()
 
     def __enter__(self) -> MemoryStore:
@@ -94,8 +92,10 @@ class MemoryStore:
 
     def close(self) -> None:
         with self.lock:
+            if self.closed:
+                return
             self.closed = True
-        self._server.shutdown()
+        self._server.wake()
         self._thread.join()
         self._server.server_close()
 

@@ -19,7 +19,6 @@ from gradsharding.planning.planner import first_plan, next_plan
 from gradsharding.planning.task_size import MAX_TASK_BYTES
 from gradsharding_reducer.task import Extent
 
-ROUNDS = 100_000
 ADVICE = re.compile(r"spec\.function\.(\w+)(?: is \d+: set it)? to (\d+) or more")
 FIELDS = {
     "memoryMiB": ("memory_mib", refusal.MAX_MEMORY_MIB),
@@ -126,11 +125,11 @@ def assert_no_remedy(failure):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [0, 1, 2, *map(soak, range(3, 20))])
-def test_plans_are_runnable_and_suggested_fixes_work(share):
-    rng = random.Random(share)
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 1_500), *(soak(n, 5_000) for n in range(20))])
+def test_plans_are_runnable_and_suggested_fixes_work(seed, rounds):
+    rng = random.Random(seed)
     refused = 0
-    for _ in range(ROUNDS // 20):
+    for _ in range(rounds):
         layout, people, function = random_round(rng)
         try:
             plan = planned(layout, people, function)
@@ -181,7 +180,8 @@ def test_estimated_load_matches_tasks():
 @pytest.mark.slow
 def test_oversized_task_suggests_working_shard_count():
     layout = TensorLayout.of((f"t{i}", "F32", (40_000,)) for i in range(8_000))
-    people = [replace(one, extents=scattered(layout)) for one in CROWD[:60]]
+    pieces = scattered(layout)
+    people = [replace(one, extents=pieces) for one in CROWD[:60]]
     function = replace(BASE.function, memory_mib=96, timeout_seconds=300, shards=1)
     with pytest.raises(RoundFailed, match=r"480000 extents.*spec\.function\.shards") as no:
         planned(layout, people, function)

@@ -26,6 +26,7 @@ class ObjectServer:
         self.connections = 0
         self._lock = threading.Lock()
         self._counts = {}
+        self._etags = {}
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -59,7 +60,7 @@ class ObjectServer:
         self.public_origin = None  # overrides the origin in ``url``, for requests through a proxy
         self.scheme = "https" if tls else "http"
         self._thread = threading.Thread(
-            target=self._server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True
+            target=self._server.serve_forever, kwargs={"poll_interval": 0.005}, daemon=True
         )
 
     def __enter__(self):
@@ -81,7 +82,7 @@ class ObjectServer:
     def put(self, path, body):
         """Store an object and return its unquoted ETag."""
         self.objects[path] = bytes(body)
-        return etag_of(body)
+        return self._etag(path, self.objects[path])
 
     def count(self, method, path):
         return self._counts.get((method, path), 0)
@@ -103,10 +104,18 @@ class ObjectServer:
         elif path not in self.objects:
             error(handler, 404, "NoSuchKey")
         else:
-            self._get(handler, self.objects[path])
+            self._get(handler, path, self.objects[path])
 
-    def _get(self, handler, body):
-        etag = f'"{etag_of(body)}"'
+    def _etag(self, path, body):
+        """Hash each version of an object once, not once per range."""
+        known, etag = self._etags.get(path, (None, None))
+        if known is not body:
+            etag = etag_of(body)
+            self._etags[path] = body, etag
+        return etag
+
+    def _get(self, handler, path, body):
+        etag = f'"{self._etag(path, body)}"'
         if handler.headers.get("If-Match", etag) != etag:
             return error(handler, 412, "PreconditionFailed")
         wanted = re.fullmatch(r"bytes=(\d+)-(\d+)", handler.headers.get("Range", ""))

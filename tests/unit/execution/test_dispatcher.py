@@ -1,7 +1,8 @@
 """Rounds with failing invocations: retries, smaller reads, backoff and terminal failures."""
 
 import asyncio
-from dataclasses import replace
+from dataclasses import asdict, replace
+from types import SimpleNamespace
 
 import pytest
 from support.inline_platform import InlinePlatform
@@ -172,19 +173,23 @@ def test_no_progress_while_the_platform_is_busy_ends_the_round(bucket):
 
 def test_running_invocation_is_not_failed_for_no_progress(bucket):
     """This holds however long ago the first invocation was lost."""
-    updates = fill(bucket)
+    updates, steps = fill(bucket), []
+    pauses = SimpleNamespace(**asdict(NO_PAUSES), before=NO_PAUSES.before)
 
     class Slow(InlinePlatform):
         async def invoke(self, task, attempt):
             if attempt == 1:
                 raise Unreachable("the node went away")
-            await asyncio.sleep(4.5)
+            pauses.busy = -300.0  # offsets the function timeout, so no time is left
+            steps.clear()
+            while len(steps) < 5:
+                await asyncio.sleep(0.01)
             return await super().invoke(task, attempt)
 
     often = Timing(ask_again=0.001, longest=0.02)
     round_ = make_round(bucket, wait=False, spec=spec(function_shards=1), timing=often)
-    soon = replace(NO_PAUSES, busy=-300.0 + 3.0)
-    assert run(round_, Slow(bucket.origin), pauses=soon).succeeded
+    platform = Slow(bucket.origin)
+    assert run(round_, platform, pauses=pauses, watch=lambda step, _: steps.append(step)).succeeded
     assert_mean(bucket, updates)
 
 

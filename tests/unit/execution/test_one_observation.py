@@ -449,7 +449,7 @@ class Noting(InlinePlatform):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("runs", [40, soak(200)])
+@pytest.mark.parametrize("runs", [20, soak(200)])
 def test_each_shard_is_invoked_once_despite_races(store, runs):
     """Reconciliations pause after their listing until an invocation ends.
 

@@ -24,7 +24,7 @@ def usd(work, memory_mib, shards, rates):
 
 @pytest.mark.parametrize("method", ["FedAvg", "FedMedian", "FedAdam", "Krum"])
 @pytest.mark.parametrize(
-    "megabytes", [45, 537, *(pytest.param(size, marks=pytest.mark.soak) for size in (3100, 15_000))]
+    "megabytes", [45, *(pytest.param(size, marks=pytest.mark.soak) for size in (537, 3100, 15_000))]
 )
 def test_cost_aware_sizing_is_no_more_expensive(megabytes, method):
     ratios = []

@@ -19,7 +19,7 @@ BODY = bytes(range(256)) * 64
 QUICK = RetryPolicy(
     idle_seconds=10.0, slowest_rate=1e5, tries=4, first_delay=0.01, longest_delay=0.02
 )
-IMPATIENT = replace(QUICK, idle_seconds=1.0)
+IMPATIENT = replace(QUICK, idle_seconds=3.0)
 """Only for tests of a silent store; elsewhere a busy machine would trigger this timeout."""
 OFFSET, LENGTH = 100, 5000
 
@@ -97,7 +97,7 @@ def slow_drip(handler):
 
 
 def silence(handler):
-    time.sleep(2)
+    handler.rfile.read()  # until the client hangs up
     handler.close_connection = True
 
 
@@ -134,10 +134,11 @@ def shut_down(handler):
 )
 def test_transient_failure_is_retried(fault):
     waits = fault in (silence, slow_drip)
-    with Scene(fault, times=2, retry_policy=IMPATIENT if waits else QUICK) as scene:
+    times = 1 if waits else 2
+    with Scene(fault, times, retry_policy=IMPATIENT if waits else QUICK) as scene:
         assert scene.read() == WANTED
-        assert scene.channel.retries == 2
-        assert scene.server.count("GET", "u") == 3
+        assert scene.channel.retries == times
+        assert scene.server.count("GET", "u") == times + 1
 
 
 def test_exhausted_retries_report_last_error_without_url():

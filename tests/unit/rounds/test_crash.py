@@ -62,9 +62,17 @@ def operations_of_a_round(exclude):
         return process.operations
 
 
-@pytest.mark.parametrize("moment", ["before", "after"])
-@pytest.mark.parametrize(("exclude", "stride"), [(False, 1), (True, 5), soak(True, 1)])
-def test_crash_at_every_operation(exclude, stride, moment):
+@pytest.mark.parametrize(
+    ("exclude", "moment", "stride"),
+    [
+        (False, "after", 1),
+        (True, "before", 5),
+        soak(False, "before", 1),
+        soak(True, "before", 1),
+        soak(True, "after", 1),
+    ],
+)
+def test_crash_at_every_operation(exclude, moment, stride):
     count = len(operations_of_a_round(exclude))
     assert count > 30
     crashed, points = 0, range(0, count, stride)
@@ -86,12 +94,16 @@ def test_crash_at_every_operation(exclude, stride, moment):
 
 
 @pytest.mark.parametrize(
-    "uids", [("uid-1", "uid-1"), ("uid-1", "uid-2")], ids=["same round", "two rounds"]
+    ("exclude", "other_uid", "stride"),
+    [
+        (True, "uid-1", 5),
+        (False, "uid-2", 5),
+        *(soak(exclude, uid, 1) for exclude in (False, True) for uid in ("uid-1", "uid-2")),
+    ],
 )
-@pytest.mark.parametrize("exclude", [False, True], ids=["all good", "one to exclude"])
-@sampled(5)
-def test_pause_at_every_operation(exclude, uids, stride):
+def test_pause_at_every_operation(exclude, other_uid, stride):
     """One of two processes pauses at each operation until the other has finished."""
+    uids = ("uid-1", other_uid)
     operations = operations_of_a_round(exclude)
     refused = 0
     for number in range(0, len(operations), stride):
@@ -121,7 +133,7 @@ def test_pause_at_every_operation(exclude, uids, stride):
     assert refused <= 8
 
 
-@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("moment", [soak("before"), "after"])
 @sampled(5)
 def test_crash_while_rerunning_failed_round(moment, stride):
     """A bad update failed the round and was fixed. The second run crashes at each operation."""

@@ -133,7 +133,8 @@ def test_two_processes_share_one_decision(case, stride):
             assert world.result() == expected, context
 
 
-def test_selected_update_deleted_after_crash():
+@sampled(2)
+def test_selected_update_deleted_after_crash(stride):
     """The selection is repeated from the stored distances, if there are any."""
     wanted = clipped("MultiKrum")
     with World() as world, Process(world.store, spec=wanted) as process:
@@ -141,7 +142,7 @@ def test_selected_update_deleted_after_crash():
         expected, changes = world.result(), changes_of(process)
         chosen = document(world.bucket)["participants"][0]["key"]
     left = set()
-    for at in changes:
+    for at in changes[::stride]:
         with World() as world:
             with Process(world.store, at=at, spec=wanted) as first:
                 first.run()

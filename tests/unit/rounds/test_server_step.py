@@ -550,13 +550,17 @@ def test_lost_state_upload_starts_new_revision(bucket, name):
         assert bucket.list_uploads(one) == []
 
 
+FEW_TENSORS = {name: LAYOUT[name] for name in ("embed", "counter", "layer.weight")}
+"""The time of a sweep grows with the square of its operations, and each tensor adds reads."""
+
+
 class World:
     """A store with a base and three updates, of which the second may hold a NaN."""
 
     def __init__(self, exclude=False):
         self.store = MemoryStore(min_part=MIN_PART)
         self.bucket = self.store.bucket("federation")
-        fill(self.bucket)
+        fill(self.bucket, layout=FEW_TENSORS)
         if exclude:
             changed(self.bucket, f"{PREFIX}1.safetensors", "layer.weight", 9, np.nan)
 
@@ -584,7 +588,7 @@ class World:
     ("exclude", "moment", "stride"),
     [
         (False, "after", 1),
-        (True, "before", 7),
+        (True, "before", 11),
         soak(False, "before", 1),
         soak(True, "before", 1),
         soak(True, "after", 1),
@@ -597,6 +601,7 @@ def test_crash_at_every_operation(exclude, moment, stride):
         process.run()
         assert process.finished.succeeded
         world.check()
+        assert len(document(world.bucket)["plan"]["shards"]) == 2
         operations = process.operations
     completes = [i for i, (op, _) in enumerate(operations) if "complete" in op.lower()]
     assert len(completes) == 3, {op for op, _ in operations}

@@ -27,7 +27,7 @@ from support.round_kit import (
     upload,
     upload_checkpoint,
 )
-from support.sweeps import sampled
+from support.sweeps import sampled, soak
 
 from gradsharding.rounds.step import Intent
 from gradsharding.verification.verify import verify
@@ -298,7 +298,7 @@ class World:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("moment", ["before", "after"])
+@pytest.mark.parametrize("moment", [soak("before"), "after"])
 @sampled(7)
 def test_crash_at_every_operation(moment, stride):
     """The crash points include copying the config."""

@@ -204,7 +204,7 @@ def operator(world):
 )
 @pytest.mark.parametrize("history", [0, 2])
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(n, marks=pytest.mark.soak) for n in range(8, 25))]
+    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.soak) for n in range(3, 25))]
 )
 def test_random_walk(policy, history, seed):
     """Two operators restart at random, while rounds fail or are deleted."""

@@ -23,7 +23,7 @@ class Stored:
 
 @pytest.mark.parametrize("policy", ["Stop", "Skip"])
 @pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.soak) for n in range(4, 15))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 15))]
 )
 def test_random_walk(policy, seed):
     """Two coordinators run a series and crash at random, and some rounds fail."""

@@ -1,7 +1,7 @@
-import gc
 from dataclasses import replace
 
 import pytest
+from support.garbage import collected
 from support.operators import FAST, World
 
 
@@ -13,12 +13,7 @@ def eager(world):
 
 @pytest.fixture
 def world(monkeypatch, tmp_path):
-    gc.freeze()  # limits the collection below to this test's objects, which is much faster
-    try:
+    with collected():
         world = World(monkeypatch, tmp_path)
         yield world
         world.close()
-        # Surface unclosed resources and dead tasks here rather than in a later test.
-        gc.collect()
-    finally:
-        gc.unfreeze()

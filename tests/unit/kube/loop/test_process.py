@@ -14,6 +14,7 @@ import pytest
 from support.kubernetes_mock import LIMIT
 from support.ports import reserve_ports
 from support.soak_cases import soak_except
+from support.sweeps import soak
 
 pytestmark = pytest.mark.slow
 
@@ -110,8 +111,8 @@ def start(*arguments, **environment):
 @pytest.mark.parametrize(
     ("environment", "variable"),
     [
-        pytest.param({}, "GRADSHARDING_REDUCER_IMAGE", marks=pytest.mark.soak),
-        ({"GRADSHARDING_REDUCER_IMAGE": "i", "GRADSHARDING_PORT": "http"}, "GRADSHARDING_PORT"),
+        soak({}, "GRADSHARDING_REDUCER_IMAGE"),
+        soak({"GRADSHARDING_REDUCER_IMAGE": "i", "GRADSHARDING_PORT": "http"}, "GRADSHARDING_PORT"),
         ({"GRADSHARDING_REDUCER_IMAGE": "i", "KUBECONFIG": "/nowhere"}, "KUBECONFIG"),
     ],
 )

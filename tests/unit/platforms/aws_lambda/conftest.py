@@ -2,8 +2,10 @@
 
 import sys
 import zipfile
+from functools import cache
 
 import pytest
+from botocore import loaders
 
 from gradsharding.platforms.aws_lambda.package import Target, build
 
@@ -12,6 +14,15 @@ from gradsharding.platforms.aws_lambda.package import Target, build
 def no_instance_metadata(monkeypatch):
     """Keep boto3 from querying the instance metadata service when it finds no credentials."""
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+
+
+shared_loader = cache(loaders.create_loader)
+
+
+@pytest.fixture(autouse=True)
+def service_models_loaded_once(monkeypatch):
+    """Share botocore's parsed service models, which every new session would otherwise load."""
+    monkeypatch.setattr("botocore.session.create_loader", shared_loader)
 
 
 @pytest.fixture(scope="session")

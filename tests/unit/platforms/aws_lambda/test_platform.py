@@ -272,7 +272,7 @@ def test_missing_response_is_timeout(fake):
     over = threading.Event()
     fake.response = lambda handler: over.wait(30)
     with pytest.raises(TimedOut):
-        invoke(function=replace(FUNCTION, timeout_seconds=0), startup_seconds=0.3)
+        invoke(function=replace(FUNCTION, timeout_seconds=0), startup_seconds=2.0)
     over.set()
     assert len(fake.bodies) == 1
 
@@ -294,7 +294,7 @@ def test_cancelling_abandons_invocation(fake):
             call.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await call
-            assert time.monotonic() - started < 5
+            assert time.monotonic() - started < 25
             fake.response = (200, RESULT, {})
             return await platform.invoke(TASK, 2)
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import hashlib
 import itertools
 import os
@@ -16,7 +15,9 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from support.garbage import collected
 from support.memory_store import MemoryStore
+from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.memory import MIB, Sizing, lower, predict_peak
@@ -178,10 +179,10 @@ async def until(condition):
 @pytest.fixture(autouse=True)
 def nothing_left_behind():
     before = children()
-    yield
+    with collected():  # an unclosed transport would warn, which is an error
+        yield
     assert children() == before  # neither a process nor a zombie; the tests' own S3 server may run
     assert [cgroup for folder in my_folders() for cgroup in folder.glob("*/")] == []
-    gc.collect()  # an unclosed transport would warn, which is an error
 
 
 def test_this_machine_enforces_a_cap(enforced):
@@ -267,10 +268,11 @@ def test_part_larger_than_cap_is_out_of_memory(kind):
     ("name", "memory_mib", "sources"),
     [
         ("FedMedian", 96, 20),
-        pytest.param("FedMedian", 128, 100, marks=pytest.mark.soak),
-        pytest.param("FedMedian", 96, 300, marks=pytest.mark.soak),
-        pytest.param("FedTrimmedAvg", 96, 20, marks=pytest.mark.soak),
-        ("FedTrimmedAvg", 96, 300),
+        ("FedTrimmedAvg", 96, 60),
+        soak("FedMedian", 128, 100),
+        soak("FedMedian", 96, 300),
+        soak("FedTrimmedAvg", 96, 20),
+        soak("FedTrimmedAvg", 96, 300),
     ],
 )
 def test_gathering_method_matches_predicted_memory(kind, name, memory_mib, sources):

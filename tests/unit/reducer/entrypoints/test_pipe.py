@@ -15,7 +15,7 @@ from support.reducer.object_server import ObjectServer, error
 from support.reducer.processes import environment, run_main
 from support.reducer.shards import make_shard
 
-from gradsharding_reducer.task import Outcome, ReduceResult, Tuning
+from gradsharding_reducer.task import Extent, Outcome, ReduceResult, Run, Tuning
 from gradsharding_reducer.task.record_checksum import with_checksum
 
 
@@ -93,8 +93,15 @@ def test_without_allowed_origins_everything_is_denied(shard):
 
 @pytest.mark.slow
 def test_insufficient_memory_exits_with_12(server):
-    shard = make_shard(server, [("F32", 30_000_000)], [1], part_bytes=2**40)
-    task = replace(shard.task, tuning=Tuning(64 << 20, 4))
+    """The reducer allocates its buffers before it reads, so the stored update can be short."""
+    small, size = make_shard(server, [("F32", 10)], [1], part_bytes=2**40).task, 120_000_000
+    task = replace(
+        small,
+        sources=(replace(small.sources[0], extents=(Extent(0, size, 0, 0),)),),
+        runs=(Run("F32", 0, size),),
+        parts=(replace(small.parts[0], end=size),),
+        tuning=Tuning(64 << 20, 4),
+    )
     cap = lambda: resource.setrlimit(resource.RLIMIT_DATA, (128 << 20, 128 << 20))  # noqa: E731
     done = run_main(task.to_json(), environment(server), preexec_fn=cap)
     assert done.returncode == 12
