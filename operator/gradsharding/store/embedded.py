@@ -78,7 +78,7 @@ class EmbeddedStore:
         wait_seconds: float = 60.0,
         program: Path | None = None,
     ) -> Self:
-        """Start a server and wait until it accepts writes, which takes 3 to 10 seconds.
+        """Start a server and wait until it accepts writes, which takes a few seconds.
 
         It listens on 127.0.0.1 only, and exits with this process, even if that is killed.
 

@@ -96,6 +96,9 @@ def command(weed: Path, directory: Path, ports: Ports) -> list[str]:
         str(weed), "-logtostderr=true", "server", f"-dir={data}", f"-ip={HOST}", f"-ip.bind={HOST}",
         f"-master.port={ports.master}", "-master.telemetry=false", "-master.volumePreallocate=false",
         f"-master.volumeSizeLimitMB={_VOLUME_MB}",
+        # Without an election, the master is ready for the volume server's first heartbeat. The next
+        # one would come 5 s later.
+        "-master.peers=none",
         f"-volume.port={ports.volume}", f"-volume.max={_VOLUMES}", "-volume.preStopSeconds=0",
         "-filer", f"-filer.port={ports.filer}",
         "-s3", f"-s3.port={ports.s3}", f"-s3.port.grpc={ports.s3_grpc}", f"-s3.config={directory / 's3.json'}",
