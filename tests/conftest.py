@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
+import ssl
 
 import pytest
 from hypothesis import settings
 
 # boto3 would otherwise query the instance metadata service when a test has no credentials.
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+# Otherwise every process that imports NumPy starts threads that spin.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# The system's bundle is trusted anyway, and every client would parse it twice, even for plain HTTP.
+if os.environ.get("AWS_CA_BUNDLE", "") == ssl.get_default_verify_paths().cafile:
+    del os.environ["AWS_CA_BUNDLE"]
 
 
 def pytest_addoption(parser):
@@ -22,7 +28,7 @@ def pytest_addoption(parser):
 
 @pytest.fixture(scope="session")
 def seaweedfs(tmp_path_factory):
-    """A real S3 server (3 to 10 s to start). Tests share it through ``xdist_group("seaweedfs")``."""
+    """A real S3 server, shared by the tests of one worker."""
     from gradsharding.store.embedded import EmbeddedStore
 
     with EmbeddedStore.start(tmp_path_factory.mktemp("seaweedfs")) as store:
@@ -40,13 +46,18 @@ def aws_s3(seaweedfs):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Mark tests that use a real S3 server, so that ``make quick`` skips them."""
+    """Mark tests that use a real S3 server, so that ``make quick`` skips them.
+
+    Each file's server tests run on one worker, which sets up their module's fixtures once.
+    """
     for item in items:
         params = item.callspec.params.values() if hasattr(item, "callspec") else ()
         if "seaweedfs" in item.fixturenames or any(
             isinstance(one, str) and one == "seaweedfs" for one in params
         ):
             item.add_marker(pytest.mark.server)
+        if item.get_closest_marker("server") and not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
 
 
 # No deadlines, because timing is noisy. Examples are fixed in CI and random elsewhere, to find

@@ -16,7 +16,7 @@ from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.rounds.reconcile import Round
 from gradsharding.verification.verify import verify
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("seaweedfs"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")

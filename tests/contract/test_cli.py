@@ -1,5 +1,6 @@
 """The CLI in real subprocesses, with SeaweedFS and memory-capped local reducers."""
 
+import io
 import json
 import os
 import signal
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import time
 import uuid
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import numpy as np
@@ -14,10 +16,9 @@ import pytest
 import safetensors.numpy
 from support.round_kit import mean
 
+from gradsharding.cli import main
 from gradsharding.store.credentials import static
 from gradsharding.store.s3 import S3Bucket
-
-pytestmark = [pytest.mark.xdist_group("seaweedfs")]
 
 MAIN = """
 import signal, sys
@@ -85,12 +86,23 @@ class Desk:
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=self.environment(**more), text=True,
         )  # fmt: skip
 
-    def run(self, *arguments, timeout=50, **more):
+    def run(self, *arguments, timeout=120, **more):
         command = [sys.executable, "-c", MAIN + RUN, *arguments]
         done = subprocess.run(
             command, capture_output=True, env=self.environment(**more), text=True, timeout=timeout
         )
         return done.returncode, done.stdout, done.stderr
+
+    def call(self, *arguments, **more):
+        """Run a command like ``run``, but in this process, which saves a second of imports."""
+        with (
+            pytest.MonkeyPatch.context() as patch,
+            redirect_stdout(io.StringIO()) as out,
+            redirect_stderr(io.StringIO()) as err,
+        ):
+            for name, value in self.environment(**more).items() - os.environ.items():
+                patch.setenv(name, value)
+            return main(arguments), out.getvalue(), err.getvalue()
 
 
 def values(seed):
@@ -131,22 +143,22 @@ def test_round_end_to_end(desk):
     for name, expected in mean(desk.updates).items():
         assert output[name].tobytes() == expected.tobytes(), name
 
-    status, out, err = desk.run("run", str(desk.file))
+    status, out, err = desk.call("run", str(desk.file))
     assert status == 0, err
     assert "AlreadyCommitted" in out
     assert f"{desk.name}/model.safetensors" in out
 
-    status, out, err = desk.run("verify", str(desk.file))
+    status, out, err = desk.call("verify", str(desk.file))
     assert status == 0, err
     body = bytearray(desk.bucket.get("model.safetensors"))
     body[-1_000_000] ^= 0x40
     desk.bucket.put("model.safetensors", bytes(body))
-    status, _, err = desk.run("verify", str(desk.file))
+    status, _, err = desk.call("verify", str(desk.file))
     assert status == 3
     assert "'weight' at [" in err
 
     desk.upload(1, values(9), 11)
-    status, _, err = desk.run("run", str(desk.file))
+    status, _, err = desk.call("run", str(desk.file))
     assert status == 3
     assert "OutputExists" in err
 
@@ -156,7 +168,7 @@ def test_wrong_credentials_are_rejected(desk):
     assert status == 4
     assert err.startswith("error: ")
     assert "SignatureDoesNotMatch" in err
-    status, _, err = desk.run("plan", str(desk.file), AWS_ACCESS_KEY_ID="NOBODY")
+    status, _, err = desk.call("plan", str(desk.file), AWS_ACCESS_KEY_ID="NOBODY")
     assert status == 4
 
 
@@ -177,7 +189,7 @@ def children(pid):
 
 def stuck(pid, count=2):
     """Wait until ``count`` children ignore SIGTERM, and return them."""
-    deadline = time.monotonic() + 40
+    deadline = time.monotonic() + 120
     while True:
         started = children(pid)
         found = [child for child in started if ignores(child, signal.SIGTERM)]
@@ -204,7 +216,7 @@ def test_round_resumes_after_interrupt_while_reducing(desk, number):
         wait_for_line(process.stderr, "averaging 3 updates")
         reducers = stuck(process.pid)
         process.send_signal(number)
-        out, err = process.communicate(timeout=40)
+        out, err = process.communicate(timeout=120)
     assert process.returncode == 130
     assert json.loads(out)["reason"] == "Interrupted"
     assert err.splitlines()[-1].startswith("interrupted: run ")
@@ -217,7 +229,7 @@ def test_round_resumes_after_interrupt_while_reducing(desk, number):
     ]
     assert len(desk.bucket.list_uploads("model.safetensors")) == 1
 
-    status, out, err = desk.run("run", str(desk.file), "--no-wait", "--json")
+    status, out, err = desk.call("run", str(desk.file), "--no-wait", "--json")
     assert status == 0, err
     assert json.loads(out)["plan"]["revision"] == 1
     manifest = json.loads(desk.bucket.get("model.safetensors.manifest.json"))
@@ -231,7 +243,7 @@ def test_interrupted_while_collecting(desk):
     with desk.start("run", str(desk.file)) as process:
         wait_for_line(process.stderr, "3 of at least 2")
         process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=40)
+        _, err = process.communicate(timeout=120)
     assert process.returncode == 130
     assert err.splitlines()[-1].startswith("interrupted: run ")
     assert list(desk.bucket.list("model.safetensors")) == []
@@ -244,7 +256,7 @@ def test_second_interrupt_exits_immediately(desk):
         process.send_signal(signal.SIGINT)
         wait_for_line(process.stderr, "Ctrl-C again")
         process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=40)
+        _, err = process.communicate(timeout=120)
     assert process.returncode == 130
     assert err == ""
 
@@ -287,7 +299,7 @@ def test_store_serves_until_signal(tmp_path, number, as_json):
         started = children(process.pid)
         assert started
         process.send_signal(number)
-        out, err = process.communicate(timeout=40)
+        out, err = process.communicate(timeout=120)
     assert (process.returncode, out) == (0, "")
     assert "Traceback" not in err
     assert not [pid for pid in started if Path(f"/proc/{pid}").exists()]
@@ -306,6 +318,6 @@ def test_store_rejects_port_in_use(seaweedfs, tmp_path):
         port,
         "--json",
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=50)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert (done.returncode, json.loads(done.stdout)["reason"]) == (4, "StoreRefused")
     assert "--port" in done.stderr

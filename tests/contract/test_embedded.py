@@ -22,7 +22,7 @@ from gradsharding.store.credentials import static
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.store.s3 import S3Bucket
 
-pytestmark = [pytest.mark.server, pytest.mark.xdist_group("seaweedfs")]
+pytestmark = pytest.mark.server
 
 STARTER = """
 import json, sys, time

@@ -8,16 +8,19 @@ import pytest
 import safetensors.numpy
 from contract.test_cli import Desk
 from contract.test_series import federation, write
-from support.strict_s3 import AWS, AWS_KMS, CEPH, PROFILES, R2, StrictStore
+from support.strict_s3 import AWS, AWS_KMS, CEPH, PROFILES, R2, Profile, StrictStore
+from support.strict_s3.profiles import WriteRateLimit
 
 from gradsharding.client import Federation, load
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("seaweedfs")]
+pytestmark = pytest.mark.slow
 
 ELEMENTS = 4_300_000
 """17 MB: updates, models and optimizer state are all multipart uploads."""
 STEPS = {"keys": (0.5, 10), "urls": (-0.25, 30)}
 """For each client, the amount that it adds per round number, and its number of examples."""
+BRIEF_R2 = Profile("brief-r2", lambda: [*R2.rules()[:-1], WriteRateLimit(seconds=0.1)])
+"""R2 with a write rate limit that one retry outlasts, because doctor rewrites dozens of keys."""
 
 
 @pytest.fixture
@@ -67,7 +70,7 @@ def test_fedadam_series_succeeds(desk):
     template["updates"] |= {"minCount": 2, "maxCount": 2}
     template["function"]["shards"] = 3
     file.write_text(json.dumps(series))
-    status, _, err = desk.run(
+    status, _, err = desk.call(
         "upload-urls", str(file), "urls", "--dir", str(desk.folder), "--up-to", "100MiB"
     )
     assert status == 0, err
@@ -75,7 +78,7 @@ def test_fedadam_series_succeeds(desk):
 
     with ThreadPoolExecutor() as pool:
         training = [pool.submit(train, one, name, desk.folder) for name, one in clients.items()]
-        status, out, err = desk.run("run", str(file), "--json", timeout=200)
+        status, out, err = desk.call("run", str(file), "--json")
         assert status == 0, err
         for client in training:
             client.result()
@@ -94,13 +97,14 @@ def test_fedadam_series_succeeds(desk):
         pytest.param(AWS, [], marks=pytest.mark.soak),
         (AWS_KMS, ["etag-is-md5"]),
         pytest.param(CEPH, [], marks=pytest.mark.soak),
-        (R2, ["parts-unequal"]),
+        pytest.param(R2, ["parts-unequal"], marks=pytest.mark.soak),
+        (BRIEF_R2, ["parts-unequal"]),
     ],
-    ids=["aws", "aws-kms", "ceph", "r2"],
+    ids=["aws", "aws-kms", "ceph", "r2", "brief-r2"],
 )
 def test_doctor_accepts_store_that_runs_series(desk, limitations):
     arguments = desk.store.endpoint, "--bucket", desk.name, "--json"
-    status, out, err = desk.run("doctor", *arguments, timeout=200)
+    status, out, err = desk.call("doctor", *arguments)
     assert status == 0, err
     broken = {one["name"]: one for one in json.loads(out)["facts"] if one["result"] == "Broken"}
     assert list(broken) == limitations, broken
@@ -120,7 +124,7 @@ def test_round_with_unequal_parts_fails_at_first_rejection(desk):
     document["spec"]["function"]["shards"] = 4
     desk.file.write_text(json.dumps(document))
 
-    status, out, err = desk.run("run", str(desk.file), "--json", timeout=200)
+    status, out, err = desk.call("run", str(desk.file), "--json")
 
     assert (status, json.loads(out)["reason"]) == (3, "PartsRejected"), err
     assert "equal part sizes" in err

@@ -8,7 +8,7 @@ from contract.test_cli import values
 from support.forward_proxy import CERTIFICATE, forward_proxy
 from support.round_kit import mean
 
-pytestmark = [pytest.mark.xdist_group("seaweedfs"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 PASSWORD = "hunter2"
 

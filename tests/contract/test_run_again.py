@@ -15,7 +15,7 @@ from gradsharding.client import Federation, Store, TooLate
 from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.client.urls import ObjectLocation
 
-pytestmark = [pytest.mark.xdist_group("seaweedfs"), pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 SOON = {"timeout_seconds": 0.1, "poll_seconds": 0.05}
 
@@ -110,9 +110,8 @@ def test_failed_round_succeeds_with_replaced_update(desk, new_client):
     threads = [threading.Thread(target=take_part, args=(client,), daemon=True) for client in sent]
     for thread in threads:
         thread.start()
-    command = desk.start("run", str(file), "--json")
-    out, err = command.communicate(timeout=150)
-    assert command.returncode == 0, err
+    status, out, err = desk.call("run", str(file), "--json")
+    assert status == 0, err
     assert [row["reason"] for row in json.loads(out)["rounds"]] == ["InvalidUpdate", "Succeeded"]
     for thread in threads:
         thread.join(60)

@@ -17,7 +17,7 @@ from gradsharding.client import Federation, Store, TooLate, load
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.verification.verify import verify
 
-pytestmark = [pytest.mark.xdist_group("seaweedfs"), pytest.mark.timeout(180)]
+pytestmark = pytest.mark.timeout(180)
 
 POINTER = "digits/latest.json"
 TRAINER = """
@@ -97,7 +97,7 @@ def test_clients_follow_interrupted_series(desk):
     trainer = desk.folder / "train.py"
     trainer.write_text(TRAINER)
     urls, train = desk.folder / "urls", f"{sys.executable} {trainer}"
-    status, _, err = desk.run(
+    status, _, err = desk.call(
         "upload-urls", str(file), "hospital-2", "hospital-4", "--dir", str(urls), "--up-to", "1GiB"
     )
     assert status == 0, err
@@ -128,7 +128,7 @@ def test_clients_follow_interrupted_series(desk):
     first.terminate()  # somewhere in the second round
     first.communicate(timeout=60)
     assert first.returncode == 130
-    status, out, err = desk.run("run", str(file), "--json")
+    status, out, err = desk.call("run", str(file), "--json")
     assert status == 0, err
     result = json.loads(out)
     assert [row["round"] for row in result["rounds"]][-1] == 3
@@ -210,7 +210,7 @@ def test_restarted_client_finds_its_npy_update(desk):
 
 
 def join(desk, command):
-    return desk.run(
+    return desk.call(
         "join", f"s3://{desk.name}/{POINTER}", "--client", "c", "--dir", str(desk.folder),
         "--exec", command, "--endpoint", desk.store.endpoint,
     )  # fmt: skip

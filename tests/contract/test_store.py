@@ -31,7 +31,6 @@ from gradsharding.store.preflight import preflight
 from gradsharding.store.retry import COORDINATOR_POLICY, RetryPolicy
 from gradsharding.store.s3 import S3Bucket
 
-SEAWEEDFS = pytest.mark.xdist_group("seaweedfs")
 ENDPOINT = os.environ.get("S3_CONTRACT_ENDPOINT")
 
 
@@ -89,7 +88,7 @@ def s3_store(kind, endpoint, credentials, name):
     return Store(kind, connect, name, minio, client)
 
 
-KINDS = ["memory", "memory, SeaweedFS's dialect", pytest.param("seaweedfs", marks=SEAWEEDFS)]
+KINDS = ["memory", "memory, SeaweedFS's dialect", "seaweedfs"]
 if ENDPOINT:
     KINDS.append("external")
 
@@ -205,7 +204,6 @@ def test_response_with_too_many_headers_is_rejected(store, request):
     store.bucket().delete([key])
 
 
-@SEAWEEDFS
 class TestInvalidCredentials:
     """Errors from a real server name the cause and reveal no secrets."""
 

@@ -17,8 +17,6 @@ from support.strict_s3 import AWS, AWS_KMS, CEPH, LENIENT, R2, Fault, Request, S
 from support.strict_s3.messages import Response, element
 from support.strict_s3.profiles import WriteRateLimit
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 MIN_PART = 5 << 20
 ENCRYPTION = "x-amz-server-side-encryption"
 

@@ -12,7 +12,7 @@ from gradsharding.store.checks import FACTS, Result, examine
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.store.seaweedfs import find_weed
 
-pytestmark = [pytest.mark.server, pytest.mark.xdist_group("seaweedfs")]
+pytestmark = pytest.mark.server
 DOMAIN = "s3.test"
 
 

@@ -99,7 +99,6 @@ def test_mask_differs_between_rounds():
 
 
 @pytest.mark.server
-@pytest.mark.xdist_group("seaweedfs")
 @pytest.mark.timeout(180)
 def test_example_prints_documented_result():
     program = [sys.executable, Path(masking.__file__).with_name("hospitals.py")]

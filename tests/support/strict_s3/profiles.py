@@ -174,8 +174,8 @@ class WriteRateLimit:
     Source: Cloudflare R2 documentation, "Limits" and "Error codes" (10058).
     """
 
-    def __init__(self, clock=time.monotonic):
-        self._clock = clock
+    def __init__(self, clock=time.monotonic, seconds=1.0):
+        self._clock, self._seconds = clock, seconds
         self._free_at = {}
         self._lock = threading.Lock()
 
@@ -191,7 +191,7 @@ class WriteRateLimit:
         free_at = started
         try:
             response = forward(request)
-            free_at += 1 if response.succeeded else 0
+            free_at += self._seconds if response.succeeded else 0
             return response
         finally:
             self._free_at[name] = free_at

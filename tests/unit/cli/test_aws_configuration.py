@@ -17,8 +17,6 @@ from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.frameworks.place import Place
 from gradsharding.sdk.connections import open_buckets
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 
 @pytest.fixture(autouse=True)
 def aws_files(monkeypatch, tmp_path):

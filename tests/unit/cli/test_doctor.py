@@ -139,7 +139,6 @@ def test_invalid_usage_is_rejected(command, line, keyword):
 
 
 @pytest.mark.soak  # test_aws_configuration.py also runs doctor on this store.
-@pytest.mark.xdist_group("seaweedfs")
 def test_embedded_store_passes(seaweedfs, capsys, monkeypatch):
     from gradsharding.cli import main
 

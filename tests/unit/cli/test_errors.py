@@ -13,8 +13,6 @@ from support.scripted_server import Reply, serving
 from unit.cli.error_scenarios import page
 from unit.cli.error_scenarios.harness import OUTPUT, Harness
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 BUCKET = "error-scenarios"
 VARIABLE_TEXT = [
     (r"https?://127\.0\.0\.1:\d+", "…"),

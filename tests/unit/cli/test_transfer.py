@@ -11,8 +11,6 @@ import pytest
 import safetensors.numpy
 from support.round_kit import checkpoint, tensors
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 
 @pytest.fixture
 def bucket(seaweedfs, monkeypatch):

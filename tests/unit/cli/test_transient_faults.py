@@ -1,7 +1,8 @@
-"""A round succeeds when any one of its requests loses its response or gets a 503."""
+"""A round succeeds when its requests lose their response or get a 503."""
 
 import json
 import os
+import re
 from functools import partial
 from ipaddress import ip_network
 from itertools import count
@@ -20,8 +21,6 @@ from gradsharding.rounds.timing import Timing
 from gradsharding.sdk import connections
 from gradsharding.store.retry import RetryPolicy
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 HOSTS = ip_network("127.1.0.0/16").hosts()
 MEAN = [3.0] * 9
 SLICES = 3
@@ -36,6 +35,8 @@ OPERATIONS = {
     "UploadPart",
     "CompleteMultipartUpload",
 }
+
+each_fault = pytest.mark.parametrize("fault", [Fault.LOSE_RESPONSE, Fault.UNAVAILABLE])
 
 
 @pytest.fixture(scope="module")
@@ -78,8 +79,29 @@ def run_round(bucket, front, folder):
     return safetensors.numpy.load(bucket.get(output))["w"].tolist()
 
 
+def kind_of(request):
+    """Identify a request by its operation and its key without numbers and random names."""
+    return request.operation, re.sub(r"[0-9a-f]{8,}|\d+", "#", request.key)
+
+
+@each_fault
+def test_round_survives_one_fault_for_each_kind_of_request(bucket, new_front, tmp_path, fault):
+    kinds = set()
+
+    def is_first_of_its_kind(request):
+        is_first = kind_of(request) not in kinds
+        kinds.add(kind_of(request))
+        return is_first
+
+    with new_front() as front:
+        injection = front.inject(fault, is_first_of_its_kind, count=None)
+        assert run_round(bucket, front, tmp_path) == MEAN
+    assert injection.hits == len({kind_of(request) for request in front.requests}) > len(OPERATIONS)
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("first", range(SLICES))
-@pytest.mark.parametrize("fault", [Fault.LOSE_RESPONSE, Fault.UNAVAILABLE])
+@each_fault
 def test_round_survives_one_fault_at_each_request(bucket, new_front, tmp_path, fault, first):
     for position in count(first, SLICES):
         with new_front() as front:

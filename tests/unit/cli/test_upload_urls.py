@@ -11,7 +11,6 @@ import safetensors.numpy
 from support.round_kit import manifest
 from unit.cli.test_series import series
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL")
 
 

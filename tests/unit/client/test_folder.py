@@ -15,7 +15,6 @@ from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats.names import INDEX_NAME
 from gradsharding.rounds.collect import Collector
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 FIRST, FILE = "model-00001-of-00003.safetensors", "model-00002-of-00003.safetensors"
 
 

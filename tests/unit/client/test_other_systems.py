@@ -17,7 +17,6 @@ from support.round_kit import checkpoint, tensors
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.model_files.filesystem import exclusive_lock
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 MIB = 1 << 20
 BUCKET = "other-systems"
 

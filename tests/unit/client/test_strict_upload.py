@@ -21,7 +21,6 @@ from gradsharding.client.access import MAX_PUT_BYTES
 from gradsharding.client.folder import stored_etag
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 SMALL, TWO_PARTS = 4000, PART + 4000
 TRIES = 3
 QUICK = RetryPolicy(tries=TRIES, pause=0.01)

@@ -93,7 +93,6 @@ def of_store(seaweedfs):
     }
 
 
-@pytest.mark.xdist_group("seaweedfs")
 def test_documented_pytorch_client(seaweedfs, tmp_path):
     bucket = seaweedfs.create_bucket("federation")
     program = tmp_path / "client.py"
@@ -112,7 +111,6 @@ def test_documented_pytorch_client(seaweedfs, tmp_path):
     assert trained["weight"].any()
 
 
-@pytest.mark.xdist_group("seaweedfs")
 def test_transformers_checkpoint_round_trip(seaweedfs, tmp_path):
     """Inputs and output have several files. The config comes from the first client."""
     bucket = seaweedfs.create_bucket("transformers")
@@ -132,7 +130,6 @@ def test_transformers_checkpoint_round_trip(seaweedfs, tmp_path):
     assert "tensors" in run(program, "load", str(tmp_path), HF_HUB_OFFLINE="1")
 
 
-@pytest.mark.xdist_group("seaweedfs")
 def test_documented_peft_client(seaweedfs, tmp_path):
     """Two clients train adapters of a Hub model, and PEFT loads their mean."""
     bucket, clients = seaweedfs.create_bucket("federation"), ("client-17", "client-18")
@@ -152,7 +149,6 @@ def test_documented_peft_client(seaweedfs, tmp_path):
     run(str(Path(__file__).with_name("adapter_model.py")), *clients, cwd=tmp_path)
 
 
-@pytest.mark.xdist_group("seaweedfs")
 def test_digits_example(tmp_path):
     """Two series of two rounds with ten clients, on a separate store."""
     program = ROOT / "examples/digits_torch/compare.py"

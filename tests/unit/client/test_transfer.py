@@ -31,7 +31,6 @@ from gradsharding.client.receiving import PartialDownload
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.rounds.collect import Collector
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 MIB = 1 << 20
 PART = 5 * MIB
 

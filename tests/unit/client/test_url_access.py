@@ -15,7 +15,6 @@ from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.client.urls import ObjectLocation
 from gradsharding.errors import ResourceError, StoreRefused, UpdateError
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
 SOON = RetryPolicy(tries=3, pause=0.01)
 
 

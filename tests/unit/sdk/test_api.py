@@ -25,8 +25,6 @@ from gradsharding.client import UrlSet
 from gradsharding.errors import ResourceError, RoundFailed, StoreRefused
 from gradsharding.sdk.noise import VARIABLE
 
-pytestmark = pytest.mark.xdist_group("seaweedfs")
-
 KEYS = (f"{PREFIX}0.safetensors", f"{PREFIX}1.safetensors")
 NOISY = {
     "weighting": "Uniform",

@@ -90,7 +90,7 @@ class ChecksFirstAndWritesThen(MemoryBucket):
         if "/one-winner/" not in key:
             return super().put_new(key, body)
         free = self.stat(key) is None
-        self.all_have_looked.wait(10)
+        self.all_have_looked.wait(60)
         if free:
             self.put(key, body)
         return free

@@ -39,7 +39,7 @@ class Racing(MemoryBucket):
 
     def put_new(self, key, body):
         free = self.stat(key) is None
-        self.all_have_looked.wait(10)
+        self.all_have_looked.wait(60)
         if free:
             self.put(key, body)
         return free
@@ -117,7 +117,7 @@ def throttle(bucket, bodies, *, write=False):
             first.set()
             return won
         if write:
-            first.wait(10)
+            first.wait(60)
             bucket.put(key, body)
         raise StoreUnreachable("HTTP 429")
 

@@ -61,7 +61,6 @@ def assert_names_proxy(error: StoreError, origin, tls):
 
 
 @both_schemes
-@pytest.mark.xdist_group("seaweedfs")
 def test_multipart_transfer_through_proxy(proxy, seaweedfs, tls, tmp_path):
     bucket = seaweedfs.create_bucket(f"proxied-{int(tls)}").name
     endpoint = proxy.route(seaweedfs.endpoint, tls=tls)

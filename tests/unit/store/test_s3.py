@@ -43,6 +43,7 @@ def scripted(*responses, headers=None):
 
     class Front(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
+        disable_nagle_algorithm = True
 
         def log_message(self, *args):
             """Silent."""
