@@ -22,13 +22,13 @@ bench-paper: .venv/ready .venv-flower/ready .venv-nvflare/ready  ## Run the pape
 	$(BIN)/python benchmarks/bench_paper.py $(ARGS)
 
 test: .venv/ready  ## Run the tests that need no cluster
-	$(BIN)/pytest -n 2 --dist loadgroup $(ARGS)
+	$(BIN)/pytest -n 4 --dist loadgroup $(ARGS)
 
 quick: .venv/ready  ## Run the fast tests that need no server
-	$(BIN)/pytest -n 2 --dist loadgroup -m "not slow and not soak and not cluster and not server" $(ARGS)
+	$(BIN)/pytest -n 4 --dist loadgroup -m "not slow and not soak and not cluster and not server" $(ARGS)
 
 soak: .venv/ready  ## Run the long and exhaustive tests that `make test` leaves out
-	$(BIN)/pytest -n 2 --dist loadgroup -m "soak and not cluster" $(ARGS)
+	$(BIN)/pytest -n 4 --dist loadgroup -m "soak and not cluster" $(ARGS)
 
 docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .venv-docs/bin/mkdocs serve)
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
