@@ -5,6 +5,8 @@ Each message states what went wrong, where, and how to fix it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from gradsharding.reason import AnyReason, Reason
 
 
@@ -99,3 +101,49 @@ class DeployFailed(GradsShardingError):
     def __init__(self, reason: Reason, message: str) -> None:
         super().__init__(message)
         self.reason = reason
+
+
+class ModelWarning(UserWarning):
+    """An operation succeeded, but the resulting model may not be what the user expects.
+
+    Python functions issue it with ``warnings.warn``. Commands, manifests and the status of a
+    resource report its code and message.
+
+    Args:
+        code: Machine-readable code, such as ``PartialLoad``.
+        message: The cause and the fix.
+    """
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(code, message)
+        self.code = str(code)
+        self.message = message
+
+    def __str__(self) -> str:
+        return self.message
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ModelWarning) and self.to_json() == other.to_json()
+
+    def __hash__(self) -> int:
+        return hash((self.code, self.message))
+
+    def to_json(self) -> dict[str, str]:
+        """Serialize the warning.
+
+        Returns:
+            Its ``code`` and ``message``.
+        """
+        return {"code": self.code, "message": self.message}
+
+    @staticmethod
+    def from_json(row: Mapping[str, str]) -> ModelWarning:
+        """Parse the result of ``to_json``.
+
+        Args:
+            row: The ``code`` and ``message``. The code may come from a later release.
+
+        Returns:
+            The warning.
+        """
+        return ModelWarning(row["code"], row["message"])

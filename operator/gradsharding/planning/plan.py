@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from gradsharding.errors import ModelWarning
 from gradsharding.planning import memory, noise
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.output_header import output_header, output_metadata, padded
@@ -81,6 +82,8 @@ class Plan:
     """Pairwise squared distances, for a method that selects by them. None until measured."""
     split: tuple[OutputFile, ...] = ()
     """The files of a multi-file output, whose index is stored under ``output_key``."""
+    warnings: tuple[ModelWarning, ...] = ()
+    """The warnings of the collection, which cannot be derived from the other fields."""
 
     def to_json(self) -> bytes:
         """Serialize the plan as canonical JSON."""
@@ -129,6 +132,7 @@ class Plan:
                 ),
                 **({} if self.distances is None else {"distances": list(self.distances)}),
                 **({"split": [list(file) for file in self.split]} if self.split else {}),
+                **({"warnings": [w.to_json() for w in self.warnings]} if self.warnings else {}),
             }
         )
 
@@ -178,6 +182,7 @@ class Plan:
                 noise_multiplier=document.get("noise_multiplier"),
                 distances=tuple(map(float, measured)) if measured is not None else None,
                 split=tuple(OutputFile(*file) for file in document.get("split", ())),
+                warnings=tuple(map(ModelWarning.from_json, document.get("warnings", ()))),
             )
             if plan.digest != hashlib.sha256(body).hexdigest():
                 raise ContractError("the stored plan has fields that this build does not support")

@@ -14,7 +14,7 @@ from gradsharding.api.fields import shown
 from gradsharding.api.platforms import declared
 from gradsharding.api.shares import min_participants
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.planning import memory, refusal
 from gradsharding.planning.choice import among, chosen, with_measured
 from gradsharding.planning.equal_parts import with_equal_parts
@@ -47,6 +47,7 @@ def first_plan(
     tuning: Tuning = DEFAULT,
     server: ServerPlan | None = None,
     split: tuple[OutputFile, ...] = (),
+    warnings: Iterable[ModelWarning] = (),
 ) -> Plan:
     """Plan revision 1. Raises RoundFailed if the round exceeds the functions' limits."""
     return _sized(
@@ -75,6 +76,7 @@ def first_plan(
             noise_multiplier=spec.aggregation.noise.multiplier if spec.aggregation.noise else None,
             server=server,
             split=split,
+            warnings=tuple(warnings),
         ),
         spec,
         tuning,

@@ -10,6 +10,7 @@ from gradsharding_reducer.task import Extent
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from gradsharding.errors import ModelWarning
     from gradsharding.formats import UpdateHeader
     from gradsharding.planning.layout import TensorLayout
     from gradsharding.planning.participant import UpdateObject
@@ -70,3 +71,4 @@ class Collected:
     disagreement: Disagreement | None = None
     ignored: Mapping[str, int] = field(default_factory=dict)
     """Number of objects under the prefix that belong to no update, by suffix."""
+    warnings: tuple[ModelWarning, ...] = ()

@@ -60,6 +60,7 @@ def propose(
         tuning=tuning,
         server=server,
         split=split_as(collected.layout, headers, spec.output.key) if spec.output.split else (),
+        warnings=collected.warnings,
     )
 
 

@@ -1,0 +1,20 @@
+"""Codes of warnings: the operation succeeded, but the model may not be what the user expects."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class WarningCode(StrEnum):
+    """The kind of a ``ModelWarning``. docs/reference/warnings.md describes each."""
+
+    STATISTICS_IN_NORMS = "StatisticsInNorms"
+    STATISTICS_NOT_UPDATED = "StatisticsNotUpdated"
+    TENSORS_WITHOUT_NOISE = "TensorsWithoutNoise"
+    LOW_PRECISION_BASE = "LowPrecisionBase"
+    MIXED_CONTENT = "MixedContent"
+    CONFIG_MISMATCH = "ConfigMismatch"
+    MODEL_MISMATCH = "ModelMismatch"
+    TENSORS_LEFT_OUT = "TensorsLeftOut"
+    FILES_LEFT_OUT = "FilesLeftOut"
+    PARTIAL_LOAD = "PartialLoad"
