@@ -214,8 +214,8 @@ def content_of(
 
 def check_update(
     content: Content, key: str, num_examples: int | None, *, weighted: bool
-) -> dict[str, str]:
-    """Validate an update as a round does, and return the user metadata that its object needs.
+) -> tuple[UpdateHeader, dict[str, str]]:
+    """Validate an update as a round does. Returns its header and the metadata of its object.
 
     Raises:
         UpdateError: A round would reject the update, with the same message.
@@ -225,9 +225,8 @@ def check_update(
         raise UpdateError(f"invalid update key {key!r}: it must end with {suffixes()}")
     if (why := incomplete_reason(key)) is not None:
         raise why
-    return weight_metadata(
-        header_of(content, format_, HEADER_LIMIT).metadata, num_examples, weighted=weighted
-    )
+    header = header_of(content, format_, HEADER_LIMIT)
+    return header, weight_metadata(header.metadata, num_examples, weighted=weighted)
 
 
 def header_of(content: Content, format_: Format, limit: int) -> UpdateHeader:

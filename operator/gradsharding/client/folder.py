@@ -25,11 +25,12 @@ from gradsharding.formats.header import check_header_length
 from gradsharding.formats.names import INDEX_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
     from pathlib import Path
 
     from gradsharding.client.access import Access
     from gradsharding.client.sending import Progress
+    from gradsharding.formats import UpdateHeader
 
 WITHDRAWN = b"{}"
 """An index without files. It keeps rounds from mixing old and new files during a replacement."""
@@ -60,6 +61,7 @@ def upload_folder(
     part_bytes: int,
     parallel: int,
     progress: Progress,
+    inspect: Callable[[UpdateHeader], None],
 ) -> Uploaded:
     """Upload the files listed in a folder's index, then the index, into the folder ``key``.
 
@@ -68,7 +70,9 @@ def upload_folder(
     prefix = key.rstrip("/")
     index_key = f"{prefix}/{INDEX_NAME}"
     with ExitStack() as opened:
-        files, metadata = _open_checkpoint(folder, opened, num_examples, weighted=weighted)
+        files, header = _open_checkpoint(folder, opened)
+        metadata = weight_metadata(header.metadata, num_examples, weighted=weighted)
+        inspect(header)
         for name, content in files.items():
             store.cut(f"{prefix}/{name}", content.size, part_bytes)  # raises if a file is too large
         size = sum(content.size for content in files.values())
@@ -124,10 +128,8 @@ def _has_no_index(store: Access, key: str) -> bool:
         return False
 
 
-def _open_checkpoint(
-    folder: Path, opened: ExitStack, num_examples: int | None, *, weighted: bool
-) -> tuple[Mapping[str, Content], dict[str, str]]:
-    """Validate a folder. Returns its files by name, the index last, and the index's metadata.
+def _open_checkpoint(folder: Path, opened: ExitStack) -> tuple[Mapping[str, Content], UpdateHeader]:
+    """Validate a folder. Returns its files by name, the index last, and their joined header.
 
     Raises:
         UpdateError: A round would reject the update, with the same message.
@@ -148,10 +150,7 @@ def _open_checkpoint(
         lambda name, limit: header_of(files[name], safetensors, limit),
         HEADER_LIMIT - index_file.size,
     )
-    in_file = joined(headers, index.metadata).metadata
-    return {**files, INDEX_NAME: index_file}, weight_metadata(
-        in_file, num_examples, weighted=weighted
-    )
+    return {**files, INDEX_NAME: index_file}, joined(headers, index.metadata)
 
 
 def stored_etag(store: Access, key: str) -> str | None:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from gradsharding.client.access import Access
     from gradsharding.client.content import Content
+    from gradsharding.errors import ModelWarning
 
     Progress = Callable[[int, int], object]
 
@@ -32,12 +33,14 @@ class Uploaded:
         bytes: The total size.
         etag: The ETag by which rounds identify the update.
         bytes_sent: Sent by this call: less than ``bytes`` after a resume, 0 if the object existed.
+        warnings: What may be wrong with the update, such as weights that were left out.
     """
 
     key: str
     bytes: int
     etag: str
     bytes_sent: int
+    warnings: tuple[ModelWarning, ...] = ()
 
 
 def send(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,11 +15,17 @@ from gradsharding.client.sending import Uploaded, send
 from gradsharding.errors import UpdateError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
     from gradsharding.client.access import Access
     from gradsharding.client.content import Update
     from gradsharding.client.sending import Progress
+    from gradsharding.errors import ModelWarning
+    from gradsharding.formats import UpdateHeader
 
-__all__ = ["Uploaded", "upload"]
+    Check = Callable[[UpdateHeader], Iterable[ModelWarning] | None]
+
+__all__ = ["Uploaded", "suffix_of", "upload"]
 
 
 def upload(
@@ -32,6 +40,7 @@ def upload(
     part_bytes: int = PART_BYTES,
     parallel: int = 4,
     progress: Progress = lambda _done, _all: None,
+    check: Check | None = None,
 ) -> Uploaded:
     """Validate and upload a model update, resuming if interrupted.
 
@@ -51,9 +60,12 @@ def upload(
         part_bytes: Preferred part size. A URL file specifies its own.
         parallel: Number of parts in flight.
         progress: Callback receiving (bytes_done, total_bytes).
+        check: Callback receiving the update's header before anything is sent. It may raise
+            UpdateError or return warnings.
 
     Returns:
-        The key, size and ETag of the stored update, and the number of bytes sent.
+        The key, size and ETag of the stored update, the number of bytes sent, and any warnings.
+        Those are also issued with ``warnings.warn`` before anything is sent.
 
     Raises:
         UpdateError: A round would reject the update, or it changed during the upload.
@@ -61,6 +73,13 @@ def upload(
             or every attempt was damaged in transit (code ``BadDigest``).
         StoreUnreachable: The store did not respond after retries.
     """
+    found: list[ModelWarning] = []
+
+    def inspect(header: UpdateHeader) -> None:
+        found.extend((check and check(header)) or ())
+        for warning in found:
+            warnings.warn(warning, stacklevel=3)
+
     if not isinstance(update, str | os.PathLike):
         if weighted and num_examples is None:
             raise UpdateError(
@@ -70,7 +89,7 @@ def upload(
     elif Path(update).is_dir() and (alone := single_weights_file(Path(update))):
         update, key = alone, f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
     elif Path(update).is_dir():
-        return upload_folder(
+        done = upload_folder(
             Path(update),
             store,
             key,
@@ -80,10 +99,13 @@ def upload(
             part_bytes=part_bytes,
             parallel=parallel,
             progress=progress,
+            inspect=inspect,
         )
+        return dataclasses.replace(done, warnings=tuple(found))
     with content_of(update, key, num_examples, snapshot=snapshot) as content:
-        metadata = check_update(content, key, num_examples, weighted=weighted)
-        return send(
+        header, metadata = check_update(content, key, num_examples, weighted=weighted)
+        inspect(header)
+        done = send(
             content,
             store,
             key,
@@ -93,3 +115,14 @@ def upload(
             parallel=parallel,
             progress=progress,
         )
+    return dataclasses.replace(done, warnings=tuple(found))
+
+
+def suffix_of(update: Update) -> str:
+    """Return the suffix that follows the client's name in the key; empty for several files."""
+    if isinstance(update, str | os.PathLike):
+        if Path(update).is_dir() and single_weights_file(Path(update)) is None:
+            return ""
+        if Path(update).suffix == ".npy":
+            return ".npy"
+    return ".safetensors"
