@@ -34,6 +34,8 @@ COPY = ROOT / "helm" / "gradsharding" / "files" / "aggregationseries.yaml"
 BEGIN = "# Generated from the round CRD by scripts/series_crd.py. Do not edit."
 END = "# End of the generated template."
 RULES = "x-kubernetes-validations"
+_INHERITED = ("aggregation.base", "aggregation.state", "updates.model")
+"""Fields that the series sets for each round."""
 _BASE_METHODS = ", ".join(
     f"'{name}'" for name, method in sorted(METHODS.items()) if method.needs_base
 )
@@ -51,9 +53,7 @@ def template(crd: Mapping[str, Any]) -> dict[str, Any]:
     schema[RULES] = [
         rule
         for rule in schema[RULES]
-        if not any(
-            word in rule["rule"] for word in ("oldSelf", "aggregation.base", "aggregation.state")
-        )
+        if not any(word in rule["rule"] for word in ("oldSelf", *_INHERITED))
     ] + [
         _forbid("ttlSecondsAfterFinished", USE_HISTORY),
         _forbid("output.split", ONE_FILE),
@@ -70,8 +70,9 @@ def template(crd: Mapping[str, Any]) -> dict[str, Any]:
     aggregation[RULES] = [
         rule for rule in aggregation[RULES] if rule.get("fieldPath") not in (".base", ".state")
     ] + [_forbid("base", INHERITED), _forbid("state", INHERITED)]
-    for name in ("base", "state"):
-        aggregation["properties"][name] = {
+    fields["updates"][RULES].append(_forbid("model", INHERITED))
+    for section, name in (path.split(".") for path in _INHERITED):
+        fields[section]["properties"][name] = {
             "type": "object",
             "description": f"{name} must not be set in a series.",
             "x-kubernetes-preserve-unknown-fields": True,

@@ -75,6 +75,7 @@ class Bad(NamedTuple):
 
 KEY, PREFIX, ENDPOINT = "spec.output.key", "spec.updates.prefix", "spec.store.endpoint"
 LAMBDA = {"spec.function.platform": "Lambda", "spec.function.lambda": {"functionName": "reducer"}}
+MODEL = "spec.updates.model.key"
 FUNCTION_NAME = "spec.function.lambda.functionName"
 ARN = "arn:aws:lambda:eu-central-1:123456789012:function:reducer"
 
@@ -334,6 +335,14 @@ ACCEPTED = [
     Good("share-of-examples", {"spec.aggregation": {"maxWeightShare": 0.2}}),
     Good("tensors", {"spec.updates.tensors": {"include": ["layers.*"], "exclude": ["*.bias"]}}),
     Good("all-tensors-but", {"spec.updates.tensors": {"exclude": ["head.?"]}}),
+    Good("buffers", server(buffers=["*.ema", "x" * 200])),
+    Good("no-buffers", server(buffers=[])),
+    Good("most-buffers", server(buffers=["a"] * 100)),
+    Good("model", {MODEL: "digits/6/model.safetensors"}),
+    Good(
+        "model-in-another-bucket",
+        {"spec.output.bucket": "models", MODEL: "digits/7/updates/m.safetensors"},
+    ),
     Good("tensors-with-a-base", server() | {"spec.updates.tensors": {"exclude": ["head.*"]}}),
     Good("tensors-clipped", clipped() | {"spec.updates.tensors": {"exclude": ["head.*"]}}),
     Good("state", server(state={"prefix": "digits/6/state/"})),
@@ -748,6 +757,23 @@ REJECTED = [
         "too-many-patterns",
         {"spec.updates.tensors": {"include": ["a"] * 101}},
         "spec.updates.tensors.include",
+    ),
+    Bad("buffers-as-text", server(buffers="*.ema"), "spec.aggregation.buffers"),
+    Bad("too-many-buffers", server(buffers=["a"] * 101), "spec.aggregation.buffers"),
+    Bad("model-without-key", {"spec.updates.model": {}}, MODEL, MISSING),
+    Bad("model-suffix", {MODEL: "digits/6/model.pt"}, MODEL, "'.safetensors'"),
+    Bad("model-is-the-output", {MODEL: "digits/7/model.safetensors"}, MODEL, "output.key"),
+    Bad(
+        "model-under-prefix",
+        {MODEL: "digits/7/updates/m.safetensors"},
+        MODEL,
+        "under updates.prefix",
+    ),
+    Bad(
+        "model-with-base",
+        server() | {MODEL: "digits/6/model.safetensors"},
+        "spec.updates.model",
+        "aggregation.base",
     ),
     Bad("nesterov-is-no-number", server("FedAvgM", nesterov=1), "spec.aggregation.nesterov"),
     Bad(

@@ -46,6 +46,8 @@ SERIES_ACCEPTED = [
     Good("deltas", ADAM | {"spec.template.updates.content": "Deltas"}),
     Good("pointer", {"spec.pointer": AT}),
     Good("pointer-of-another-bucket", {"spec.pointer": AT | {"bucket": "pointers", "key": "digits/3/updates/p.json"}}),
+    Good("buffers", ADAM | {"spec.template.aggregation.buffers": ["*.ema"]}),
+    Good("no-buffers", ADAM | {"spec.template.aggregation.buffers": []}),
     Good("model-without-need", {MODEL: "digits/first.safetensors"}),
     Good("model-beside-the-rounds", {MODEL: "digits/model.safetensors"}),
     Good("model-before-the-first-round", {MODEL: "digits/0/model.safetensors"}),
@@ -105,6 +107,12 @@ SERIES_REJECTED = [
         "base",
         ADAM | {"spec.template.aggregation.base": {"key": "m.safetensors"}},
         "spec.template.aggregation.base",
+        "last successful",
+    ),
+    Bad(
+        "updates-model",
+        {"spec.template.updates.model": {"key": "m.safetensors"}},
+        "spec.template.updates.model",
         "last successful",
     ),
     Bad(

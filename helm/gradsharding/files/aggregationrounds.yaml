@@ -190,6 +190,17 @@ spec:
                   message: >-
                     must not be under '<key>.round/': objects under '<key>.round/' are deleted when the round ends
                   fieldPath: .output.statePrefix
+                - rule: "!has(self.updates.model) || !has(self.aggregation.base)"
+                  message: must not be set with aggregation.base, because updates are validated against the base model
+                  fieldPath: .updates.model
+                - rule: "!has(self.updates.model) || self.updates.model.key != self.output.key"
+                  message: must differ from output.key, because outputs are never overwritten
+                  fieldPath: .updates.model.key
+                - rule: >-
+                    !has(self.updates.model) || self.output.bucket != self.updates.bucket
+                    || !self.updates.model.key.startsWith(self.updates.prefix)
+                  message: must not be under updates.prefix, where it would be read as an update
+                  fieldPath: .updates.model.key
               properties:
                 store:
                   type: object
@@ -378,6 +389,31 @@ spec:
                             description: exclude[] is a glob pattern, such as head.*.
                             minLength: 1
                             maxLength: 200
+                    model:
+                      type: object
+                      description: >-
+                        model is the model that clients started from, for a round without aggregation.base. Updates are
+                        validated against it, and its values are not used. A series sets it for its rounds. Unset means
+                        updates are compared only with each other.
+                      required: [key]
+                      properties:
+                        key:
+                          type: string
+                          description: key is the model's object key in the output bucket, ending with .safetensors.
+                          maxLength: 900
+                          x-kubernetes-validations:
+                            - rule: self.endsWith('.safetensors')
+                              message: must end with '.safetensors'
+                            - rule: "!self.startsWith('/')"
+                              message: "must not start with '/': S3 keys are relative to the bucket"
+                            - rule: "!self.contains('//')"
+                              message: must not contain '//'
+                            - rule: "!self.matches(r'(^|/)[.][.]?(/|$)')"
+                              message: must not contain '.' or '..' as a path segment
+                            - rule: "!self.matches(r'\\p{Cc}')"
+                              message: must not contain control characters
+                            - rule: size(bytes(self)) <= 900
+                              message: must be at most 900 bytes of UTF-8
                 aggregation:
                   type: object
                   description: >-
@@ -671,6 +707,18 @@ spec:
                           x-kubernetes-validations:
                             - rule: self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*$')
                               message: must be the lowercase name of a Secret in the same namespace
+                    buffers:
+                      type: array
+                      maxItems: 100
+                      description: >-
+                        buffers lists glob patterns for the normalization statistics, such as BatchNorm's running mean
+                        and variance. They bypass the server optimizer and get the mean. With noise, they are not
+                        updated. An empty list selects none. Unset means the names that PyTorch, Keras and Flax use.
+                      items:
+                        type: string
+                        description: buffers[] is a glob pattern, such as *.running_var.
+                        minLength: 1
+                        maxLength: 200
                     invalidUpdatePolicy:
                       type: string
                       description: >-
@@ -1034,6 +1082,25 @@ spec:
                       type: string
                       description: manifest is the object key of the round's manifest, in the output bucket.
                       maxLength: 1024
+                warnings:
+                  type: array
+                  description: >-
+                    warnings lists reasons why the model may not be what you expect, although the round can succeed. It
+                    is set once the round is planned.
+                  maxItems: 16
+                  items:
+                    type: object
+                    description: warnings[] is one warning.
+                    required: [code, message]
+                    properties:
+                      code:
+                        type: string
+                        description: code is a machine-readable CamelCase code for the kind of warning.
+                        maxLength: 64
+                      message:
+                        type: string
+                        description: message states the cause and the fix.
+                        maxLength: 1024
                 startTime:
                   type: string
                   format: date-time

@@ -385,6 +385,9 @@ spec:
                       - rule: '!has(self.maxCount) || self.maxCount >= self.minCount'
                         message: must be at least minCount
                         fieldPath: .maxCount
+                      - rule: '!has(self.model)'
+                        message: 'must not be set: each round starts from the output of the last successful round'
+                        fieldPath: .model
                       properties:
                         bucket:
                           type: string
@@ -486,6 +489,10 @@ spec:
                                 description: exclude[] is a glob pattern, such as head.*.
                                 minLength: 1
                                 maxLength: 200
+                        model:
+                          type: object
+                          description: model must not be set in a series.
+                          x-kubernetes-preserve-unknown-fields: true
                     aggregation:
                       type: object
                       description: aggregation specifies how updates are combined. Unset means FedAvg weighted by example count.
@@ -719,6 +726,17 @@ spec:
                               x-kubernetes-validations:
                               - rule: self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*$')
                                 message: must be the lowercase name of a Secret in the same namespace
+                        buffers:
+                          type: array
+                          maxItems: 100
+                          description: buffers lists glob patterns for the normalization statistics, such as BatchNorm's running
+                            mean and variance. They bypass the server optimizer and get the mean. With noise, they are not updated.
+                            An empty list selects none. Unset means the names that PyTorch, Keras and Flax use.
+                          items:
+                            type: string
+                            description: buffers[] is a glob pattern, such as *.running_var.
+                            minLength: 1
+                            maxLength: 200
                         invalidUpdatePolicy:
                           type: string
                           description: invalidUpdatePolicy applies when an accepted update contains NaN or infinity, or is changed
@@ -1004,6 +1022,25 @@ spec:
                   format: int32
                   description: skipped counts the failed rounds that were skipped.
                   minimum: 0
+                warnings:
+                  type: array
+                  description: >-
+                    warnings lists reasons why the models may not be what you expect. It holds the latest warning of
+                    each code that the series' rounds have reported.
+                  maxItems: 16
+                  items:
+                    type: object
+                    description: warnings[] is one warning.
+                    required: [code, message]
+                    properties:
+                      code:
+                        type: string
+                        description: code is a machine-readable CamelCase code for the kind of warning.
+                        maxLength: 64
+                      message:
+                        type: string
+                        description: message states the cause and the fix.
+                        maxLength: 1024
                 startTime:
                   type: string
                   format: date-time

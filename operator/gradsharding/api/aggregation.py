@@ -24,6 +24,7 @@ MAX_UPDATES = 10_000
 EXPLICIT = "Explicit"
 WEIGHTINGS = ("NumExamples", "Uniform", EXPLICIT)
 MAX_WEIGHTS = 1_000
+MAX_PATTERNS = 100
 INVALID_UPDATE_POLICIES = ("Exclude", "Fail")
 
 MIN_SHARE = 1 / MAX_UPDATES
@@ -51,6 +52,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
         "state",
         "clipping",
         "noise",
+        "buffers",
     )
     at = spec.section("aggregation", (*common, *possible))
     method = METHODS[at.choice("method", sorted(METHODS), DEFAULT)]
@@ -120,6 +122,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
         state=StateSpec(at.section("state", ("prefix",)).text("prefix", names.PREFIX))
         if at.given("state")
         else None,
+        buffers=at.texts("buffers", names.PATTERN, MAX_PATTERNS) if at.given("buffers") else None,
     )
 
 

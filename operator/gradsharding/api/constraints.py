@@ -47,6 +47,21 @@ def _methods_with_floor(formula: str) -> list[str]:
     ]
 
 
+def check_model(updates: UpdatesSpec, aggregation: AggregationSpec, output: OutputSpec) -> None:
+    """Validate the model that updates are checked against. Raises ResourceError."""
+    if updates.model is None:
+        return
+    if aggregation.base is not None:
+        raise ResourceError(
+            "spec.updates.model must not be set with aggregation.base, because updates are "
+            "validated against the base model"
+        )
+    if updates.model.key == output.key:
+        raise ResourceError(f"spec.updates.model.key {SAME_AS_OUTPUT}")
+    if output.bucket == updates.bucket and updates.model.key.startswith(updates.prefix):
+        raise ResourceError(f"spec.updates.model.key {UNDER_UPDATES}")
+
+
 def check_base_and_state(
     updates: UpdatesSpec, aggregation: AggregationSpec, output: OutputSpec
 ) -> None:

@@ -36,6 +36,13 @@ class TensorsSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class BaseSpec:
+    """The model that the round starts from, in the output bucket."""
+
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
 class UpdatesSpec:
     """The location of the updates and the rules for collecting them.
 
@@ -55,13 +62,11 @@ class UpdatesSpec:
     """
     tensors: TensorsSpec | None = None
     """The tensors to aggregate, or None for all."""
+    model: BaseSpec | None = None
+    """The model that clients started from, for a round without a base.
 
-
-@dataclass(frozen=True, slots=True)
-class BaseSpec:
-    """The model that the round starts from, in the output bucket."""
-
-    key: str
+    Updates are validated against it. It is not part of the spec digest.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +113,11 @@ class AggregationSpec:
     max_weight_share: float | None = None
     clipping: ClippingSpec | None = None
     noise: NoiseSpec | None = None
+    buffers: tuple[str, ...] | None = None
+    """Glob patterns that name the normalization statistics.
+
+    None selects the PyTorch, Keras and Flax names. An empty tuple selects no tensors.
+    """
 
     @property
     def max_norm(self) -> float | None:

@@ -170,6 +170,7 @@ def _check(series: SeriesSpec) -> None:
     for at, name, message in (
         (aggregation, "base", INHERITED),
         (aggregation, "state", INHERITED),
+        (template.section("updates", None), "model", INHERITED),
         (template, "ttlSecondsAfterFinished", USE_HISTORY),
         (template.section("output", None), "split", ONE_FILE),
     ):

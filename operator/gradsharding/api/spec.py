@@ -11,12 +11,13 @@ from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
 from gradsharding.api import validation as names
-from gradsharding.api.aggregation import MAX_UPDATES, check_share, read_aggregation
+from gradsharding.api.aggregation import MAX_PATTERNS, MAX_UPDATES, check_share, read_aggregation
 from gradsharding.api.constraints import (
     ROUND_STORE_IS_DELETED,
     UNDER_UPDATES,
     check_base_and_state,
     check_counts,
+    check_model,
 )
 from gradsharding.api.fields import Fields, join_or
 from gradsharding.api.platforms import DEFAULT as DEFAULT_PLATFORM
@@ -24,6 +25,7 @@ from gradsharding.api.platforms import PLATFORMS, Declaration, in_resources
 from gradsharding.api.resource_yaml import read_document
 from gradsharding.api.sections import (
     AggregationSpec,
+    BaseSpec,
     FunctionSettings,
     LambdaSpec,
     OutputSpec,
@@ -36,9 +38,6 @@ from gradsharding_reducer.task import CONTENTS, MAX_WEIGHT, WEIGHTS, canonical_j
 
 API_VERSION = "gradsharding.dev/v1alpha1"
 KIND = "AggregationRound"
-
-
-MAX_PATTERNS = 100
 
 AS_UPDATES = "AsUpdates"
 """Split the output into the same files as the majority of updates."""
@@ -142,6 +141,7 @@ def parse_round(document: object) -> RoundSpec:
     output = _output(spec, updates)
     check_share(updates, aggregation)
     check_base_and_state(updates, aggregation, output)
+    check_model(updates, aggregation, output)
     check_counts(updates, aggregation)
     return RoundSpec(
         name=name,
@@ -203,6 +203,7 @@ def _updates(spec: Fields) -> UpdatesSpec:
             "maxNumExamples",
             "content",
             "tensors",
+            "model",
         ),
         required=True,
     )
@@ -215,6 +216,9 @@ def _updates(spec: Fields) -> UpdatesSpec:
         max_num_examples=at.integer("maxNumExamples", range(1, MAX_WEIGHT + 1), MAX_WEIGHT),
         content=at.choice("content", CONTENTS, WEIGHTS),
         tensors=_tensors(at) if at.given("tensors") else None,
+        model=BaseSpec(at.section("model", ("key",)).text("key", names.KEY))
+        if at.given("model")
+        else None,
     )
     if updates.max_count is not None and updates.max_count < updates.min_count:
         raise ResourceError(
@@ -333,7 +337,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name
             document.update(value)
-        elif value is not None and value != ():
+        elif value is not None and (value != () or row.name == "buffers"):  # [] is not unset
             first, *rest = row.name.split("_")
             name = _IRREGULAR.get(row.name) or first + "".join(map(str.capitalize, rest))
             if is_dataclass(value):

@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from gradsharding import __version__
+from gradsharding.errors import ModelWarning
 from gradsharding.planning.choice import scores_of
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.plan import Plan
@@ -157,17 +158,19 @@ def manifest(
     config: Sequence[str],
     committed: float,
     price: Price,
+    warnings: Sequence[ModelWarning] = (),
 ) -> bytes:
     """Serialize the commit record: participants, weights, exclusions, execution details and cost.
 
     ``written`` maps output keys to their objects, or to None if deleted. ``config`` names the
-    files copied next to them.
+    files copied next to them. ``warnings`` are those that arose at commit.
     """
     started = min((a.started for a in attempts if a.started), default=committed)
     document = {
         "version": VERSION,
         "outcome": "Succeeded",
         **participation_of(plan),
+        **({"warnings": [one.to_json() for one in warnings]} if warnings else {}),
         "output": {
             "key": plan.output_key,
             "bytes": sum(

@@ -246,6 +246,24 @@ def test_digest_covers_patterns_and_weights():
     assert digests[0] == digests[1] != digests[2]
 
 
+def test_digest_distinguishes_unset_and_empty_buffers():
+    digests = [digest(aggregation={"buffers": value}) for value in (None, [], ["a"], ["b"])]
+    assert len(set(digests)) == 4
+    assert digests[0] == parse_round(MINIMAL).digest()
+
+
+@pytest.mark.parametrize("pattern", ["", "x" * 201, 7], ids=["empty", "long", "number"])
+def test_buffers_rejects_invalid_pattern(pattern):
+    message = error_for(manifest({"spec.aggregation.buffers": ["a", pattern]}))
+    assert message.startswith("spec.aggregation.buffers.1 ")
+
+
+def test_digest_ignores_updates_model():
+    spec = parse_round(manifest({"spec.updates.model": {"key": "m.safetensors"}}))
+    assert spec.updates.model.key == "m.safetensors"
+    assert spec.digest() == parse_round(MINIMAL).digest()
+
+
 def test_digest_ignores_share_notation():
     """kubectl may send 1.0 as 1."""
     shares = [digest(**{"aggregation.maxWeightShare": share}) for share in (1, 1.0)]
