@@ -8,8 +8,15 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats.registry import FORMATS, format_of
 
 INDEX_NAME = "model.safetensors.index.json"
-"""The only index name that makes a folder an update. A folder may hold several variants of a model,
-each with its own index, and a client must not count twice."""
+"""The index name of transformers, and the one that ``upload`` writes."""
+
+_STEMS = ("model", "diffusion_pytorch_model", "adapter_model", "pytorch_model", "consolidated")
+"""How transformers, diffusers, PEFT and Mistral's tools name a model's weights."""
+
+INDEX_NAMES = tuple(f"{stem}.safetensors.index.json" for stem in _STEMS)
+"""The index names that make a folder an update, in order of preference. ``is_index`` also accepts
+their variants, such as ``model.safetensors.index.fp16.json``. A folder is one update, however many
+indexes it has."""
 
 CONFIG_SUFFIXES = (".json", ".txt", ".model", ".jinja")
 """Suffixes of the files that loaders need besides weights: config, tokenizer and chat template.
@@ -19,6 +26,27 @@ _PIECE = re.compile(r"[-_]([0-9]+)[-_]of[-_]([0-9]+)(?:\.[\w-]+)?\.safetensors",
 """Matches the end of ``model-00001-of-00003.safetensors``, with an optional variant (``.fp16``)."""
 
 _ANY_INDEX = INDEX_NAME.removeprefix("model")
+_STEM = f"(?:{'|'.join(_STEMS)})"
+_VARIANT = r"(?:\.[\w-]+)?"
+_INDEX = re.compile(rf"{_STEM}{_VARIANT}\.safetensors{_VARIANT}\.index{_VARIANT}\.json")
+_WEIGHTS = re.compile(rf"{_STEM}{_VARIANT}(?:-0*1-of-0*1{_VARIANT})?\.safetensors")
+
+
+def is_macos_metadata(key: str) -> bool:
+    """Check whether the key names a file in which macOS keeps another file's attributes."""
+    *folders, name = key.split("/")
+    return name.startswith("._") or "__MACOSX" in folders
+
+
+def has_library_name(key: str) -> bool:
+    """Check whether a library chose this name for a model's weights or index, not the client."""
+    return is_index(key) or _WEIGHTS.fullmatch(key.rpartition("/")[2]) is not None
+
+
+def index_preference(key: str) -> tuple[int, str]:
+    """Return a sort key that orders the indexes of a folder: ``INDEX_NAMES``, then variants."""
+    name = key.rpartition("/")[2]
+    return INDEX_NAMES.index(name) if name in INDEX_NAMES else len(INDEX_NAMES), name
 
 
 def is_piece(key: str) -> bool:
@@ -42,17 +70,21 @@ def _file_count(key: str) -> str | None:
 
 
 def is_index(key: str) -> bool:
-    """Check whether the key names the index that makes its folder an update."""
-    return key.rpartition("/")[2] == INDEX_NAME
+    """Check whether the key names an index that makes its folder an update."""
+    return _INDEX.fullmatch(key.rpartition("/")[2]) is not None
 
 
 def is_candidate(key: str) -> bool:
     """Check whether the key may be an update: an index, or a complete file in a known format."""
+    if is_macos_metadata(key):
+        return False
     return is_index(key) or (format_of(key) is not None and not is_piece(key))
 
 
 def incomplete_reason(key: str) -> UpdateError | None:
     """Return the error for a checkpoint file that is not an update by itself, otherwise None."""
+    if is_macos_metadata(key):
+        return None
     if is_piece(key):
         return UpdateError(
             "the file is named like part of a multi-file checkpoint: upload all its files with "
@@ -67,5 +99,7 @@ def incomplete_reason(key: str) -> UpdateError | None:
 
 def name_of(key: str) -> str:
     """Return an update's name: its key without the suffix, or the folder of an index."""
-    suffix = next((one for one in (f"/{INDEX_NAME}", *FORMATS) if key.endswith(one)), "")
+    if is_index(key) and "/" in key:
+        return key.rpartition("/")[0]
+    suffix = next((one for one in FORMATS if key.endswith(one)), "")
     return key.removesuffix(suffix)
