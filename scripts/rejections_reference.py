@@ -12,7 +12,7 @@ CODE = ROOT / "operator" / "gradsharding"
 PAGE = ROOT / "docs" / "reference" / "rejections.md"
 
 SECTIONS = {
-    "Differences from the other updates or the base": ["planning/differences.py", "planning/vote.py", "planning/selection.py"],
+    "Differences from the other updates or the base": ["formats/differences.py", "planning/vote.py", "formats/selection.py"],
     "Weights": ["formats/num_examples.py", "rounds/compatibility.py"],
     "Any format": ["formats/header.py", "formats/json_text.py", "rounds/headers.py"],
     "Safetensors files": ["formats/safetensors.py"],

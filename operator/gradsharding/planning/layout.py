@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader
+from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
 from gradsharding.formats.num_examples import NUM_EXAMPLES
-from gradsharding.planning.differences import difference
 from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run, canonical_json
 
 if TYPE_CHECKING:

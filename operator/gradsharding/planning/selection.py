@@ -1,71 +1,22 @@
-"""Select the tensors that a round aggregates, by glob patterns."""
+"""Select the tensors that a round aggregates."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
-from dataclasses import dataclass
-from fnmatch import translate
-from functools import cached_property
 from typing import TYPE_CHECKING
 
-from gradsharding.errors import UpdateError
+from gradsharding.formats.selection import TensorPatterns, check_selected
 
 if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
-    from gradsharding.formats import TensorEntry
 
-NOTHING_SELECTED = "spec.updates.tensors matches no tensor: check its include and exclude patterns"
-NO_DATA_SELECTED = (
-    "spec.updates.tensors selects only empty tensors: "
-    "gather partitioned parameters (ZeRO-3, FSDP) before saving"
-)
+__all__ = ["Selection", "check_selected"]
 
 
-@dataclass(frozen=True)
-class Selection:
-    """The names that match ``include`` (all, if it is empty) and do not match ``exclude``.
-
-    Matching is case-sensitive, and ``*`` also matches dots and slashes.
-    """
-
-    include: Sequence[str] = ()
-    exclude: Sequence[str] = ()
+class Selection(TensorPatterns):
+    """The patterns of a round's ``spec.updates.tensors``."""
 
     @staticmethod
     def asked(spec: RoundSpec) -> Selection | None:
         """Return the spec's selection, or None if the round uses all tensors."""
         tensors = spec.updates.tensors
         return Selection(tensors.include, tensors.exclude) if tensors is not None else None
-
-    def of(self, tensors: tuple[TensorEntry, ...]) -> tuple[TensorEntry, ...]:
-        """Return the selected tensors, preserving their order."""
-        return tuple(tensor for tensor in tensors if self.takes(tensor.name))
-
-    def takes(self, name: str) -> bool:
-        """Check whether the tensor with this name is selected."""
-        included, excluded = self._included, self._excluded
-        return (included is None or included.match(name) is not None) and (
-            excluded is None or excluded.match(name) is None
-        )
-
-    @cached_property
-    def _included(self) -> re.Pattern[str] | None:
-        return _any_of(self.include)
-
-    @cached_property
-    def _excluded(self) -> re.Pattern[str] | None:
-        return _any_of(self.exclude)
-
-
-def check_selected(tensors: tuple[TensorEntry, ...]) -> None:
-    """Raise UpdateError if the selected tensors contain no data."""
-    if not tensors:
-        raise UpdateError(NOTHING_SELECTED)
-    if all(tensor.start == tensor.end for tensor in tensors):
-        raise UpdateError(NO_DATA_SELECTED)
-
-
-def _any_of(patterns: Sequence[str]) -> re.Pattern[str] | None:
-    """Compile all patterns into one expression, since an update may have 10,000 names."""
-    return re.compile("|".join(map(translate, patterns))) if patterns else None

@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from gradsharding.planning.differences import TensorKind, difference
+from gradsharding.formats.differences import TensorKind, difference
 from gradsharding.planning.layout import TensorLayout
 
 if TYPE_CHECKING:

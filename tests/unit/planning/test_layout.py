@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader
-from gradsharding.planning.differences import difference
+from gradsharding.formats.differences import difference
 from gradsharding.planning.layout import (
     METADATA_BYTES,
     Tensor,

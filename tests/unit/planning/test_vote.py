@@ -5,7 +5,7 @@ import re
 import pytest
 
 from gradsharding.formats import TensorEntry, UpdateHeader
-from gradsharding.planning.differences import difference
+from gradsharding.formats.differences import difference
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.vote import Disagreement, canonical_layout
 

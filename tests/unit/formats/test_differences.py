@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from gradsharding.planning.differences import difference
+from gradsharding.formats.differences import difference
 
 W = ("w", "F32", (4, 2))
 V = ("v", "F32", (3,))

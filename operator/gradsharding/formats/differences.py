@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.formats import shown
+from gradsharding.formats.header import shown
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
