@@ -18,3 +18,4 @@ class WarningCode(StrEnum):
     TENSORS_LEFT_OUT = "TensorsLeftOut"
     FILES_LEFT_OUT = "FilesLeftOut"
     PARTIAL_LOAD = "PartialLoad"
+    NAME_COLLISION = "NameCollision"
