@@ -10,6 +10,7 @@ class WarningCode(StrEnum):
 
     STATISTICS_IN_NORMS = "StatisticsInNorms"
     STATISTICS_NOT_UPDATED = "StatisticsNotUpdated"
+    BUFFERS_UNMATCHED = "BuffersUnmatched"
     TENSORS_WITHOUT_NOISE = "TensorsWithoutNoise"
     LOW_PRECISION_BASE = "LowPrecisionBase"
     MIXED_CONTENT = "MixedContent"
