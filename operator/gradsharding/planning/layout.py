@@ -7,24 +7,24 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import TensorEntry, UpdateHeader
+from gradsharding.formats import TensorEntry, UpdateHeader, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
 from gradsharding.formats.num_examples import NUM_EXAMPLES
-from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run, canonical_json
+from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run, canonical_json, has_state
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from gradsharding.planning.selection import Selection
 
-COPIED = "copied"
-"""Marks a tensor in a stored layout as copied from the base."""
+COPIED, STATISTIC, QUANTIZED = "copied", "statistic", "quantized"
+"""The marks of tensors in a stored layout. A tensor has at most one."""
 
 METADATA_BYTES = 64 * 1024
 """Maximum bytes of JSON that the clients' ``__metadata__`` may add to the output's header."""
@@ -50,6 +50,10 @@ class TensorLayout:
     tensors: tuple[Tensor, ...]
     copied: frozenset[str] = frozenset()
     """Names of the tensors that are copied from the base and not required in updates."""
+    statistics: frozenset[str] = frozenset()
+    """Names of the aggregated floating-point tensors that are normalization statistics."""
+    quantized: frozenset[str] = frozenset()
+    """Names of the aggregated tensors that are quantized weights or their state."""
 
     @staticmethod
     def of(kinds: Iterable[tuple[str, str, tuple[int, ...]]]) -> TensorLayout:
@@ -67,6 +71,13 @@ class TensorLayout:
             return self
         others = (tensor.name for tensor in self.tensors if not selection.takes(tensor.name))
         return TensorLayout(self.tensors, frozenset(others))
+
+    def with_roles(self, buffers: Sequence[str] | None = None) -> TensorLayout:
+        """Mark statistics and quantized tensors. ``buffers`` is ``spec.aggregation.buffers``."""
+        packed = tensor_roles.quantized(tensor[:3] for tensor in self.tensors) - self.copied
+        named = tensor_roles.statistics((tensor.name for tensor in self.tensors), buffers)
+        floats = {tensor.name for tensor in self.combined if has_state(tensor.dtype)}
+        return replace(self, statistics=(named & floats) - packed, quantized=packed)
 
     @property
     def whole(self) -> TensorLayout:
@@ -117,9 +128,14 @@ class TensorLayout:
         return tuple(tensor for tensor in self.tensors if tensor.end > tensor.start)
 
     def to_json(self) -> list[list[Any]]:
-        """Serialize each tensor as ``[name, dtype, shape]``, followed by ``COPIED`` if it is."""
+        """Serialize each tensor as ``[name, dtype, shape]``, followed by its mark if it has one."""
+        marks = (
+            dict.fromkeys(self.statistics, STATISTIC)
+            | dict.fromkeys(self.quantized, QUANTIZED)
+            | dict.fromkeys(self.copied, COPIED)
+        )
         return [
-            [name, dtype, list(shape), *([COPIED] if name in self.copied else [])]
+            [name, dtype, list(shape), *([marks[name]] if name in marks else [])]
             for name, dtype, shape, _, _ in self.tensors
         ]
 
@@ -127,29 +143,31 @@ class TensorLayout:
     def read_back(self) -> TensorLayout:
         """This layout in the order a reader parses it: empty tensors at one offset sort by name."""
         tensors = sorted(self.tensors, key=lambda one: (one.start, one.end, one.name))
-        return TensorLayout(tuple(tensors), self.copied)
+        return replace(self, tensors=tuple(tensors))
 
     @staticmethod
     def from_json(document: Any) -> TensorLayout:
         """Parse the result of ``to_json``. Raises ContractError."""
         kinds: list[tuple[str, str, tuple[int, ...]]] = []
-        copied: set[str] = set()
+        marked: dict[str, set[str]] = {COPIED: set(), STATISTIC: set(), QUANTIZED: set()}
         for row in document if isinstance(document, list) else [document]:
             match row:
                 case [str(name), str(dtype), list(shape), *more] if dtype in DTYPES and more in (
                     [],
                     [COPIED],
+                    [STATISTIC],
+                    [QUANTIZED],
                 ):
                     kinds.append((name, dtype, tuple(shape)))
                     if more:
-                        copied.add(name)
+                        marked[more[0]].add(name)
                 case _:
                     raise ContractError(
                         "invalid layout: expected a list of [name, dtype, [dimension, …]] "
                         "with supported dtypes"
                     )
         try:
-            return TensorLayout(TensorLayout.of(kinds).tensors, frozenset(copied))
+            return TensorLayout(TensorLayout.of(kinds).tensors, *map(frozenset, marked.values()))
         except UpdateError as error:
             raise ContractError(f"invalid layout: {error}") from None
 
