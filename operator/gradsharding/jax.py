@@ -7,18 +7,19 @@
     save_update(parameters, "client-17.safetensors", num_examples=812)
 
 Arrays are named by their path, as in ``gradsharding.numpy``: ``{"dense": {"kernel": array}}`` has
-``dense.kernel``. Leaves that are neither arrays nor numbers are ignored.
+``dense.kernel``. Leaves that are neither arrays nor numbers are ignored, with a
+``TensorsLeftOut`` warning if they hold values.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.npy import TENSOR_NAME
-from gradsharding.model_files.writing import CHUNK_BYTES, chosen
-from gradsharding.numpy import arrays_by_name, successors
+from gradsharding.model_files.writing import CHUNK_BYTES
+from gradsharding.numpy import chosen_arrays, successors
 from gradsharding.numpy import save_update as save_arrays
 
 if TYPE_CHECKING:
@@ -33,10 +34,11 @@ def save_update(
     tree: Any,
     path: str | os.PathLike[str],
     *,
-    num_examples: int,
+    num_examples: int | None,
     include: Sequence[str] = ("*",),
     exclude: Sequence[str] = (),
     as_delta: str | os.PathLike[str] | None = None,
+    content: Literal["Weights", "Deltas"] | None = None,
     chunk_bytes: int = CHUNK_BYTES,
 ) -> Path:
     """Write the arrays of a pytree as a ``.safetensors`` update. The file appears atomically.
@@ -44,24 +46,32 @@ def save_update(
     Args:
         tree: The pytree.
         path: The file to write.
-        num_examples: The update's weight.
+        num_examples: The update's weight, or None to omit it.
         include: Glob patterns of the names to write, such as ``*.bias``.
         exclude: Glob patterns of the names to omit.
-        as_delta: A model file. If given, write the difference from it, in each array's dtype and
-            for floating-point arrays only.
+        as_delta: A model file, index or folder. If given, write the difference from it in each
+            array's dtype, and mark the file as deltas. Integer, boolean and quantized arrays are
+            written as plain values.
+        content: Mark the file, so that a round that expects the other kind rejects it.
         chunk_bytes: How much to copy from a device at a time.
 
     Returns:
         The path of the file.
 
     Raises:
-        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` mismatches.
+        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` or
+            ``content`` mismatches.
     """
-    arrays = chosen(arrays_by_name(_leaves(tree)), include, exclude)
+    arrays = chosen_arrays(_leaves(tree), include, exclude)
     for name, array in arrays.items():
         _check(name, array)
     return save_arrays(
-        arrays, path, num_examples=num_examples, as_delta=as_delta, chunk_bytes=chunk_bytes
+        arrays,
+        path,
+        num_examples=num_examples,
+        as_delta=as_delta,
+        content=content,
+        chunk_bytes=chunk_bytes,
     )
 
 
@@ -72,15 +82,18 @@ def load_aggregate(
 
     Args:
         tree: The pytree that provides the structure, dtypes and devices. It is not modified.
-        path: The model file.
-        strict: Require the same names in both. Otherwise unmatched arrays keep their values.
-        as_delta: Add the file's arrays instead of replacing the tree's.
+        path: A model file, an index, or a folder with one of these.
+        strict: Require the same names in both. Otherwise unmatched arrays keep their values,
+            with a ``PartialLoad`` warning.
+        as_delta: Add the file's arrays instead of replacing the tree's. A file that is marked as
+            deltas still replaces integer, boolean and quantized arrays.
 
     Returns:
         The new pytree.
 
     Raises:
-        UpdateError: The file is invalid, or its names or shapes do not match the tree.
+        UpdateError: The file is invalid, its names or shapes do not match the tree, or its mark
+            contradicts ``as_delta``.
     """
     import jax
 

@@ -7,13 +7,14 @@
     save_update(parameters, "client-17.safetensors", num_examples=812)
 
 A tree is an array, a number, or a dict, list or tuple of trees. Arrays are named by their path:
-``{"dense": {"kernel": array}}`` has ``dense.kernel``. Other leaves are ignored.
+``{"dense": {"kernel": array}}`` has ``dense.kernel``. Other leaves are ignored, with a
+``TensorsLeftOut`` warning if they hold values.
 """
 
 from __future__ import annotations
 
 import copy
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 import numpy as np
 
@@ -21,14 +22,17 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.formats.serialize import check_no_mask, safetensors_layout
-from gradsharding.model_files.mapped import load
+from gradsharding.model_files.deltas import added_tensors, content_mark, plan_delta
+from gradsharding.model_files.left_out import holds_values, warn_left_out
+from gradsharding.model_files.locating import locate
+from gradsharding.model_files.mapped import arrays_of
+from gradsharding.model_files.matching import matching_tensors, warn_if_partial
 from gradsharding.model_files.writing import (
     CHUNK_BYTES,
     TensorToWrite,
-    check_base,
     chosen,
     dtype_in_files,
-    matching_tensors,
+    is_entry_chosen,
     pieces,
     write_update,
 )
@@ -49,10 +53,11 @@ def save_update(
     tree: Any,
     path: str | os.PathLike[str],
     *,
-    num_examples: int,
+    num_examples: int | None,
     include: Sequence[str] = ("*",),
     exclude: Sequence[str] = (),
     as_delta: str | os.PathLike[str] | None = None,
+    content: Literal["Weights", "Deltas"] | None = None,
     chunk_bytes: int = CHUNK_BYTES,
 ) -> Path:
     """Write the arrays of a tree as a ``.safetensors`` update. The file appears atomically.
@@ -60,34 +65,40 @@ def save_update(
     Args:
         tree: The tree.
         path: The file to write.
-        num_examples: The update's weight.
+        num_examples: The update's weight, or None to omit it.
         include: Glob patterns of the names to write, such as ``*.bias``.
         exclude: Glob patterns of the names to omit.
-        as_delta: A model file. If given, write the difference from it, in each array's dtype and
-            for floating-point arrays only.
+        as_delta: A model file, index or folder. If given, write the difference from it in each
+            array's dtype, and mark the file as deltas. Integer, boolean and quantized arrays are
+            written as plain values.
+        content: Mark the file, so that a round that expects the other kind rejects it.
         chunk_bytes: How much to copy at a time, where a copy is needed.
 
     Returns:
         The path of the file.
 
     Raises:
-        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` mismatches.
+        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` or
+            ``content`` mismatches.
         ValueError: An array is masked.
     """
-    arrays = chosen(arrays_by_name(leaves(tree)), include, exclude)
+    mark = content_mark(content, as_delta=as_delta is not None)
+    arrays = chosen_arrays(leaves(tree), include, exclude)
     for name, array in arrays.items():
         check_no_mask(array, name)
-    dtypes = {name: dtype_in_files(array.dtype.name, name) for name, array in arrays.items()}
+    layout = {name: (_dtype(array, name), array.shape) for name, array in arrays.items()}
     base: dict[str, NDArray[Any]] = {}
     if as_delta is not None:
-        base = load(as_delta)
-        arrays = {name: one for name, one in arrays.items() if "F" in dtypes[name]}
-        check_base(as_delta, base, arrays)
+        model = locate(as_delta)
+        base = arrays_of(model)
+        delta = plan_delta(as_delta, model, {name: one.shape for name, one in base.items()}, layout)
+        base = {name: base[name] for name in delta.differences}
+        arrays = {name: one for name, one in arrays.items() if name in base or name in delta.plain}
     tensors = [
-        TensorToWrite(name, dtypes[name], array.shape, _chunks(array, base.get(name), chunk_bytes))
+        TensorToWrite(name, *layout[name], _chunks(array, base.get(name), chunk_bytes))
         for name, array in arrays.items()
     ]
-    return write_update(path, tensors, num_examples)
+    return write_update(path, tensors, num_examples, mark)
 
 
 def load_aggregate(
@@ -97,15 +108,18 @@ def load_aggregate(
 
     Args:
         tree: The tree that provides the structure and dtypes. It is not modified.
-        path: The model file.
-        strict: Require the same names in both. Otherwise unmatched arrays keep their values.
-        as_delta: Add the file's arrays instead of replacing the tree's.
+        path: A model file, an index, or a folder with one of these.
+        strict: Require the same names in both. Otherwise unmatched arrays keep their values,
+            with a ``PartialLoad`` warning.
+        as_delta: Add the file's arrays instead of replacing the tree's. A file that is marked as
+            deltas still replaces integer, boolean and quantized arrays.
 
     Returns:
         The new tree.
 
     Raises:
-        UpdateError: The file is invalid, or its names or shapes do not match the tree.
+        UpdateError: The file is invalid, its names or shapes do not match the tree, or its mark
+            contradicts ``as_delta``.
     """
     successor = successors(leaves(tree), path, strict=strict, as_delta=as_delta)
     return cast("_Tree", _map(successor, tree, ""))
@@ -124,15 +138,25 @@ def successors(
         UpdateError: The file does not match the leaves.
     """
     arrays = arrays_by_name(named)
-    found = load(path)
-    found = matching_tensors(path, found, arrays, sorted(set(arrays) - set(found)), strict=strict)
+    model = locate(path)
+    layout = {
+        one.name: (one.dtype, one.shape)
+        for header in model.headers.values()
+        for one in header.tensors
+    }
+    added = added_tensors(path, model, layout, as_delta=as_delta)
+    lacking = sorted(set(arrays) - set(layout))
+    found = matching_tensors(path, arrays_of(model), arrays, lacking, strict=strict)
+    if as_delta:  # a delta need not have counters and masks
+        lacking = [name for name in lacking if "float" in str(arrays[name].dtype)]
+    warn_if_partial(path, len(found), lacking, [name for name in layout if name not in found])
 
     def successor(name: str, leaf: Any) -> Any:
         if name not in found:
             return leaf
         # Copy, because the next round's model may replace the file.
         new = np.array(found[name], arrays[name].dtype, order="C")
-        if as_delta:
+        if name in added:
             new += np.asarray(leaf)
         return type(leaf)(new.item()) if isinstance(leaf, _NUMBERS) else new
 
@@ -144,6 +168,22 @@ def leaves(tree: Any) -> list[tuple[str, Any]]:
     found: list[tuple[str, Any]] = []
     _map(lambda name, leaf: found.append((name, leaf)), tree, "")
     return found
+
+
+def chosen_arrays(
+    named: Sequence[tuple[str, Any]], include: Sequence[str], exclude: Sequence[str]
+) -> dict[str, Any]:
+    """Select the arrays to write, and warn about other selected leaves that hold values."""
+    arrays = arrays_by_name(named)
+    warn_left_out(
+        [
+            name
+            for name, leaf in named
+            if name not in arrays and is_entry_chosen(name, include, exclude) and holds_values(leaf)
+        ],
+        "whose containers are not part of a tree: convert them to dicts or lists",
+    )
+    return chosen(arrays, include, exclude)
 
 
 def arrays_by_name(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
@@ -175,9 +215,19 @@ def _map(function: Callable[[str, Any], Any], tree: Any, path: str) -> Any:
     return function(path or TENSOR_NAME, tree)
 
 
+def _dtype(array: Any, name: str) -> str:
+    if str(array.dtype).startswith("torch."):
+        raise UpdateError(f"{shown(name)} is a PyTorch tensor: use gradsharding.torch.save_update")
+    return dtype_in_files(array.dtype.name, name)
+
+
 def _chunks(array: Any, base: NDArray[Any] | None, chunk_bytes: int) -> Iterator[memoryview]:
     for piece in pieces(array.shape, array.dtype.itemsize, chunk_bytes):
         chunk = np.asarray(array[piece])
         if base is not None:
-            chunk = np.asarray(chunk - base[piece].astype(chunk.dtype))
+            start = base[piece].astype(chunk.dtype)
+            with np.errstate(invalid="ignore"):
+                difference = np.array(chunk - start)
+            difference[np.isinf(start) & (chunk == start)] = 0  # an unchanged mask, not NaN
+            chunk = difference
         yield safetensors_layout(chunk).reshape(-1).view(np.uint8).data

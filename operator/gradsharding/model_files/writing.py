@@ -1,4 +1,4 @@
-"""Write updates and match aggregates to models, for the torch, numpy and jax adapters."""
+"""Select tensors and write updates, for the torch, numpy and jax adapters."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import fnmatch
 import math
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import HEADER_LIMIT, safetensors, shown
+from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.dtypes import IN_FILES
 from gradsharding.formats.header import unsupported
 from gradsharding.formats.num_examples import NUM_EXAMPLES, written
@@ -19,14 +19,7 @@ from gradsharding_reducer.task import DTYPES
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-
-class _Shaped(Protocol):
-    @property
-    def shape(self) -> Any: ...
-
-
 _Tensor = TypeVar("_Tensor")
-_Fitting = TypeVar("_Fitting", bound=_Shaped)
 
 CHUNK_BYTES = 64 << 20
 """Bytes of a tensor to copy at a time, from a device or into file layout."""
@@ -48,21 +41,30 @@ def dtype_in_files(dtype: str, tensor: str) -> str:
     return IN_FILES[dtype]
 
 
+def is_chosen(names: Sequence[str], include: Iterable[str], exclude: Iterable[str]) -> bool:
+    """Check whether one of a tensor's names matches ``include``, and none matches ``exclude``."""
+
+    def fits(patterns: Iterable[str]) -> bool:
+        # A string is one pattern. Iterating over its letters would leak excluded tensors.
+        each = (patterns,) if isinstance(patterns, str) else patterns
+        return any(fnmatch.fnmatchcase(name, pattern) for pattern in each for name in names)
+
+    return fits(include) and not fits(exclude)
+
+
+def is_entry_chosen(name: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
+    """Check whether the patterns select an entry, or may select tensors nested in it."""
+    each = (include,) if isinstance(include, str) else include
+    below = f"{name}."
+    is_named = any(pattern.startswith(below) for pattern in each)
+    return is_chosen((name, below), ("*",) if is_named else include, exclude)
+
+
 def chosen(
     tensors: Mapping[str, _Tensor], include: Iterable[str], exclude: Iterable[str]
 ) -> dict[str, _Tensor]:
     """Select the tensors that match ``include`` and not ``exclude``, sorted by name."""
-
-    def fits(name: str, patterns: Iterable[str]) -> bool:
-        # A string is one pattern. Iterating over its letters would leak excluded tensors.
-        each = (patterns,) if isinstance(patterns, str) else patterns
-        return any(fnmatch.fnmatchcase(name, pattern) for pattern in each)
-
-    return {
-        name: tensors[name]
-        for name in sorted(tensors)
-        if fits(name, include) and not fits(name, exclude)
-    }
+    return {name: tensors[name] for name in sorted(tensors) if is_chosen((name,), include, exclude)}
 
 
 def pieces(shape: Sequence[int], item_bytes: int, chunk_bytes: int) -> Iterator[Any]:
@@ -79,15 +81,18 @@ def pieces(shape: Sequence[int], item_bytes: int, chunk_bytes: int) -> Iterator[
 
 
 def write_update(
-    path: str | os.PathLike[str], tensors: Sequence[TensorToWrite], num_examples: int
+    path: str | os.PathLike[str],
+    tensors: Sequence[TensorToWrite],
+    num_examples: int | None,
+    metadata: Mapping[str, str] | None = None,
 ) -> Path:
     """Write an update atomically. Raises UpdateError if a round could not aggregate it."""
-    weight = written(num_examples)
+    weight = {} if num_examples is None else {NUM_EXAMPLES: written(num_examples)}
     if not any(math.prod(tensor.shape) for tensor in tensors):
         raise UpdateError(
             "nothing to write: include and exclude select no tensors, or only empty ones"
         )
-    header, path = _header(tensors, weight), Path(path)
+    header, path = _header(tensors, {"format": "pt", **weight, **(metadata or {})}), Path(path)
     if path.is_dir():
         raise UpdateError(f"{path} is a folder: specify a file name")
     partial = path.with_name(f"{path.name}.partial")
@@ -101,68 +106,12 @@ def write_update(
     return replace_file(partial, path)
 
 
-def _header(tensors: Iterable[TensorToWrite], weight: str) -> bytes:
+def _header(tensors: Iterable[TensorToWrite], metadata: Mapping[str, str]) -> bytes:
     entries, end = [], 0
     for name, dtype, shape, _ in tensors:
         start, end = end, end + math.prod(shape) * DTYPES[dtype]
         entries.append((name, dtype, shape, start, end))
-    header = safetensors.write(entries, {"format": "pt", NUM_EXAMPLES: weight})
+    header = safetensors.write(entries, metadata)
     if len(header) > HEADER_LIMIT:
         raise UpdateError("the header exceeds the limit of 16 MiB: merge small tensors")
     return header
-
-
-def check_base(
-    path: str | os.PathLike[str], base: Mapping[str, _Shaped], tensors: Mapping[str, _Shaped]
-) -> None:
-    """Raise UpdateError unless ``base`` has each tensor, with the same shape."""
-    for name, tensor in tensors.items():
-        if name not in base or tuple(base[name].shape) != tuple(tensor.shape):
-            raise UpdateError(
-                f"{path} has no tensor {shown(name)} of shape {list(tensor.shape)}: as_delta must "
-                "be the model that training started from, written by save_update or by a round"
-            )
-
-
-def matching_tensors(
-    path: str | os.PathLike[str],
-    found: Mapping[str, _Fitting],
-    model: Mapping[str, _Shaped],
-    lacking: Sequence[str],
-    *,
-    strict: bool,
-) -> dict[str, _Fitting]:
-    """Return the file's tensors that the model has. ``lacking`` names those the file is missing.
-
-    Raises:
-        UpdateError: Shapes differ, no name matches, or ``strict`` is set and any name is unmatched.
-    """
-    unknown = sorted(set(found) - set(model))
-    if unknown and (len(unknown) == len(found) or (strict and lacking)):
-        raise UpdateError(
-            f"{path} has unexpected tensors: {_first_names(unknown)}; and is missing tensors: "
-            f"{_first_names(lacking)}; check that it belongs to this model and uses the same names"
-        )
-    if strict and unknown:
-        raise UpdateError(
-            f"{path} has unexpected tensors: {_first_names(unknown)}; "
-            "load with strict=False to ignore them"
-        )
-    if strict and lacking:
-        raise UpdateError(
-            f"{path} is missing tensors: {_first_names(lacking)}; "
-            "load with strict=False to keep the model's values"
-        )
-    fits = {name: tensor for name, tensor in found.items() if name in model}
-    for name, tensor in fits.items():
-        if tuple(tensor.shape) != tuple(model[name].shape):
-            raise UpdateError(
-                f"tensor {shown(name)} has shape {list(tensor.shape)} in {path} but "
-                f"{list(model[name].shape)} in the model: check that the file belongs to this model"
-            )
-    return fits
-
-
-def _first_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return ", ".join(shown(name) for name in names[:3]) + more

@@ -1,6 +1,7 @@
 """Compare the named clients' adapters with their mean, using PEFT. Run by test_torch.py."""
 
 import sys
+import warnings
 
 import torch
 from huggingface_hub import hf_hub_download
@@ -14,7 +15,8 @@ NAME = "distilbert/distilgpt2"
 
 model = AutoModelForCausalLM.from_pretrained(NAME)
 left_out = set(load_file(file := hf_hub_download(NAME, "model.safetensors")))
-left_out -= set(load_aggregate(model, file, strict=False))
+with warnings.catch_warnings(action="error"):  # transformers declares these buffers obsolete
+    left_out -= set(load_aggregate(model, file, strict=False))
 assert left_out, "the Hub's file should have buffers that the model lacks"
 assert all(name.endswith(".attn.bias") for name in left_out), left_out
 

@@ -87,7 +87,9 @@ def case_patterns(folder):
     assert set(safetensors.numpy.load_file(file)) == {"dense.kernel"}
     rejected("missing.*'dense.bias', 'rng'", load_aggregate, tree, file)
     other = {"dense": Dense(jnp.zeros((2, 3)), jnp.zeros(3)), "rng": tree["rng"]}
-    got = load_aggregate(other, file, strict=False)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        got = load_aggregate(other, file, strict=False)
+    assert [one.message.code for one in caught] == ["PartialLoad"]
     same(got["dense"], Dense(jnp.ones((2, 3)), jnp.zeros(3)))
     assert got["rng"] is tree["rng"]
 
@@ -100,12 +102,25 @@ def case_deltas(folder):
         after, folder / "d.safetensors", num_examples=1, as_delta=base, chunk_bytes=20
     )
     same(
-        {"w": after["w"] - before["w"]},
+        {"w": after["w"] - before["w"], "steps": after["steps"]},
         jax.tree.map(jnp.asarray, safetensors.numpy.load_file(delta)),
     )
-    got = load_aggregate(before, delta, strict=False, as_delta=True)
-    same(got, {"w": before["w"] + (after["w"] - before["w"]), "steps": before["steps"]})
+    got = load_aggregate(before, delta, as_delta=True)
+    same(got, {"w": before["w"] + (after["w"] - before["w"]), "steps": after["steps"]})
     rejected(r"'w'.*\[3\]", save_update, {"w": jnp.ones(3)}, base, num_examples=1, as_delta=base)
+
+
+def case_unregistered_container_is_named(folder):
+    @dataclasses.dataclass
+    class Unregistered:
+        kernel: jax.Array
+
+    tree = {"w": jnp.ones(2), "head": Unregistered(jnp.ones(2)), "activation": jax.nn.relu}
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        file = save_update(tree, folder / "u.safetensors", num_examples=None, content="Deltas")
+    assert [one.message.code for one in caught] == ["TensorsLeftOut"]
+    assert "out 'head', w" in str(caught[0].message)
+    rejected("Deltas", load_aggregate, tree, file)
 
 
 def case_arrays_stay_on_their_devices(folder):

@@ -1,13 +1,18 @@
 """Save and load trees of numpy arrays."""
 
-from collections import OrderedDict
+import json
+from collections import OrderedDict, deque
+from dataclasses import dataclass
+from types import MappingProxyType, SimpleNamespace
 from typing import NamedTuple
 
 import ml_dtypes
 import numpy as np
 import pytest
 
-from gradsharding.errors import UpdateError
+from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.model_files.left_out import collected_warnings
+from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import load
 from gradsharding.numpy import load_aggregate, save_update
 
@@ -66,7 +71,9 @@ def test_patterns(tmp_path):
     with pytest.raises(UpdateError, match=r"missing.*'a.b', 'c'"):
         load_aggregate(tree, file)
     other = {"a": {"w": np.zeros(2), "b": np.zeros(1)}, "c": np.zeros(3)}
-    got = load_aggregate(other, file, strict=False)
+    with pytest.warns(ModelWarning, match=r"1 of .* 3 .*'a.b', 'c'") as caught:
+        got = load_aggregate(other, file, strict=False)
+    assert (caught[0].message.code, caught[0].filename) == ("PartialLoad", __file__)
     assert got["a"]["w"].all()
     assert got["c"] is other["c"]
 
@@ -90,11 +97,11 @@ def test_deltas(tmp_path):
         after, tmp_path / "d.safetensors", num_examples=1, as_delta=base, chunk_bytes=20
     )
     found = load(delta)
-    assert set(found) == {"w", "rate"}
+    assert set(found) == {"w", "rate", "steps"}
     np.testing.assert_array_equal(found["w"], after["w"] - before["w"])
-    got = load_aggregate(before, delta, strict=False, as_delta=True)
+    got = load_aggregate(before, delta, as_delta=True)
     np.testing.assert_array_equal(got["w"], after["w"])
-    assert (got["rate"], got["steps"]) == (0.75, 4)
+    assert (got["rate"], got["steps"]) == (0.75, 9)
     with pytest.raises(UpdateError, match=r"'w'.*\[3\]"):
         save_update({"w": np.ones(3)}, delta, num_examples=1, as_delta=base)
 
@@ -120,6 +127,74 @@ def test_invalid_update_leaves_file_untouched(tmp_path, tree, pattern):
         save_update({"w": np.ma.masked_equal([1, 2], 2)}, file, num_examples=1)
     assert list(load(file)) == ["array"]
     assert list(tmp_path.iterdir()) == [file]
+
+
+@pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
+def test_delta_keeps_masks_and_quantized_arrays(tmp_path, dtype):
+    tree = {
+        "mask": np.array([0, -np.inf, np.inf], dtype),
+        "limit": np.array(np.inf, dtype),
+        "layer": {"qweight": np.full((2, 2), 0x77, np.int32), "scales": np.full((1, 2), 0.5)},
+    }
+    base = save_update(tree, tmp_path / "base.safetensors", num_examples=1)
+    delta = save_update(tree, tmp_path / "d.safetensors", num_examples=1, as_delta=base)
+    assert not load(delta)["mask"].any()
+    assert load(delta)["layer.scales"].tolist() == [[0.5, 0.5]]
+    assert repr(load_aggregate(tree, delta, as_delta=True)) == repr(tree)
+
+
+def test_content_mark_decides_how_a_file_loads(tmp_path):
+    tree, path = {"w": np.ones(1), "steps": 3}, tmp_path / "u.safetensors"
+    assert locate(save_update(tree, path, num_examples=None)).metadata == {"format": "pt"}
+    assert load_aggregate(tree, path, as_delta=True) == {"w": 2, "steps": 6}
+    save_update(tree, path, num_examples=1, content="Deltas")
+    assert load_aggregate(tree, path, as_delta=True) == {"w": 2, "steps": 3}
+    with pytest.raises(UpdateError, match="Deltas"):
+        load_aggregate(tree, path)
+    save_update(tree, path, num_examples=1, content="Weights")
+    with pytest.raises(UpdateError, match="Weights"):
+        load_aggregate(tree, path, as_delta=True)
+
+
+@dataclass(slots=True)
+class Slots:
+    kernel: np.ndarray
+
+
+@pytest.mark.parametrize(
+    "leaf",
+    [
+        MappingProxyType({"kernel": np.ones(2)}),
+        SimpleNamespace(layers=[np.ones(2)]),
+        Slots(np.ones(2)),
+        deque([0.5]),
+    ],
+)
+def test_unknown_container_is_named(tmp_path, leaf):
+    tree = {"w": np.ones(2), "head": leaf, "activation": np.tanh, "dtype": np.float32}
+    with collected_warnings() as found:
+        save_update(tree, tmp_path / "u.safetensors", num_examples=1)
+    assert [(one.code, one.message.count("'")) for one in found] == [("TensorsLeftOut", 2)]
+    assert "'head'" in found[0].message
+    save_update(tree, tmp_path / "u.safetensors", num_examples=1, exclude="head.*")
+
+
+def test_index_and_folder_are_models(tmp_path):
+    tree = {"a": np.ones(2), "b": np.full(3, 2.0)}
+    files = {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}
+    for name, file in files.items():
+        save_update(tree, tmp_path / file, num_examples=None, include=name)
+    index = tmp_path / "model.safetensors.index.json"
+    index.write_text(json.dumps({"weight_map": files}))
+    for path in (index, tmp_path):
+        assert repr(load_aggregate({"a": np.zeros(2), "b": np.zeros(3)}, path)) == repr(tree)
+        delta = save_update(tree, tmp_path / "client.safetensors", num_examples=1, as_delta=path)
+        assert load(delta)["b"].tolist() == [0, 0, 0]
+    (tmp_path / files["b"]).rename(tmp_path / "model.safetensors")
+    with pytest.raises(UpdateError, match=files["b"]):
+        load_aggregate(tree, index)
+    with pytest.raises(UpdateError, match=r"'model\.safetensors', 'model\.safetensors\.index"):
+        load_aggregate(tree, tmp_path)
 
 
 def test_mismatched_model_is_rejected(tmp_path):

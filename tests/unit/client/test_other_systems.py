@@ -249,7 +249,7 @@ def test_windows_replaces_model_while_its_tensors_are_alive(machine):
         loaded = load(path)
         save_update({"w": np.full(4, 3.0)}, path, num_examples=1, as_delta=path)
         assert loaded["w"].tolist() == [1] * 4 and not loaded["w"].flags.writeable
-        assert load_aggregate({"w": np.zeros(4)}, path)["w"].tolist() == [2] * 4
+        assert load_aggregate({"w": np.zeros(4)}, path, as_delta=True)["w"].tolist() == [2] * 4
         """,
     )
     assert machine.files() == ["m.safetensors"]

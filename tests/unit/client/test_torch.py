@@ -55,9 +55,10 @@ def average(bucket, prefix, output):
     return asyncio.run(Runner(round_, InlinePlatform(bucket.origin)).run())
 
 
-def test_all_cases(tmp_path):
-    program = Path(__file__).with_name("torch_cases.py")
-    ran = json.loads(run(str(program), str(tmp_path)))
+@pytest.mark.parametrize("name", ["torch_cases.py", "library_cases.py", "sharded_cases.py"])
+def test_all_cases(name, tmp_path):
+    program = Path(__file__).with_name(name)
+    ran = json.loads(run(str(program), str(tmp_path), HF_HUB_OFFLINE="1"))
     assert ran == re.findall(r"^def (case_\w+)", program.read_text(), re.MULTILINE)
 
 
@@ -69,14 +70,14 @@ model = torch.nn.Linear(1, 1, bias=False)
 path = save_update({"weight": torch.ones(1, 1)}, "m.safetensors", num_examples=1)
 load_aggregate(model, path)
 save_update({"weight": model.weight * 3}, path, num_examples=1, as_delta=path)
-load_aggregate(model, path)
+load_aggregate(model, path, as_delta=True)
 print(model.weight.item())
 """
 
 
 def test_windows_replaces_file_after_reading_it(tmp_path):
     simulation = ROOT / "tests/support/other_systems.py"
-    assert float(run("-c", ON_WINDOWS, str(simulation), cwd=tmp_path)) == 2
+    assert float(run("-c", ON_WINDOWS, str(simulation), cwd=tmp_path)) == 3
 
 
 def documented(page, name):

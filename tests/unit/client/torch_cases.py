@@ -1,15 +1,13 @@
 """Cases that test_torch.py runs in the PyTorch environment: every function named ``case_*``."""
 
-import json
-import re
-import sys
+import copy
 import warnings
-from pathlib import Path
 
+import numpy as np
 import safetensors.torch
 import torch
+from cases import metadata, rejected, run_cases, same, warned
 
-from gradsharding.errors import UpdateError
 from gradsharding.torch import load_aggregate, save_update
 
 
@@ -20,16 +18,6 @@ class Tied(torch.nn.Module):
         self.head = torch.nn.Linear(4, 5, bias=False)
         self.head.weight = self.embedding.weight
         self.norm = torch.nn.BatchNorm1d(4)
-
-
-def rejected(pattern, function, *arguments, **options):
-    try:
-        function(*arguments, **options)
-    except UpdateError as error:
-        message = str(error)
-    else:
-        raise AssertionError(f"no UpdateError matching {pattern!r}")
-    assert re.search(pattern, message), message
 
 
 def case_every_dtype_and_memory_layout(folder):
@@ -132,7 +120,8 @@ def case_wrappers_are_stripped_both_ways(folder):
 def case_submodule_named_module_is_not_stripped(folder):
     model = torch.nn.ModuleDict({"module": torch.nn.Linear(3, 2), "head": torch.nn.Linear(2, 1)})
     file = save_update(model, folder / "u.safetensors", num_examples=1, include=["module.*"])
-    assert load_aggregate(model, file, strict=False) == ["module.bias", "module.weight"]
+    with warned("PartialLoad", "'head.bias'"):
+        assert load_aggregate(model, file, strict=False) == ["module.bias", "module.weight"]
 
 
 def case_patterns(folder):
@@ -148,7 +137,8 @@ def case_patterns(folder):
         "norm.weight", "norm.running_mean", "norm.running_var",
     }  # fmt: skip
     rejected("missing.*'embedding.weight'", load_aggregate, model, file)
-    load_aggregate(model, file, strict=False)
+    with warned("PartialLoad", "3 of the model's 7 .*'embedding.weight'"):
+        load_aggregate(model, file, strict=False)
     rejected("no tensors", save_update, model, file, num_examples=1, include=["no.*"])
 
 
@@ -157,7 +147,8 @@ def case_unexpected_tensors_need_non_strict_load(folder):
     model, file = torch.nn.Linear(3, 2), folder / "u.safetensors"
     safetensors.torch.save_file({"weight": torch.ones(2, 3), "head": torch.ones(3)}, file)
     rejected("unexpected.*'head'.*missing.*'bias'", load_aggregate, model, file)
-    assert load_aggregate(model, file, strict=False) == ["weight"]
+    with warned("PartialLoad", "1 of the model's 2 .*'bias'.*'head'"):
+        assert load_aggregate(model, file, strict=False) == ["weight"]
     assert torch.equal(model.weight, torch.ones(2, 3))
     safetensors.torch.save_file({**model.state_dict(), "head": torch.ones(3)}, file)
     rejected("unexpected.*'head'.*strict=False", load_aggregate, model, file)
@@ -226,12 +217,159 @@ def case_fsdp_model_is_rejected(folder):
     rejected("FullyShardedDataParallel", load_aggregate, model, file)
 
 
+def case_content_is_marked_when_certain(folder):
+    model, path = torch.nn.Linear(3, 2), folder / "u.safetensors"
+    base = save_update(model, folder / "base.safetensors", num_examples=None)
+    assert metadata(base) == {"format": "pt", "gradsharding.content": "Weights"}
+    state = model.state_dict()
+    for source, options, mark in (
+        (state, {}, None),
+        (state, {"content": "Weights"}, "Weights"),
+        (state, {"content": "Deltas"}, "Deltas"),
+        (model, {"as_delta": base}, "Deltas"),
+    ):
+        save_update(source, path, num_examples=1, **options)
+        assert metadata(path).get("gradsharding.content") == mark
+    for pattern, options in (
+        ("'Deltas'.*module", {"content": "Deltas"}),
+        ("'Weights'.*as_delta", {"content": "Weights", "as_delta": base}),
+        ("'deltas'", {"content": "deltas"}),
+        ("holds Deltas", {"as_delta": path}),
+        ("like", {"as_delta": base, "like": base}),
+    ):
+        rejected(pattern, save_update, model, path, num_examples=1, **options)
+    rejected("Deltas.*as_delta=True", load_aggregate, model, path)
+    rejected("Weights.*without as_delta", load_aggregate, model, base, as_delta=True)
+
+
+def case_delta_has_counters_masks_and_packed_weights(folder):
+    model = Tied()
+    model.register_buffer("mask", torch.tensor([0.0, -torch.inf]))
+    model.register_buffer("flags", torch.tensor([True, False]))
+    model.packed = torch.nn.Module()
+    model.packed.register_buffer("qweight", torch.full((2, 2), 0x77, dtype=torch.int32))
+    model.packed.register_buffer("scales", torch.full((1, 2), 0.5))
+    model.norm(torch.randn(3, 4))
+    start = copy.deepcopy(model)
+    base = save_update(model, folder / "base.safetensors", num_examples=1)
+    model.norm(torch.randn(3, 4))
+    model.flags.logical_not_()
+    model.embedding.weight.data += 1
+    delta = save_update(model, folder / "d.safetensors", num_examples=1, as_delta=base)
+    got = safetensors.torch.load_file(delta)
+    assert got.keys() == safetensors.torch.load_file(base).keys()
+    assert got["norm.num_batches_tracked"] == 2
+    assert got["mask"].tolist() == [0, 0]
+    assert got["packed.scales"].tolist() == [[0.5, 0.5]]
+    load_aggregate(start, delta, as_delta=True)
+    torch.testing.assert_close(start.state_dict(), model.state_dict())
+
+
+def case_unmarked_delta_is_added(folder):
+    model, file = torch.nn.BatchNorm1d(2), folder / "d.safetensors"
+    model.num_batches_tracked += 5
+    ones = {name: torch.ones_like(one) for name, one in model.state_dict().items()}
+    load_aggregate(model, save_update(ones, file, num_examples=1), as_delta=True)
+    assert (model.num_batches_tracked, model.weight[0]) == (6, 2)
+    save_update(ones, file, num_examples=1, exclude="num_*")
+    load_aggregate(model, file, strict=False, as_delta=True)
+    with warned("TensorsLeftOut", "'num_batches_tracked'"):
+        save_update(model, folder / "u.safetensors", num_examples=1, as_delta=file)
+
+
+def case_checkpoint_gives_its_model(folder):
+    model, path = torch.nn.Linear(3, 2), folder / "u.safetensors"
+    state, rest = model.state_dict(), {"loss": torch.tensor(0.5), "epoch": 3, "name": "run"}
+    for key, value in (("model_state_dict", state), ("state_dict", state), ("model", model)):
+        with warned("TensorsLeftOut", "'ema', 'epoch', 'loss', "):
+            save_update({key: value, "ema": state, **rest}, path, num_examples=1)
+        same(safetensors.torch.load_file(path), state)
+    save_update({"model": state, **rest}, path, num_examples=1, exclude=["loss", "epoch"])
+    save_update({"model": state, **rest}, path, num_examples=1, include="*bias")
+    assert set(safetensors.torch.load_file(path)) == {"bias"}
+
+
+def case_ambiguous_mapping_is_rejected(folder):
+    state, loss = torch.nn.Linear(3, 2).state_dict(), torch.tensor(0.5)
+    for pattern, source in (
+        ("'state_dict', 'model'", {"model": state, "state_dict": state}),
+        ("'critic'|'generator'", {"generator": state, "critic": state, "loss": loss}),
+        ("'layers'", {"layers": [torch.ones(2)], "loss": loss}),
+        ("'encoder'", {"encoder": torch.nn.Linear(1, 1), **state}),
+        ("'masked'", {"masked": np.ma.masked_equal([1, 2], 2), **state}),
+        ("list", [torch.ones(2)]),
+        ("'0'.*string", {0: torch.ones(2)}),
+    ):
+        rejected(pattern, save_update, source, folder / "u.safetensors", num_examples=1)
+    assert not list(folder.iterdir())
+
+
+def case_values_next_to_tensors_are_written_or_named(folder):
+    state, path = torch.nn.Linear(3, 2).state_dict(), folder / "u.safetensors"
+    save_update({**state, "array": np.arange(3, dtype=">f4")[::-1]}, path, num_examples=1)
+    assert safetensors.torch.load_file(path)["array"].tolist() == [2, 1, 0]
+    with warned("TensorsLeftOut", "'optimizer', 'step'"):
+        save_update({**state, "optimizer": {"m": torch.ones(2)}, "step": 3}, path, num_examples=1)
+    save_update({**state, "other": {"w": torch.ones(2)}}, path, num_examples=1, exclude="other.*")
+
+    class WithExtraState(torch.nn.Linear):
+        def get_extra_state(self):
+            return {"scale": torch.ones(2)}
+
+    with warned("TensorsLeftOut", "'_extra_state'"):
+        save_update(WithExtraState(3, 2), path, num_examples=1)
+
+
+def case_quantized_modules_name_what_is_left_out(folder):
+    with warnings.catch_warnings(action="ignore"):  # deprecated, but stored models have them
+        model = torch.nn.ModuleDict(
+            {
+                "linear": torch.ao.nn.quantized.Linear(2, 2),
+                "lstm": torch.ao.nn.quantized.dynamic.LSTM(2, 2),
+            }
+        )
+    with warned("TensorsLeftOut", r"'linear\._packed_params.*'lstm\."):
+        file = save_update(model, folder / "u.safetensors", num_examples=1)
+    load_aggregate(model, file)
+    model["linear"].scale = 2.0
+    with warned("PartialLoad", "'linear.scale'"):
+        assert load_aggregate(model, file) == ["linear.zero_point"]
+
+
+def case_untied_file_warns_in_tied_model(folder):
+    model, file = Tied(), folder / "u.safetensors"
+    save_update({**model.state_dict(), "head.weight": torch.ones(5, 4)}, file, num_examples=1)
+    with warned("PartialLoad", "'embedding.weight' and 'head.weight'"):
+        load_aggregate(model, file)
+
+
+def case_opacus_and_checkpoint_wrappers_are_stripped(folder):
+    plain, path = torch.nn.Sequential(torch.nn.Linear(3, 2)), folder / "u.safetensors"
+    inner = torch.nn.ModuleDict({"_checkpoint_wrapped_module": plain[0]})
+    model = torch.nn.ModuleDict({"_module": torch.nn.Sequential(inner)})
+    same(safetensors.torch.load_file(save_update(model, path, num_examples=1)), plain.state_dict())
+    assert load_aggregate(model, path) == ["0.bias", "0.weight"]
+    save_update(model, path, num_examples=1, exclude="_module.*.bias")
+    assert set(safetensors.torch.load_file(path)) == {"0.weight"}
+    # A series may have begun with a model that has these names.
+    safetensors.torch.save_file(model.state_dict(), path)
+    load_aggregate(model, path)
+    same(safetensors.torch.load_file(save_update(model, path, num_examples=1)), model.state_dict())
+
+
+def case_both_styles_of_weight_norm_match(folder):
+    utils, inputs = torch.nn.utils, torch.randn(4, 3)
+    for name in ("weight_norm", "spectral_norm"):
+        for order in (1, -1):
+            styles = (getattr(utils, name), getattr(utils.parametrizations, name))[::order]
+            with warnings.catch_warnings(action="ignore", category=FutureWarning):
+                source, model = (style(torch.nn.Linear(3, 2)).eval() for style in styles)
+            base = save_update(source, folder / "base.safetensors", num_examples=1)
+            load_aggregate(model, base)
+            torch.testing.assert_close(model(inputs), source(inputs))
+            update = save_update(model, folder / "u.safetensors", num_examples=1)
+            same(safetensors.torch.load_file(update), source.state_dict())
+
+
 if __name__ == "__main__":
-    warnings.simplefilter("error")
-    folder, ran = Path(sys.argv[1]), []
-    for name, case in list(globals().items()):
-        if name.startswith("case_"):
-            (folder / name).mkdir()
-            case(folder / name)
-            ran.append(name)
-    print(json.dumps(ran))
+    run_cases(globals())

@@ -1,0 +1,88 @@
+"""Detect values that are not saved or loaded, and warn about them."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import contextmanager
+from contextvars import ContextVar
+from numbers import Number
+from typing import Any
+
+from gradsharding.errors import ModelWarning
+from gradsharding.formats import shown
+from gradsharding.reason import WarningCode
+
+_CONTAINERS = (Mapping, Sequence, AbstractSet)
+_collected: ContextVar[list[ModelWarning] | None] = ContextVar("collected", default=None)
+
+
+def first_names(names: Sequence[str]) -> str:
+    """List the first three names, and count the others."""
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return ", ".join(shown(name) for name in names[:3]) + more
+
+
+@contextmanager
+def collected_warnings() -> Iterator[list[ModelWarning]]:
+    """Collect what ``warn`` reports in this thread, instead of issuing it.
+
+    ``warnings.catch_warnings`` would affect all threads.
+    """
+    found: list[ModelWarning] = []
+    token = _collected.set(found)
+    try:
+        yield found
+    finally:
+        _collected.reset(token)
+
+
+def warn(code: WarningCode, message: str) -> None:
+    """Issue a ModelWarning that points to the first caller outside this package."""
+    if (collected := _collected.get()) is not None:
+        collected.append(ModelWarning(code, message))
+        return
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("gradsharding."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(ModelWarning(code, message), stacklevel=level)
+
+
+def warn_left_out(names: Sequence[str], cause: str) -> None:
+    """Name the entries that an update lacks, if any. ``cause`` continues the sentence."""
+    if names:
+        warn(
+            WarningCode.TENSORS_LEFT_OUT,
+            f"the update leaves out {first_names(sorted(names))}, {cause}. "
+            "If that is intended, add them to exclude.",
+        )
+
+
+def holds_arrays(value: Any) -> bool:
+    """Check whether a value is an array, or a container or object from which one is reachable."""
+    pending, seen = [value], {}
+    while pending:
+        one = pending.pop()
+        is_code = inspect.isclass(one) or inspect.ismodule(one) or inspect.isroutine(one)
+        if is_code or id(one) in seen or isinstance(one, (str, bytes, range)):
+            continue
+        seen[id(one)] = one
+        if hasattr(type(one), "dtype") and hasattr(type(one), "shape"):
+            return True
+        if isinstance(one, Mapping):
+            pending.extend(one.values())
+        elif isinstance(one, _CONTAINERS):
+            pending.extend(one)
+        elif hasattr(one, "__dict__") or hasattr(one, "__slots__"):
+            pending.extend(gc.get_referents(one))  # attributes and slots alike
+    return False
+
+
+def holds_values(value: Any) -> bool:
+    """Check whether a value holds arrays, is a number, or is a container with numbers."""
+    if isinstance(value, _CONTAINERS) and not isinstance(value, str) and not holds_arrays(value):
+        return any(map(holds_values, value.values() if isinstance(value, Mapping) else value))
+    return isinstance(value, Number) or holds_arrays(value)

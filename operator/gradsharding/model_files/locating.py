@@ -1,0 +1,86 @@
+"""Find the files of a local model, given a file, an index or a folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, checkpoint, format_of, suffixes
+from gradsharding.formats.names import has_library_name, is_candidate, is_index, is_only_piece
+from gradsharding.model_files.left_out import first_names
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Mapping
+
+    from gradsharding.formats import Format, UpdateHeader
+
+
+class LocalModel(NamedTuple):
+    """The header of each file of a model, and the metadata on which they agree."""
+
+    headers: Mapping[Path, UpdateHeader]
+    metadata: Mapping[str, str]
+
+
+def locate(path: str | os.PathLike[str], default: Format | None = None) -> LocalModel:
+    """Read the headers of a model.
+
+    Args:
+        path: A model file, the index of a multi-file model, or a folder with one of these.
+        default: The format of a file with an unknown suffix. If None, such a file is rejected.
+
+    Raises:
+        UpdateError: A file is invalid or incomplete, or the folder has no model or several.
+    """
+    path = Path(path)
+    if path.is_dir():
+        path = _model_in(path)
+    if is_index(path.name) or path.name.endswith(".index.json"):
+        return _indexed(path)
+    format_ = format_of(path.name) or default
+    if format_ is None:
+        raise UpdateError(f"unsupported model file {path}: its name must end with {suffixes()}")
+    header = _header(path, format_, HEADER_LIMIT)
+    return LocalModel({path: header}, header.metadata)
+
+
+def _model_in(folder: Path) -> Path:
+    names = sorted(one.name for one in folder.iterdir() if is_candidate(one.name) and one.is_file())
+    if any(map(is_index, names)):
+        names = [name for name in names if not is_only_piece(name)]
+    names = [name for name in names if has_library_name(name)] or names
+    if not names:
+        raise UpdateError(
+            f"{folder} is a folder without a model file or index: specify a .safetensors file, or "
+            "the folder that contains it"
+        )
+    if len(names) > 1:
+        raise UpdateError(
+            f"{folder} is a folder with several models ({first_names(names)}): specify one of them"
+        )
+    return folder / names[0]
+
+
+def _indexed(path: Path) -> LocalModel:
+    index = checkpoint.parse_index(path.read_bytes())
+    files = {name: path.with_name(name) for name in index.tensors}
+    checkpoint.check_complete(index, [name for name, file in files.items() if file.is_file()])
+
+    def read(name: str, limit: int) -> UpdateHeader:
+        format_ = format_of(name)
+        assert format_ is not None  # parse_index accepts only known formats
+        return _header(files[name], format_, limit)
+
+    headers = checkpoint.headers_of(index, read, HEADER_LIMIT)
+    metadata = checkpoint.joined(headers, index.metadata).metadata
+    return LocalModel(dict(zip(files.values(), headers, strict=True)), metadata)
+
+
+def _header(path: Path, format_: Format, limit: int) -> UpdateHeader:
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        first = file.read(FRONT_BYTES)
+        length = format_.header_length(first, size, limit)
+        return format_.parse(first + file.read(max(0, length - len(first))), size)

@@ -1,0 +1,75 @@
+"""Match the tensors of a file to those of a model."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.model_files.left_out import first_names, warn
+from gradsharding.reason import WarningCode
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Mapping, Sequence
+
+
+class _Shaped(Protocol):
+    @property
+    def shape(self) -> Any: ...
+
+
+_Fitting = TypeVar("_Fitting", bound=_Shaped)
+
+
+def matching_tensors(
+    path: str | os.PathLike[str],
+    found: Mapping[str, _Fitting],
+    model: Mapping[str, _Shaped],
+    lacking: Sequence[str],
+    *,
+    strict: bool,
+) -> dict[str, _Fitting]:
+    """Return the file's tensors that the model has. ``lacking`` names those the file is missing.
+
+    Raises:
+        UpdateError: Shapes differ, no name matches, or ``strict`` is set and any name is unmatched.
+    """
+    unknown = sorted(set(found) - set(model))
+    if unknown and (len(unknown) == len(found) or (strict and lacking)):
+        raise UpdateError(
+            f"{path} has unexpected tensors: {first_names(unknown)}; and is missing tensors: "
+            f"{first_names(lacking)}; check that it belongs to this model and uses the same names"
+        )
+    if strict and unknown:
+        raise UpdateError(
+            f"{path} has unexpected tensors: {first_names(unknown)}; "
+            "load with strict=False to ignore them"
+        )
+    if strict and lacking:
+        raise UpdateError(
+            f"{path} is missing tensors: {first_names(lacking)}; "
+            "load with strict=False to keep the model's values"
+        )
+    fits = {name: tensor for name, tensor in found.items() if name in model}
+    for name, tensor in fits.items():
+        if tuple(tensor.shape) != tuple(model[name].shape):
+            raise UpdateError(
+                f"tensor {shown(name)} has shape {list(tensor.shape)} in {path} but "
+                f"{list(model[name].shape)} in the model: check that the file belongs to this model"
+            )
+    return fits
+
+
+def warn_if_partial(
+    path: str | os.PathLike[str], loaded: int, lacking: Sequence[str], unknown: Sequence[str]
+) -> None:
+    """Warn about the model's tensors that the file is ``lacking``, and its ``unknown`` ones."""
+    if not lacking and not unknown:
+        return
+    parts = [f"{path} provides {loaded} of the model's {loaded + len(lacking)} tensors"]
+    if lacking:
+        parts.append(f"not loaded: {first_names(sorted(lacking))}")
+    if unknown:
+        parts.append(f"not in the model: {first_names(sorted(unknown))}")
+    warn(WarningCode.PARTIAL_LOAD, f"{'; '.join(parts)}. Check that it belongs to this model.")

@@ -1,0 +1,130 @@
+"""Save PyTorch models as updates, and load aggregated models into them. No pickle is used.
+
+```python
+from gradsharding.torch import load_aggregate, save_update
+
+load_aggregate(model, "model.safetensors")
+...  # train
+save_update(model, "client-17.safetensors", num_examples=812)
+```
+"""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from gradsharding.errors import UpdateError
+from gradsharding.model_files.deltas import content_mark
+from gradsharding.model_files.writing import CHUNK_BYTES, is_chosen, is_entry_chosen, write_update
+from gradsharding.torch._loading import load
+from gradsharding.torch._saving import config_mark, tensors_to_write
+from gradsharding.torch._sharded import largest_mesh, write_together
+from gradsharding.torch._state import state_to_save
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    import torch
+
+
+def save_update(
+    model: torch.nn.Module | Mapping[str, Any],
+    path: str | os.PathLike[str],
+    *,
+    num_examples: int | None,
+    include: Sequence[str] = ("*",),
+    exclude: Sequence[str] = (),
+    as_delta: str | os.PathLike[str] | None = None,
+    like: str | os.PathLike[str] | None = None,
+    content: Literal["Weights", "Deltas"] | None = None,
+    chunk_bytes: int = CHUNK_BYTES,
+) -> Path:
+    """Write a model's tensors as a ``.safetensors`` update. The file appears atomically.
+
+    Tensors are named as in ``as_delta``, in ``like``, or in the file that ``load_aggregate`` last
+    loaded into the module. After a PEFT adapter file, only the adapter is written. Otherwise they
+    have the model's names, without those of wrappers such as DistributedDataParallel,
+    ``torch.compile`` and Opacus, and a tied tensor has its first name. To use another name,
+    exclude the first. A ``TensorsLeftOut`` warning names any values that are not written.
+
+    If the model has DTensors (FSDP2), call this on every rank. Of the ranks that pass the same
+    path, the lowest writes the file, and all return once it is complete.
+
+    Args:
+        model: A module, a state dict, or a checkpoint with one of these under a key such as
+            ``model_state_dict``, ``state_dict`` or ``model``.
+        path: The file to write.
+        num_examples: The update's weight, or None to omit it.
+        include: Glob patterns of the names to write, such as ``*.bias``. They apply to a tensor's
+            names in both the model and the file.
+        exclude: Glob patterns of the names to omit.
+        as_delta: A model file, index or folder. If given, write the difference from it in each
+            tensor's dtype, and mark the file as deltas. Integer, boolean and quantized tensors are
+            written as plain values.
+        like: A model file, index or folder whose tensor names to use.
+        content: Mark a mapping's file, so that a round that expects the other kind rejects it.
+            A module's file is always marked.
+        chunk_bytes: How much to copy from a device at a time.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        UpdateError: A tensor cannot be aggregated, none is selected, it is unclear which entries
+            of a mapping are the weights, or ``as_delta`` or ``content`` mismatches.
+    """
+    is_delta = as_delta is not None
+    if is_delta and like is not None:
+        raise UpdateError("as_delta already determines the tensor names: remove like")
+    state = state_to_save(model, partial(is_entry_chosen, include=include, exclude=exclude))
+    mark = content_mark(content, as_delta=is_delta, is_module=state.module is not None)
+    tensors = tensors_to_write(
+        state,
+        partial(is_chosen, include=include, exclude=exclude),
+        as_delta if is_delta else like,
+        chunk_bytes,
+        as_delta=is_delta,
+    )
+    write = partial(write_update, path, tensors, num_examples, mark | config_mark(state))
+    mesh = largest_mesh(state.tensors.values())
+    return write() if mesh is None else write_together(mesh, path, tensors, write)
+
+
+def load_aggregate(
+    model: torch.nn.Module,
+    path: str | os.PathLike[str],
+    *,
+    strict: bool = True,
+    as_delta: bool = False,
+) -> list[str]:
+    """Copy a round's output into a model in place, keeping its devices, dtypes and wrappers.
+
+    The file may also be one that ``save_pretrained`` of transformers or PEFT wrote, or use the
+    other style of ``weight_norm``. Later calls of ``save_update`` then use the file's names. If
+    the model has DTensors (FSDP2), call this on every rank.
+
+    Args:
+        model: The module to update. The file may have a tied tensor under any of its names.
+        path: A ``.safetensors`` file, an index, or a folder with one of these.
+        strict: Require the same tensors in both. Otherwise unmatched tensors keep their values,
+            with a ``PartialLoad`` warning.
+        as_delta: Add the file's tensors instead of replacing the model's. A file that is marked as
+            deltas still replaces integer, boolean and quantized tensors.
+
+    Returns:
+        The model's names of the tensors that were written, sorted.
+
+    Raises:
+        UpdateError: The file is invalid or does not match the model, its mark contradicts
+            ``as_delta``, or the model uses FSDP1 or the meta device. The model is then unchanged.
+    """
+    if "FullyShardedDataParallel" in {type(one).__name__ for one in model.modules()}:
+        loaded = "safetensors.torch.load_file(path)"
+        raise UpdateError(
+            "the state_dict of a FullyShardedDataParallel model is a copy: on every rank, call "
+            f"model.load_state_dict with {f'the base plus {loaded}' if as_delta else loaded} instead"
+        )
+    return load(model, Path(path), strict=strict, as_delta=as_delta)

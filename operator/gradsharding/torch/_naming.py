@@ -1,0 +1,183 @@
+"""Translate between the tensors of a model and those of a file that names them differently."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.torch._adapters import adapter_names
+from gradsharding.torch._conversions import Conversion, translate
+from gradsharding.torch._libraries import library_model
+from gradsharding.torch._wrappers import ALL, NEVER_WRITTEN, innermost
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    import torch
+
+    from gradsharding.torch._state import State
+
+    Shapes = Mapping[str, tuple[int, ...]]
+
+_REMEMBERED = "_gradsharding_file_shapes"
+"""The module attribute with the shapes in the loaded file. It holds only built-in types, so it
+survives ``deepcopy`` and ``torch.save``."""
+
+_PARAMETRIZED = re.compile(r"(.*\.)?parametrizations\.(\w+)\.(original[01]?|0\._[uv])")
+_HOOK_SUFFIXES = {"original0": "g", "original1": "v", "original": "orig", "0._u": "u", "0._v": "v"}
+"""The suffixes that the hook-based ``weight_norm`` and ``spectral_norm`` use instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class Naming:
+    """The relation between a file's tensors and a model's.
+
+    Attributes:
+        aliases: The model's name for each of the file's names that has one.
+        conversions: The tensors that also need reshaping.
+        omitted: The model's tensors that its library does not save in such a file.
+        is_adapter: Whether the file is a PEFT adapter.
+    """
+
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    conversions: Sequence[Conversion] = ()
+    omitted: frozenset[str] = frozenset()
+    is_adapter: bool = False
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the file has the model's own names."""
+        is_renamed = any(name != own for name, own in self.aliases.items())
+        return not (is_renamed or self.conversions or self.omitted)
+
+    def to_model(self, file: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Convert a file's tensors. Those that the model lacks keep their names."""
+        converted = {name for one in self.conversions for name in one.sources}
+        pairs = [
+            (self.aliases.get(name, name), tensor)
+            for name, tensor in file.items()
+            if name not in converted
+        ]
+        return _unique(
+            pairs + [pair for one in self.conversions for pair in one.to_model(file).items()]
+        )
+
+    def to_file(
+        self, state: State, is_chosen: Callable[[Sequence[str]], bool]
+    ) -> dict[str, torch.Tensor]:
+        """Convert a model's tensors. Those that the file lacks keep their names.
+
+        Args:
+            state: The model's tensors, whose order the result keeps.
+            is_chosen: Whether to include a tensor, given its names in the file and the model.
+        """
+        names = {own: name for name, own in self.aliases.items()}
+        results: list[tuple[str, torch.Tensor]] = []
+        skipped = set(self.omitted)
+        for conversion in self.conversions:
+            inputs = conversion.inputs(state.tensors)
+            skipped.update(inputs)
+            spellings = [name for own in inputs for name in (own, *state.spellings[own][1:])]
+            wanted = [name for name in conversion.sources if is_chosen([name, *spellings])]
+            tensors = conversion.to_file(state.tensors) if wanted else {}
+            results += [(name, tensors[name]) for name in wanted]
+        renamed = [
+            (names.get(own, own), tensor)
+            for own, tensor in state.tensors.items()
+            if own not in skipped
+            and is_chosen([names.get(own, own), own, *state.spellings[own][1:]])
+        ]
+        return _unique(renamed + results)
+
+
+def unwrapped(file: Mapping[str, torch.Tensor], state: State) -> dict[str, torch.Tensor]:
+    """Strip the wrappers that updates never have from a file's names.
+
+    A name that the model has is kept, because it may have a real submodule called ``module``.
+    """
+    plain = NEVER_WRITTEN.strip(file)
+    return _unique([(name if name in state.tensors else plain[name], file[name]) for name in file])
+
+
+def naming_of(state: State, file: Shapes) -> Naming:
+    """Find the naming under which most of a file's tensors fit the model.
+
+    The model's own names win a tie. Raises UpdateError for an unsupported adapter.
+    """
+    naming = Naming(_own_names(state, file))
+    library = library_model(state)
+    if library is None:
+        return naming
+    if library.has_adapter and len(naming.aliases) < len(file):
+        adapter = adapter_names(library, state, file)
+        if adapter:
+            aliases = {**naming.aliases, **adapter}
+            omitted = frozenset(state.tensors).difference(aliases.values())
+            return Naming(aliases, (), omitted, is_adapter=True)
+    if not library.is_transformers:
+        return naming
+    if _fitting(naming, state, file) < len(file):
+        aliases, conversions = translate(library, state.tensors, file)
+        converted = {name for one in conversions for name in one.sources}
+        others = {name: own for name, own in naming.aliases.items() if name not in converted}
+        translated = Naming(others | aliases, conversions)
+        if _fitting(translated, state, file) > _fitting(naming, state, file):
+            naming = translated
+    unsaved = getattr(library.model, "_keys_to_ignore_on_save", None) or ()
+    omitted = frozenset(library.prefix + name for name in unsaved).intersection(state.tensors)
+    return replace(naming, omitted=omitted.difference(naming.aliases.values()))
+
+
+def remember(module: torch.nn.Module, naming: Naming, file: Shapes) -> None:
+    """Record a loaded file on the module, unless the file has the model's own names."""
+    attributes = vars(innermost(module))
+    if naming.is_plain:
+        attributes.pop(_REMEMBERED, None)
+    else:
+        attributes[_REMEMBERED] = dict(file)
+
+
+def remembered(module: torch.nn.Module | None) -> Shapes:
+    """Return what ``remember`` recorded, or no shapes."""
+    shapes: Shapes = {} if module is None else vars(innermost(module)).get(_REMEMBERED, {})
+    return shapes
+
+
+def _own_names(state: State, file: Shapes) -> dict[str, str]:
+    """Match names that are equal, apart from wrappers and PyTorch's two styles of weight norm."""
+    by_hook_name = {_hook_name(name): name for name in state.tensors}
+    aliases: dict[str, str] = {}
+    for name, plain in ALL.strip(file).items():
+        for own in (name, plain, by_hook_name.get(_hook_name(plain))):
+            if own is not None and own in state.tensors:
+                aliases[name] = own
+                break
+    return aliases
+
+
+def _hook_name(name: str) -> str:
+    match = _PARAMETRIZED.fullmatch(name)
+    return name if match is None else f"{match[1] or ''}{match[2]}_{_HOOK_SUFFIXES[match[3]]}"
+
+
+def _fitting(naming: Naming, state: State, file: Shapes) -> int:
+    """Count the file's tensors that the model can take."""
+    equal = sum(
+        file[name] == tuple(state.tensors[own].shape) for name, own in naming.aliases.items()
+    )
+    return equal + sum(len(one.sources) for one in naming.conversions)
+
+
+def _unique(pairs: Sequence[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    tensors: dict[str, torch.Tensor] = {}
+    for name, tensor in pairs:
+        if name in tensors:
+            raise UpdateError(
+                f"two tensors are both named {shown(name)} after matching the file's names to the "
+                "model's: remove one of them"
+            )
+        tensors[name] = tensor
+    return tensors

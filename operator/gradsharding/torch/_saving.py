@@ -1,0 +1,89 @@
+"""Turn a model into the tensors and metadata of an update."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from gradsharding.formats import safetensors
+from gradsharding.formats.model_config import CONFIG, encoded
+from gradsharding.model_files.deltas import plan_delta
+from gradsharding.model_files.left_out import warn_left_out
+from gradsharding.model_files.locating import locate
+from gradsharding.model_files.writing import TensorToWrite
+from gradsharding.torch._adapters import adapter_meaning
+from gradsharding.torch._libraries import library_model
+from gradsharding.torch._naming import Naming, naming_of, remembered, unwrapped
+from gradsharding.torch._tensors import chunks, dtype_of, mapped, without_ties
+from gradsharding.torch._wrappers import ALL
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Callable, Sequence
+
+    import torch
+
+    from gradsharding.torch._state import State
+
+
+def tensors_to_write(
+    state: State,
+    is_chosen: Callable[[Sequence[str]], bool],
+    like: str | os.PathLike[str] | None,
+    chunk_bytes: int,
+    *,
+    as_delta: bool,
+) -> list[TensorToWrite]:
+    """List the update's tensors in the order of their names.
+
+    The file ``like`` stays mapped only until the last chunk is read, so Windows can replace it.
+
+    Args:
+        state: The model's tensors.
+        is_chosen: Whether to include a tensor, given its names.
+        like: The model whose names to use. If None, the one that was loaded last.
+        chunk_bytes: How much to copy from a device at a time.
+        as_delta: Subtract ``like``.
+
+    Raises:
+        UpdateError: A tensor cannot be aggregated, or ``like`` is invalid or mismatches.
+    """
+    located = None if like is None else locate(like, safetensors)
+    file = {} if located is None else unwrapped(mapped(located), state)
+    shapes = {name: tuple(one.shape) for name, one in file.items()} or remembered(state.module)
+    naming = naming_of(state, shapes) if shapes else Naming()
+    ordered = naming.to_file(state, is_chosen)
+    tensors = without_ties(dict(sorted(ordered.items())), ordered, shapes)
+    if naming.is_adapter and state.module is not None:
+        warn_left_out(
+            [
+                name
+                for name in _trainable(state.module)
+                if name in naming.omitted and is_chosen([name])
+            ],
+            "which are trainable but not part of the adapter: list them in modules_to_save",
+        )
+    layout = {name: (dtype_of(one, name), one.shape) for name, one in tensors.items()}
+    base: dict[str, torch.Tensor] = {}
+    if as_delta and like is not None and located is not None:
+        delta = plan_delta(like, located, shapes, layout)
+        base = {name: file[name] for name in delta.differences}
+        tensors = {
+            name: one for name, one in tensors.items() if name in base or name in delta.plain
+        }
+    return [
+        TensorToWrite(name, *layout[name], chunks(tensor, base.get(name), chunk_bytes))
+        for name, tensor in tensors.items()
+    ]
+
+
+def config_mark(state: State) -> dict[str, str]:
+    """Return the metadata with which a round compares the configs of adapters."""
+    meaning = adapter_meaning(library_model(state))
+    return {CONFIG: encoded(meaning)} if meaning else {}
+
+
+def _trainable(module: torch.nn.Module) -> list[str]:
+    parameters = dict(module.named_parameters())
+    return [
+        plain for name, plain in ALL.strip(parameters).items() if parameters[name].requires_grad
+    ]

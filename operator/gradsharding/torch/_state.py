@@ -1,0 +1,154 @@
+"""Collect the tensors of a module, a state dict or a training checkpoint."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.model_files.left_out import first_names, holds_arrays, holds_values, warn_left_out
+from gradsharding.torch._wrappers import ALL, NEVER_WRITTEN
+
+if TYPE_CHECKING:
+    import torch
+
+_WEIGHTS_KEYS = (
+    "model_state_dict", "state_dict", "model", "model_state", "model_weights", "weights", "module",
+    "net", "network",
+)  # fmt: skip
+"""The keys under which training checkpoints conventionally keep a model."""
+
+_TRAINING_STATE = re.compile(r"[^.]*(optim|sched|scaler|rng|random)[^.]*|opt", re.IGNORECASE)
+_MODULE_STATE = re.compile(r"(.*\.)?(_extra_state|_packed_params|_packed_weight|param)")
+"""State dict entries that need not be tensors. ``param`` is the weights of a quantized RNN."""
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """A model's tensors, by their names without wrappers.
+
+    Attributes:
+        module: The module, if the tensors come from one.
+        tensors: The detached tensors, in the model's order.
+        spellings: Each tensor's names with wrappers, the one in the state dict first.
+    """
+
+    module: torch.nn.Module | None
+    tensors: Mapping[str, torch.Tensor]
+    spellings: Mapping[str, tuple[str, ...]]
+
+
+def state_of(module: torch.nn.Module) -> State:
+    """Return the tensors of a module. Raises UpdateError for duplicate names."""
+    return _state(module, module.state_dict())
+
+
+def state_to_save(source: Any, is_chosen: Callable[[str], bool]) -> State:
+    """Return the weights in a module or mapping, and warn about its other values.
+
+    Args:
+        source: A module, a state dict, or a checkpoint that has one under a conventional key.
+        is_chosen: Whether the caller's patterns select the entry with this name.
+
+    Raises:
+        UpdateError: It is unclear which entries are the weights.
+    """
+    import torch
+
+    if isinstance(source, Mapping) and (key := _weights_key(source, is_chosen)) is not None:
+        others = [str(name) for name, one in source.items() if name != key and holds_values(one)]
+        state = state_to_save(source[key], is_chosen)
+        warn_left_out([*filter(is_chosen, others)], f"because the checkpoint's model is {key!r}")
+        return state
+    module = source if isinstance(source, torch.nn.Module) else None
+    entries = source if module is None else module.state_dict()
+    if not isinstance(entries, Mapping):
+        raise UpdateError(
+            f"cannot save a {type(source).__name__}: pass a torch.nn.Module, or a mapping of names "
+            "to tensors"
+        )
+    entries = {name: _as_tensor(value) for name, value in entries.items()}
+    others = [
+        str(name)
+        for name, value in entries.items()
+        if not isinstance(value, torch.Tensor)
+        and is_chosen(str(name))
+        and (holds_values(value) or isinstance(value, torch.ScriptObject))
+    ]
+    if module is None:
+        _reject_nested({str(name): value for name, value in entries.items()}, others)
+    warn_left_out(others, "which are not plain tensors and cannot be aggregated")
+    return _state(module, entries)
+
+
+def _weights_key(checkpoint: Mapping[Any, Any], is_chosen: Callable[[str], bool]) -> str | None:
+    import torch
+
+    keys = [
+        key
+        for key in _WEIGHTS_KEYS
+        if isinstance(checkpoint.get(key), (Mapping, torch.nn.Module))
+        and holds_arrays(checkpoint[key])
+    ]
+    if len(keys) > 1:
+        raise UpdateError(
+            f"the checkpoint has several models ({first_names(keys)}): save one of them, such as "
+            f"checkpoint[{keys[0]!r}]"
+        )
+    # Patterns that reject the entry but select tensors next to it mean those tensors.
+    is_flat = any(
+        isinstance(value, torch.Tensor) and value.numel() > 1 and is_chosen(str(name))
+        for name, value in checkpoint.items()
+    )
+    return next((key for key in keys if is_chosen(key) or not is_flat), None)
+
+
+def _reject_nested(entries: Mapping[str, Any], others: list[str]) -> None:
+    """Raise UpdateError if one of the other entries may hold weights."""
+    nested = [
+        name
+        for name in others
+        if holds_arrays(entries[name])
+        and getattr(entries[name], "shape", None) != ()
+        and not _MODULE_STATE.fullmatch(name)
+        and not _TRAINING_STATE.fullmatch(name)
+    ]
+    if nested:
+        raise UpdateError(
+            f"the mapping has arrays nested in {first_names(nested)}, so it is unclear which are "
+            f"the weights: save only the entry with the weights, such as mapping[{shown(nested[0])}]"
+            ", flatten it into one mapping of names to tensors, or exclude these entries"
+        )
+
+
+def _as_tensor(value: Any) -> Any:
+    """Convert a numeric numpy array. Return any other value unchanged."""
+    import torch
+
+    kind = type(value)
+    is_array = kind.__module__.startswith("numpy") and kind.__name__ in ("ndarray", "memmap")
+    if is_array and value.dtype.kind in "biufc" and value.dtype.char not in "gG":
+        return torch.from_numpy(value.astype(value.dtype.newbyteorder("="), order="C"))
+    return value
+
+
+def _state(module: torch.nn.Module | None, entries: Mapping[Any, Any]) -> State:
+    import torch
+
+    found = {name: one for name, one in entries.items() if isinstance(one, torch.Tensor)}
+    for name in found:
+        if not isinstance(name, str):
+            raise UpdateError(f"tensor name {shown(repr(name))} is not a string: rename the key")
+    tensors: dict[str, torch.Tensor] = {}
+    spellings: dict[str, tuple[str, ...]] = {}
+    shorter = NEVER_WRITTEN.strip(found)
+    for name, plain in ALL.strip(found).items():
+        if plain in tensors:
+            raise UpdateError(
+                f"duplicate tensor name {shown(plain)} after stripping wrapper prefixes"
+            )
+        tensors[plain], spellings[plain] = found[name].detach(), (name, shorter[name])
+    return State(module, tensors, spellings)

@@ -1,0 +1,77 @@
+"""FSDP2 cases that test_torch.py runs on two gloo ranks, connected through loopback."""
+
+import os
+import sys
+from datetime import timedelta
+
+import safetensors.torch
+import torch
+from cases import rejected, run_cases, same
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+from torch.distributed.fsdp import fully_shard
+
+from gradsharding.errors import ModelWarning
+from gradsharding.torch import load_aggregate, save_update
+
+
+def network(seed):
+    """Has tied weights, uneven shards, and shards that are empty on the second rank."""
+    torch.manual_seed(seed)
+    layers = [torch.nn.Linear(3, 3), torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)]
+    layers[1].weight = layers[0].weight
+    return torch.nn.Sequential(*layers, torch.nn.Linear(3, 1), torch.nn.Linear(1, 1)).eval()
+
+
+def sharded(seed):
+    model = network(seed)
+    mesh = torch.distributed.init_device_mesh("cpu", (2,))
+    model[3] = fully_shard(checkpoint_wrapper(model[3]), mesh=mesh)
+    return fully_shard(model, mesh=mesh)
+
+
+def own(folder, name):
+    return folder / f"{name}-{torch.distributed.get_rank()}.safetensors"
+
+
+def case_update_equals_that_of_the_unsharded_model(folder):
+    expected = save_update(network(1), own(folder, "plain"), num_examples=1).read_bytes()
+    for path in (folder / "shared.safetensors", own(folder, "sharded")):
+        assert save_update(sharded(1), path, num_examples=1).read_bytes() == expected
+
+
+def case_loaded_model_computes_the_same(folder):
+    model, plain, inputs = sharded(1), network(2), torch.ones(2, 3)
+    base = save_update(plain, own(folder, "base"), num_examples=1)
+    with torch.no_grad():
+        model(inputs)  # leaves the root's parameters gathered
+        load_aggregate(model, base)
+        assert torch.equal(model(inputs), plain(inputs))
+        for parameter in plain.parameters():
+            parameter += 0.25
+        delta = save_update(plain, own(folder, "delta"), num_examples=1, as_delta=base)
+        load_aggregate(model, delta, as_delta=True)
+        torch.testing.assert_close(model(inputs), plain(inputs))
+    ours = save_update(model, folder / "delta.safetensors", num_examples=1, as_delta=base)
+    torch.testing.assert_close(*map(safetensors.torch.load_file, (ours, delta)))
+
+
+def case_write_failure_reaches_every_rank(folder):
+    model = sharded(1)
+    rejected("is a folder", save_update, model, folder, num_examples=1)
+    file = save_update(model, folder / "u.safetensors", num_examples=1, include="3.*")
+    same(safetensors.torch.load_file(file), network(1)[3].state_dict(prefix="3."))
+
+
+def main(rank):
+    torch.set_num_threads(1)
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
+    torch.distributed.init_process_group(
+        "gloo", f"file://{sys.argv[1]}/ranks", timedelta(seconds=120), world_size=2, rank=rank
+    )
+    run_cases(globals(), strict=ModelWarning, report=rank == 0)
+    torch.distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    # Forking saves each rank the import of torch.
+    torch.multiprocessing.start_processes(main, nprocs=2, start_method="fork")
