@@ -77,6 +77,7 @@ class StoreStrategy(FedAvg):
             function or {},
             min_updates,
             command,
+            warn=_log.warning,
         )
         self._is_stored = initial_model is not None
         self._has_started = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import secrets
 import shlex
@@ -13,19 +14,21 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.series import KIND, parse_series
 from gradsharding.api.spec import API_VERSION
-from gradsharding.errors import ResourceError, RoundFailed
+from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
 from gradsharding.frameworks.models import fetch, send
+from gradsharding.frameworks.statistics import unnamed_statistics
 from gradsharding.reason import Reason
 from gradsharding.reason.stored import read_reason
 from gradsharding_reducer.methods import METHODS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from gradsharding.frameworks.place import Place
 
 COMMAND = ("gradsharding", "run")
 _MAX_ROUNDS = 1_000_000
+_log = logging.getLogger(__name__)
 
 
 class Rounds:
@@ -43,6 +46,7 @@ class Rounds:
         function: A round's ``spec.function``.
         min_updates: A round with fewer valid updates fails.
         command: The program that runs a round, as arguments or as one command line.
+        warn: Logs a message about an invalid update, and each distinct warning of the rounds once.
 
     Raises:
         ResourceError: The round settings are invalid.
@@ -59,6 +63,8 @@ class Rounds:
         function: Mapping[str, Any],
         min_updates: int,
         command: Sequence[str],
+        *,
+        warn: Callable[[str], object] | None = None,
     ) -> None:
         folder = f"{folder.strip('/')}/{secrets.token_hex(6)}"
         self.store = place.open()
@@ -69,6 +75,8 @@ class Rounds:
         self._folder = folder
         self._command = tuple(shlex.split(command) if isinstance(command, str) else command)
         self._last: int | None = None
+        self._warn = warn or _log.warning
+        self._warned: set[ModelWarning] = set()
         bucket = place.bucket
         output = {"bucket": bucket, "key": f"{folder}/{{round}}/model.safetensors"}
         updates: dict[str, Any] = {
@@ -76,7 +84,7 @@ class Rounds:
             "prefix": f"{folder}/{{round}}/updates/",
             "minCount": min_updates,
         }
-        aggregation = dict(aggregation)
+        self._aggregation = aggregation = dict(aggregation)
         method = METHODS.get(str(aggregation.get("method", "")))
         if method is not None:
             if method.vectors:
@@ -112,6 +120,8 @@ class Rounds:
     def begin(self, arrays: Mapping[str, Any]) -> None:
         """Upload the initial model. Raises UpdateError and StoreError."""
         self.names = list(arrays)
+        if (warning := unnamed_statistics(arrays, self._aggregation)) is not None:
+            self._report(warning)
         send(self.store, self.model, arrays, 1)
 
     def download(self) -> dict[str, Any]:
@@ -146,8 +156,18 @@ class Rounds:
             file.write_text(json.dumps(resource))
             result = self._run([*self._command, str(file), "--no-wait", "--json"])
         self._last, self.model = number, resource["spec"]["output"]["key"]
+        for row in result.get("warnings", ()):
+            self._report(ModelWarning.from_json(row))
+        for name in ("rejected", "excluded"):
+            for row in result["updates"].get(name, ()):
+                self._warn(f"round {number} {name} {row['key']!r}: {row['reason']}")
         others = ("rejected", "excluded", "unchosen", "surplus")
         return {row["key"] for name in others for row in result["updates"].get(name, ())}
+
+    def _report(self, warning: ModelWarning) -> None:
+        if warning not in self._warned:
+            self._warned.add(warning)
+            self._warn(f"{warning.code}: {warning.message}")
 
     def _run(self, command: Sequence[str]) -> dict[str, Any]:
         """Run the command and return its JSON result. Raises RoundFailed."""

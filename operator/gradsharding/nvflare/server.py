@@ -81,6 +81,7 @@ class StoreFedAvg(FedAvg):
                 self.function or {},
                 self.min_updates,
                 self.command,
+                warn=self.warning,
             )
             if self.initial_model is None:
                 self._rounds.begin(self._initial())

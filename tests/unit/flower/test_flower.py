@@ -97,6 +97,7 @@ def test_server_holds_no_arrays(report, bucket):
 def test_update_with_nan_is_excluded(report, bucket):
     document = manifest(bucket, report["spoiled"]["key"])
     assert [len(document[name]) for name in ("participants", "excluded")] == [2, 1]
+    assert f"excluded {document['excluded'][0]['key']!r}" in report["log"]
     assert all(np.isfinite(layer).all() for layer in report["spoiled"]["layers"])
     assert all(np.isfinite(one["loss"]) for one in report["spoiled"]["train"].values())
 

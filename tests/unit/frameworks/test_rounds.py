@@ -4,9 +4,11 @@ import json
 import shlex
 import sys
 
+import numpy as np
 import pytest
 
 from gradsharding.frameworks import Place, Rounds
+from gradsharding.frameworks.statistics import unnamed_statistics
 from gradsharding_reducer.methods import METHODS
 
 
@@ -34,3 +36,36 @@ def test_run_returns_updates_that_were_left_out(in_one_line, place):
     line = shlex.join(command) if in_one_line else command
     rounds = Rounds("test", place, "folder", None, {}, {}, 3, line)
     assert rounds.run(1, 7) == set(roles)
+
+
+def test_warnings_are_logged_once_and_invalid_updates_each_round(place):
+    result = {
+        "updates": {"rejected": [{"key": "a.safetensors", "reason": "has a NaN"}]},
+        "warnings": [{"code": "LowPrecisionBase", "message": "100% F16"}],
+    }
+    command, log = (sys.executable, "-c", f"print({json.dumps(result)!r})"), []
+    rounds = Rounds("test", place, "folder", None, {}, {}, 1, command, warn=log.append)
+    for number in (1, 2):
+        rounds.run(number, 3)
+    assert log[0] == "LowPrecisionBase: 100% F16"
+    assert ["'a.safetensors': has a NaN" in line for line in log[1:]] == [True, True]
+
+
+BATCH_NORM = [(4, 3), (4,), (4,), (4,), (4,), ()]
+
+
+@pytest.mark.parametrize(
+    ("name", "shapes", "aggregation", "is_warned"),
+    [
+        ("{}", BATCH_NORM, {"method": "FedAdam"}, True),
+        ("{}", BATCH_NORM, {"noise": {"multiplier": 1}}, True),
+        ("{}", BATCH_NORM, {"method": "FedAvg"}, False),
+        ("{}", BATCH_NORM, {"method": "FedAdam", "buffers": []}, False),
+        ("bn.{}.running_var", BATCH_NORM, {"method": "FedAdam"}, False),
+        ("{}", [(4, 3), (4,), (4, 4), (4,)], {"method": "FedAdam"}, False),
+    ],
+)
+def test_positional_statistics_are_reported(name, shapes, aggregation, is_warned):
+    arrays = {name.format(number): np.zeros(shape) for number, shape in enumerate(shapes)}
+    warning = unnamed_statistics(arrays, aggregation)
+    assert (warning and warning.code) == ("BuffersUnmatched" if is_warned else None)
