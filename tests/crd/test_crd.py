@@ -27,29 +27,31 @@ def in_namespace(*arguments, **keywords):
     return kubectl("-n", NAMESPACE, *arguments, **keywords)
 
 
-def dry_run(document, *, check=True):
-    return in_namespace(
-        "create", "--dry-run=server", "-o", "json", "-f", "-", document=document, check=check
-    )
+def accepted(response):
+    assert response["kind"] != "Status", f"rejected: {response['message']}"
+    return response
+
+
+def assert_rejected(response, case):
+    assert response["kind"] == "Status", f"accepted: {response}"
+    assert case.field in response["message"]
+    assert case.keyword in response["message"]
 
 
 @pytest.mark.parametrize("case", ACCEPTED, ids=lambda case: case.id)
-def test_server_accepts_and_agrees_with_parser(case):
+def test_server_accepts_and_agrees_with_parser(dry_run, case):
     document = manifest(case.changes)
-    stored = json.loads(dry_run(document).stdout)
+    stored = accepted(dry_run(document))
     assert parse_round(stored) == parse_round(document)
 
 
 @pytest.mark.parametrize("case", REJECTED, ids=lambda case: case.id)
-def test_server_rejects_invalid_round(case):
-    process = dry_run(manifest(case.changes), check=False)
-    assert process.returncode, f"accepted: {process.stdout}"
-    assert case.field in process.stderr
-    assert case.keyword in process.stderr
+def test_server_rejects_invalid_round(dry_run, case):
+    assert_rejected(dry_run(manifest(case.changes)), case)
 
 
-def test_defaults():
-    spec = json.loads(dry_run(MINIMAL).stdout)["spec"]
+def test_defaults(dry_run):
+    spec = accepted(dry_run(MINIMAL))["spec"]
     for section, values in DEFAULTS.items():
         given = MINIMAL["spec"].get(section, {})
         assert spec[section] == (given | values if isinstance(values, dict) else values)

@@ -14,7 +14,7 @@ from crd.series_manifests import (
     SERIES_REFUSED_CHANGES,
     SERIES_REJECTED,
 )
-from crd.test_crd import condition, dry_run, in_namespace, patch
+from crd.test_crd import accepted, assert_rejected, condition, in_namespace, patch
 
 from gradsharding.api.series import parse_series
 
@@ -26,9 +26,9 @@ def series_with(changes):
 
 
 @pytest.mark.parametrize("case", SERIES_ACCEPTED, ids=lambda case: case.id)
-def test_server_accepts_and_agrees_with_parser(case):
+def test_server_accepts_and_agrees_with_parser(dry_run, case):
     document = series_with(case.changes)
-    stored, submitted = parse_series(json.loads(dry_run(document).stdout)), parse_series(document)
+    stored, submitted = parse_series(accepted(dry_run(document))), parse_series(document)
     for number in (submitted.first_round, submitted.last_round):
         assert stored.round(number, None) == submitted.round(number, None)
     assert (stored.pointer, stored.tries, stored.history) == (
@@ -39,15 +39,12 @@ def test_server_accepts_and_agrees_with_parser(case):
 
 
 @pytest.mark.parametrize("case", SERIES_REJECTED, ids=lambda case: case.id)
-def test_server_rejects_invalid_series(case):
-    process = dry_run(series_with(case.changes), check=False)
-    assert process.returncode, f"accepted: {process.stdout}"
-    assert case.field in process.stderr
-    assert case.keyword in process.stderr
+def test_server_rejects_invalid_series(dry_run, case):
+    assert_rejected(dry_run(series_with(case.changes)), case)
 
 
-def test_defaults():
-    spec = json.loads(dry_run(SERIES).stdout)["spec"]
+def test_defaults(dry_run):
+    spec = accepted(dry_run(SERIES))["spec"]
     assert {name: spec[name] for name in SERIES_DEFAULTS} == SERIES_DEFAULTS
     assert spec["template"]["function"]["platform"] == "Knative"
 

@@ -16,8 +16,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from e2e.conftest import keys, make_store, stores
-from support.cluster import require_test_cluster
-from support.e2e.namespace import Api, Namespace
+from support.cluster import Api, require_test_cluster
+from support.e2e.namespace import Namespace
 from support.e2e.operator_process import OperatorProcess
 from support.e2e.waiting import wait_for
 

@@ -10,21 +10,23 @@
 - E2E_PROXY_HOST: a local address that pods can reach (default: the one that routes to the store).
 
 Select ``-m "cluster and not soak"`` to leave out long and repetitive tests.
+
+With ``-n 3 --dist loadgroup -m "cluster and not exclusive"``, each worker has its own namespaces,
+operators and proxy. A module is one group, so that its tests share warm functions; modules whose
+Helm releases adopt the CRDs form one group together. Figures are printed only without ``-n``.
 """
 
 import os
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from support.cluster import kubectl, require_test_cluster
+from support.cluster import Api, install_crds, require_test_cluster
 from support.e2e.federation import Store
 from support.e2e.figures import MEASURED
-from support.e2e.namespace import Api, Namespace
-from support.e2e.operator_process import OperatorProcess
+from support.e2e.namespace import Namespace
+from support.e2e.operator_process import FUNCTION_CPU, OperatorProcess
 from support.e2e.s3_proxy import S3Proxy, own_address
 
-CRDS = Path(__file__).parents[2] / "crds"
 LOG_TAIL = 6000
 logs = []
 
@@ -43,6 +45,10 @@ def stores():
     """Endpoints by name, the main one first."""
     found = {"minio": os.environ.get("MINIO_ENDPOINT"), "s3": os.environ.get("S3_ENDPOINT")}
     return {name: endpoint for name, endpoint in found.items() if endpoint}
+
+
+def pytest_configure(config):
+    config.addinivalue_line("markers", "exclusive: must not share the cluster with other tests")
 
 
 def pytest_collection_modifyitems(config, items):
@@ -73,10 +79,7 @@ def pytest_terminal_summary(terminalreporter):
 @pytest.fixture(scope="session")
 def api():
     require_test_cluster()
-    kubectl("apply", "-f", str(CRDS))
-    for kind in ("aggregationrounds", "aggregationseries"):
-        crd = f"crd/{kind}.gradsharding.dev"
-        kubectl("wait", "--for=condition=Established", crd, "--timeout=30s")
+    install_crds()
     api = Api()
     yield api
     api.close()
@@ -135,8 +138,7 @@ def start_operator(tmp_path_factory, proxy_of_session):
         defaults = {
             "REDUCER_IMAGE": environment("E2E_REDUCER_IMAGE"),
             "ALLOWED_ENDPOINTS": " ".join(sorted(hosts)),
-            # A small request lets many tests' functions fit on one small node.
-            "FUNCTION_CPU_REQUEST": "50m",
+            "FUNCTION_CPU_REQUEST": FUNCTION_CPU,
         }
         started.append(OperatorProcess(namespace.name, log, **defaults | settings))
         return started[-1]

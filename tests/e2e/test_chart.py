@@ -93,7 +93,7 @@ def test_permissions_are_limited_to_watched_namespaces(release, place):
         assert not release.may(verb, resource, namespace), (verb, resource, namespace)
 
 
-def test_edit_role_covers_rounds(place):
+def test_edit_role_covers_rounds(release, place):
     kubectl("-n", place.name, "create", "serviceaccount", "editor")
     account = f"{place.name}:editor"
     kubectl(

@@ -8,7 +8,7 @@ from support.soak_cases import soak_except
 
 from gradsharding.rounds.revise import OVERWRITTEN, REMOVED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("faults")]
 
 CLIENTS, MIB, SHARDS = 2, 20, 4
 
@@ -252,6 +252,7 @@ def test_update_changes_during_round(change, policy, rough_namespace, operators,
 # Two rounds share one function.
 
 
+@pytest.mark.exclusive  # the order of the records assumes that both pods are equally fast
 def test_two_rounds_share_a_function_fairly(
     rough_namespace, operators, federation, store, proxy, request
 ):

@@ -1,4 +1,4 @@
-"""Reporting and recovery when functions run out of memory or cannot start."""
+"""Functions that run out of memory, cannot start or are idle."""
 
 import json
 
@@ -6,12 +6,13 @@ import pytest
 from e2e.conftest import environment
 from support.e2e.waiting import wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("functions")]
 
 WITHIN = 60
 """Seconds allowed for a condition to report why functions do not start."""
 
 
+@pytest.mark.exclusive  # the kubelet must report each kill within ten seconds
 def test_oom_kill_is_retried_with_smaller_buffers(rough_namespace, operators, federation):
     """The image's ballast makes the kernel kill the first tuning step, but not the second."""
     operator = operators(REDUCER_IMAGE=environment("E2E_OOM_IMAGE"))
@@ -38,6 +39,24 @@ def test_oom_kill_is_retried_with_smaller_buffers(rough_namespace, operators, fe
     assert "spec.function.memoryMiB" in message
     assert operator.metric("gradsharding_retries_total") >= len(killed)
     assert federation.result() == federation.expected()
+
+
+def test_idle_function_scales_to_zero(rough_namespace, operators, federation):
+    """The pods go, while the Service and its round remain. Knative's default window is 60 s."""
+    operators(FUNCTION_ANNOTATIONS=json.dumps({"autoscaling.knative.dev/window": "10s"}))
+    federation.upload(2, 1)
+    rough_namespace.apply(federation.manifest("idle", function_memoryMiB=134))
+
+    def pods():
+        names = (pod["metadata"]["name"] for pod in rough_namespace.function_pods())
+        return [name for name in names if name.startswith("reducer-134-")]
+
+    wait_for("the function has a pod", pods)
+    rough_namespace.success_of("idle")
+    wait_for("the function is at zero", lambda: not pods(), 180, every=0.5)
+    services = [service["metadata"]["name"] for service in rough_namespace.services()]
+    assert any(name.startswith("reducer-134-") for name in services)
+    assert rough_namespace.condition("idle")[0] == "True"
 
 
 def test_image_pull_failure_is_reported(rough_namespace, operators, federation):

@@ -17,7 +17,7 @@ from support.strict_s3 import AWS, StrictS3
 
 from gradsharding.platforms.aws_lambda.package import reducer_files
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("lambda")]
 
 CLIENTS, MIB, SHARDS, MEMORY_MIB, TIMEOUT = 4, 20, 4, 256, 120
 """20 MiB make four parts; the function's memory and timeout match the round's."""
@@ -78,11 +78,12 @@ def on_lambda(federation, name, function, **changes):
 
 def test_lambda_matches_knative_and_local_results(rough_namespace, federation, front, tmp_path):
     federation.upload(CLIENTS, MIB)
-    functions = [service["metadata"]["name"] for service in rough_namespace.services()]
+    functions = {service["metadata"]["name"] for service in rough_namespace.services()}
     document = on_lambda(federation, "on-lambda", front.name)
     rough_namespace.apply(document)
     status = rough_namespace.success_of("on-lambda", 200)["status"]
-    assert [service["metadata"]["name"] for service in rough_namespace.services()] == functions
+    # No Service is created; those of earlier tests may be garbage collected.
+    assert {service["metadata"]["name"] for service in rough_namespace.services()} <= functions
     assert status["shards"] | {"total": SHARDS, "succeeded": SHARDS} == status["shards"]
     assert front.most_at_once > 1
     attempts = federation.document("on-lambda.safetensors")["attempts"]

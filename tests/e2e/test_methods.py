@@ -12,7 +12,7 @@ from support.soak_cases import soak_except
 from gradsharding.verification.verify import verify
 from gradsharding_reducer.methods import METHODS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("methods")]
 
 MEDIAN = {"method": "FedMedian", "weighting": "Uniform"}
 TRIMMED = {"method": "FedTrimmedAvg", "weighting": "Uniform", "beta": 0.4}

@@ -13,14 +13,19 @@ from support.chart import render, rules
 from support.cluster import kubectl
 from support.e2e.api_recorder import ApiRecorder, call
 from support.e2e.namespace import Namespace
-from support.e2e.operator_process import OperatorProcess
+from support.e2e.operator_process import COMMAND, FUNCTION_CPU, SWEEPING, OperatorProcess
 from support.e2e.release import Release
 from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 
 from gradsharding.platforms.knative.service import LAST_USED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.xdist_group("rights"),
+]
 
 LONG_AGO = "2020-01-01T00:00:00+00:00"
 
@@ -44,7 +49,7 @@ def account(place):
     """Install the chart's RBAC with an unschedulable pod, so that only the test's operator runs."""
     made = Release([place.name], [], operator={"nodeSelector": {"nowhere": "true"}})
     try:
-        made.install(wait=False)
+        made.install(wait=False, crds={"enabled": False})
         yield made
     finally:
         made.remove()
@@ -60,17 +65,17 @@ def start(recorder, account, place, monkeypatch, tmp_path, proxy_of_session):
         urlsplit(endpoint).hostname for endpoint in (proxy_of_session.endpoint, *stores().values())
     }
 
-    def start(image):
+    def start(image, command=COMMAND):
         log = folder / f"{len(started)}.log"
         logs.append(log)
         settings = {
             "REDUCER_IMAGE": image,
             "ALLOWED_ENDPOINTS": " ".join(hosts),
-            "FUNCTION_CPU_REQUEST": "50m",
+            "FUNCTION_CPU_REQUEST": FUNCTION_CPU,
         }
         with monkeypatch.context() as only_the_operator:
             only_the_operator.setenv("KUBECONFIG", str(config))
-            started.append(OperatorProcess(place.name, log, **settings))
+            started.append(OperatorProcess(place.name, log, command, **settings))
         return started[-1]
 
     yield start
@@ -100,11 +105,17 @@ def test_operator_uses_exactly_the_chart_permissions(
     recorder, account, start, place, watched, proxy
 ):
     watched.upload(4, 4)
-    operator = start(os.environ["E2E_REDUCER_IMAGE"])
-    # The first goes by its ttl; the second, the newest owner, keeps the function.
+    operator = start(os.environ["E2E_REDUCER_IMAGE"], SWEEPING)
+    # The first round expires, but only after the second has become an owner of their function.
+    hold = proxy.hold(lambda request: request.is_record)
     place.apply(watched.manifest("swept", "swept.safetensors", ttlSecondsAfterFinished=0))
     wait_for("the first round has its function", place.services, 120)
     place.apply(watched.manifest("kept", "kept.safetensors"))
+    wait_for(
+        "both rounds own the function",
+        lambda: len(place.services()[0]["metadata"]["ownerReferences"]) == 2,
+    )
+    hold.release()
     place.success_of("kept", 180)
     wait_for("the first round is done and swept", lambda: place.round("swept") is None, 240)
     for name in ("kept", "swept"):

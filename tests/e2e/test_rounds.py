@@ -13,7 +13,12 @@ from support.e2e.federation import tensors
 from support.e2e.figures import measured
 from support.e2e.waiting import wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.usefixtures("operator")]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.timeout(300),
+    pytest.mark.usefixtures("operator"),
+    pytest.mark.xdist_group("rounds"),
+]
 
 CLIENTS, MIB, SHARDS, MEMORY_MIB = 8, 64, 4, 256
 
@@ -270,25 +275,6 @@ def test_a_suspended_round_waits_until_it_is_resumed(namespace, federation):
     namespace.success_of("suspended")
     assert namespace.condition("suspended", "Suspended")[:2] == ("False", "Resumed")
     assert federation.result() == federation.expected()
-
-
-@pytest.mark.soak
-def test_ttl_and_scale_to_zero(namespace, federation):
-    """An expired round is deleted, and an idle function scales to zero while its round remains."""
-    federation.upload(2, 1)
-    namespace.apply(federation.manifest("idle", "idle.safetensors", function_memoryMiB=134))
-    namespace.success_of("idle")
-    idle = [pod["metadata"]["name"] for pod in namespace.function_pods() if limit(pod) == "134Mi"]
-    assert idle
-    namespace.apply(federation.manifest("short-lived", ttlSecondsAfterFinished=0))
-    wait_for("the round is removed", lambda: namespace.round("short-lived") is None, 150)
-    assert federation.result() == federation.expected()
-
-    def left():
-        return [pod for pod in namespace.function_pods() if limit(pod) == "134Mi"]
-
-    wait_for("the function is at zero", lambda: not left(), 180)
-    assert namespace.condition("idle")[0] == "True"
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from support.e2e.waiting import wait_for
 from gradsharding.api.pointer import SeriesState
 from gradsharding.verification.verify import verify
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400), pytest.mark.xdist_group("series")]
 
 
 class CreatedRounds:

@@ -1,8 +1,6 @@
 """Temporary namespaces in the test cluster."""
 
-import http.client
 import json
-import subprocess
 import uuid
 
 from support.cluster import kubectl
@@ -10,38 +8,6 @@ from support.e2e.waiting import wait_for
 
 ROUNDS = "apis/gradsharding.dev/v1alpha1"
 SERVICES = "apis/serving.knative.dev/v1"
-
-
-class Api:
-    """Read through ``kubectl proxy``, because a kubectl process per read would distort timings."""
-
-    def __init__(self):
-        self._process = subprocess.Popen(
-            ["kubectl", "proxy", "--port=0"], stdout=subprocess.PIPE, text=True
-        )
-        self._port = int(self._process.stdout.readline().rsplit(":", 1)[1])
-
-    def text(self, path):
-        """Return the response body, or None on 403 and 404."""
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=30)
-        try:
-            connection.request("GET", f"/{path}")
-            response = connection.getresponse()
-            body = response.read().decode()
-        finally:
-            connection.close()
-        if response.status in (403, 404):
-            return None
-        assert response.status == 200, f"GET {path}: {response.status} {body[:500]}"
-        return body
-
-    def get(self, path):
-        body = self.text(path)
-        return None if body is None else json.loads(body)
-
-    def close(self):
-        self._process.terminate()
-        self._process.communicate(timeout=10)
 
 
 class Namespace:

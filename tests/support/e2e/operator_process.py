@@ -14,13 +14,17 @@ from support.e2e.waiting import wait_for
 from support.ports import reserve_ports
 
 CLI = (sys.executable, "-c", "import sys; from gradsharding.cli import main; sys.exit(main())")
-COMMAND = (*CLI, "operator")
+COMMAND = (*CLI, "operator", "--log-format", "plain", "--namespace")
+SWEEPING = (sys.executable, "-P", str(Path(__file__).with_name("sweeping_operator.py")))
+FUNCTION_CPU = "5m"
+"""The CPU request of function pods. Idle and draining pods keep theirs for about two minutes, so
+with a larger one, new pods on a small node would wait for those of earlier tests."""
 
 
 class OperatorProcess:
     """Watches one namespace. ``settings`` are GRADSHARDING_ variables without that prefix."""
 
-    def __init__(self, namespace, log, **settings):
+    def __init__(self, namespace, log, command=COMMAND, **settings):
         self.log, [self._port] = log, reserve_ports(1)
         variables = {f"GRADSHARDING_{name}": value for name, value in settings.items()}
         environment = os.environ | variables | {"GRADSHARDING_PORT": str(self._port)}
@@ -29,7 +33,7 @@ class OperatorProcess:
             environment.pop(name, None)
         with log.open("ab") as output:
             self._process = subprocess.Popen(
-                [*COMMAND, "--namespace", namespace, "--log-format", "plain"],
+                [*command, namespace],
                 stdout=output, stderr=output, stdin=subprocess.DEVNULL, env=environment,
             )  # fmt: skip
         self.pid = self._process.pid

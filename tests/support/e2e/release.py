@@ -11,10 +11,11 @@ import uuid
 
 from support.chart import CHART, flags, helm, merged
 from support.cluster import kubectl
+from support.e2e.operator_process import FUNCTION_CPU
 from support.e2e.waiting import wait_for
 
-SMALL = {"requests": {"cpu": "10m", "memory": "128Mi"}, "limits": {"memory": "512Mi"}}
-"""Small requests, because the two-CPU test cluster also runs other tests' functions."""
+RESOURCES = {"requests": {"cpu": "200m", "memory": "128Mi"}, "limits": {"memory": "512Mi"}}
+"""The CPU request gives the operator priority over other tests' functions on a busy node."""
 LABEL = "app.kubernetes.io/name=gradsharding"
 
 
@@ -38,9 +39,9 @@ class Release:
         self.operator_image = operator
         base = {
             "image": image(operator), "functions": {"image": image(reducer)}, "watchNamespaces": list(watched),
-            "allowedEndpoints": list(endpoints), "operator": {"logFormat": "plain", "resources": SMALL},
+            "allowedEndpoints": list(endpoints), "operator": {"logFormat": "plain", "resources": RESOURCES},
         }  # fmt: skip
-        base["functions"]["cpuRequest"] = "50m"
+        base["functions"]["cpuRequest"] = FUNCTION_CPU
         self._values = merged(base, values)
 
     def install(self, wait=True, **values):

@@ -90,6 +90,7 @@ def buckets():
 class TestOnEmulator:
     pytestmark = emulated
 
+    @pytest.mark.soak
     def test_all_systems_run_and_clean_up(self, account, tmp_path, capsys):
         account = account()
         status, document, table = run(tmp_path, "--repeats", "2", "--from-memory", "128")

@@ -71,7 +71,9 @@ def test_pretrained_model_is_aggregated_on_lambda(desk, checkpoints, task_root, 
     run(desk, "upload-urls", desk.file, "urls", "--dir", tmp_path, "--up-to", "1GiB")
     run(desk, "upload", checkpoints["urls"], "--urls", tmp_path / "urls.json", **NO_CREDENTIALS)
 
-    with LambdaFront(task_root, tmp_path, memory_mb=MEMORY_MIB, origins=[store.endpoint]) as front:
+    with LambdaFront(
+        task_root, tmp_path, memory_mb=MEMORY_MIB, timeout=240, origins=[store.endpoint]
+    ) as front:
         document = json.loads(desk.file.read_text())
         document["spec"]["updates"] |= {"minCount": 3, "maxCount": 3}
         document["spec"]["function"] = {

@@ -1,0 +1,19 @@
+"""Run an operator that sweeps every two seconds; the real command offers no such setting.
+
+Usage: python sweeping_operator.py NAMESPACE
+"""
+
+import asyncio
+import os
+import sys
+
+from gradsharding.kube.logs import configure
+from gradsharding.kube.main import run
+from gradsharding.kube.settings import read_settings
+from gradsharding.kube.timing import OperatorTiming
+from gradsharding.kube.wiring import Wiring
+
+if __name__ == "__main__":
+    configure(as_json=False)
+    wiring = Wiring(timing=OperatorTiming(sweep=2.0))
+    asyncio.run(run(read_settings(os.environ), sys.argv[1:], wiring=wiring))
