@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
 
 class BadKind(StrEnum):
@@ -21,6 +21,8 @@ class BadKind(StrEnum):
     """A BOOL byte other than 0 or 1."""
     TOO_LARGE = "TooLarge"
     """A float beyond ±2^480, whose square could overflow a sum. Applies to measurements only."""
+    QUANTIZED_DIFFERS = "QuantizedDiffers"
+    """Quantized bytes unlike the base's or the majority's. The round derives it from variants."""
 
 
 class FaultKind(StrEnum):
@@ -36,6 +38,8 @@ class FaultKind(StrEnum):
     """An optimizer state vector from the previous round has a non-finite value."""
     DIVERGED = "Diverged"
     """The server step produces a value that its dtype cannot represent."""
+    QUANTIZED_DISAGREES = "QuantizedDisagrees"
+    """No majority shares the same quantized bytes. The round derives it from variants."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +70,26 @@ class Fault:
     offset: int
 
 
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """A source that differs from the first one in bytes that must be identical.
+
+    One invocation sees only some of those bytes, so it cannot determine which source is at fault.
+
+    Attributes:
+        source: The source's index in the task. The base follows the updates.
+        offset: The canonical offset of the first differing byte.
+        group: A number that two variants of one result share if and only if their bytes are equal.
+    """
+
+    source: int
+    offset: int
+    group: int
+
+
 @dataclass
 class Findings:
-    """Collects the first bad value of each source and the first fault of each kind.
+    """Collects the first bad value of each source, the first fault of each kind, and the variants.
 
     Offsets are canonical bytes and may be reported in any order; the smallest is kept. For
     example, a later source can reveal that an earlier source's infinity is not shared.
@@ -76,9 +97,21 @@ class Findings:
 
     bad: dict[int, BadValue] = field(default_factory=dict)
     faults: dict[FaultKind, Fault] = field(default_factory=dict)
+    variants: dict[int, Variant] = field(default_factory=dict)
 
     def __bool__(self) -> bool:
-        return bool(self.bad or self.faults)
+        return bool(self.bad or self.faults or self.variants)
+
+    def add_variants(self, differences: Mapping[int, tuple[int, bytes]]) -> None:
+        """Refine the groups with the next block, given each differing source's offset and digest."""
+        if not differences:
+            return
+        groups: dict[tuple[int | None, bytes], int] = {}
+        for source in sorted(self.variants.keys() | differences.keys()):
+            seen = self.variants.get(source)
+            offset, digest = differences.get(source, (0, b""))
+            group = groups.setdefault((seen.group if seen else None, digest), source)
+            self.variants[source] = Variant(source, seen.offset if seen else offset, group)
 
     def add_bad(self, sources: Iterable[int], offset: int, kind: BadKind) -> None:
         """Record a bad value at ``offset`` for each of these sources."""

@@ -12,6 +12,7 @@ import numpy as np
 from gradsharding_reducer import __version__, peak_rss
 from gradsharding_reducer.blocks import blocks
 from gradsharding_reducer.buffers import Buffers
+from gradsharding_reducer.bypass import BypassFold
 from gradsharding_reducer.cancellation import Cancellation
 from gradsharding_reducer.failures import Refused
 from gradsharding_reducer.findings import Findings
@@ -198,6 +199,8 @@ class _Invocation:
         self._fold = self._method.fold(
             weights, task.method.parameters, self._buffers.fold, self._findings
         )
+        if task.treatments:
+            self._fold = BypassFold(task, self._fold, self._buffers.fold, self._findings)
         fills = self._sources.fills(all_blocks, vectors)
         is_paced = False
         with Ring(fills, jobs, self._buffers.slots, self._stop) as ring:
@@ -307,7 +310,7 @@ class _Invocation:
         step = self._task.server
         assert step is not None
         start, end = self._state_range(block) if step.outputs else (0, 0)
-        base, *vectors = held
+        base, *vectors = held[-1 - len(step.vectors) :]
         cast("ServerFold", self._fold).before(
             step.content == DELTAS,
             np.frombuffer(base, np.uint8, block.end - block.start),
@@ -330,9 +333,11 @@ class _Invocation:
         """Pass each update's block to the fold, and return the slots needed until ``finish``.
 
         These are the slots of the base and the state and, for a gathering method, of the updates.
+        A first update that the others are compared with takes the place of one prefetched range.
         """
         held: list[memoryview] = []
         self._fold.begin(block.start, block.segments)
+        keeps_first = isinstance(self._fold, BypassFold) and self._fold.keeps_first
         for number in self._task.order:
             source = self._task.read[number]
             with self._stage("read"):
@@ -349,7 +354,8 @@ class _Invocation:
             elif source.role == STATE:
                 start, end = self._state_range(block)
                 length = end - start
-            if source.role != UPDATE or self._method.shape is Shape.GATHER:
+            is_compared = keeps_first and number == 0
+            if source.role != UPDATE or self._method.shape is Shape.GATHER or is_compared:
                 held.append(slot)
             else:
                 ring.release(slot)
@@ -406,4 +412,5 @@ class _Invocation:
             seconds={name: round(seconds, 6) for name, seconds in self._seconds.items()},
             peak_rss_bytes=peak_rss.read(),
             reducer=__version__,
+            variants=tuple(variant for _, variant in sorted(self._findings.variants.items())),
         )

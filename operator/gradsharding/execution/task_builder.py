@@ -35,6 +35,7 @@ from gradsharding_reducer.task import (
     ServerStep,
     Source,
     TaskOutput,
+    Treatment,
     Tuning,
 )
 
@@ -66,6 +67,9 @@ class TaskBuilder:
         measuring = plan.measuring
         factors = plan.factors or [None] * len(plan.sources)
         model = self._unwritten(parts) if measuring else self._output(plan, 0, parts, lifetime)
+        runs = tuple(overlapping(plan.treated.runs, start, end))
+        first = bisect_right(plan.treated.runs, start, key=_END)
+        treatments = plan.treated.treatments[first : first + len(runs)]
         task = ReduceTask(
             round=plan.round,
             revision=plan.revision,
@@ -82,7 +86,7 @@ class TaskBuilder:
                 )
                 for p, factor in zip(plan.sources, factors, strict=True)
             ),
-            runs=tuple(overlapping(plan.layout.runs, start, end)),
+            runs=runs,
             parts=model.parts,
             header=model.header,
             record_url=self.output.presign_put(
@@ -93,6 +97,8 @@ class TaskBuilder:
             server=self._server(plan, parts, lifetime) if plan.work.needs_base else None,
             measure=measuring.name if measuring else None,
             noise=None if measuring else self._noise(plan),
+            # Omitted if it changes nothing, since older reducers reject the field.
+            treatments=treatments if treatments.strip(Treatment.COMBINED) else "",
         )
         size = len(task.to_json())
         if size > MAX_TASK_BYTES:

@@ -120,8 +120,9 @@ def _cut(plan: Plan, start: int, end: int, header: int, size: int) -> _Cut | Non
     if len(borders) >= MAX_PARTS:
         return None
     for border in borders:
-        run = runs[bisect_right(runs, border, key=lambda run: run.end)]
-        if (border - run.start) % DTYPES[run.dtype]:
+        index = bisect_right(runs, border, key=lambda run: run.end)
+        # Copied tensors may follow the last run.
+        if index < len(runs) and (border - runs[index].start) % DTYPES[runs[index].dtype]:
             return None
     edges = pairwise([start, *borders, end])
     return _Cut(tuple(PlannedPart(n, *edge) for n, edge in enumerate(edges, 1)), size)

@@ -21,6 +21,7 @@ from gradsharding.planning.parts import PlannedPart
 from gradsharding.planning.server import PinnedInput, ServerPlan, StateVector, state_layout
 from gradsharding.planning.split import OutputFile, file_at, file_layouts, index_text
 from gradsharding.planning.task_size import Tasks
+from gradsharding.planning.treatments import Treated, treated
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.clipping import Clipped, factor
@@ -84,6 +85,8 @@ class Plan:
     """The files of a multi-file output, whose index is stored under ``output_key``."""
     warnings: tuple[ModelWarning, ...] = ()
     """The warnings of the collection, which cannot be derived from the other fields."""
+    buffers: tuple[str, ...] | None = None
+    """The patterns that selected the layout's statistics, or None for the default names."""
 
     def to_json(self) -> bytes:
         """Serialize the plan as canonical JSON."""
@@ -125,14 +128,11 @@ class Plan:
                 **({"max_weight_share": share} if (share := self.max_weight_share) else {}),
                 **({"server": self.server.to_json()} if self.server else {}),
                 **({} if self.max_norm is None else {"max_norm": self.max_norm}),
-                **(
-                    {}
-                    if self.noise_multiplier is None
-                    else {"noise_multiplier": self.noise_multiplier}
-                ),
+                **({} if (z := self.noise_multiplier) is None else {"noise_multiplier": z}),
                 **({} if self.distances is None else {"distances": list(self.distances)}),
                 **({"split": [list(file) for file in self.split]} if self.split else {}),
                 **({"warnings": [w.to_json() for w in self.warnings]} if self.warnings else {}),
+                **({} if self.buffers is None else {"buffers": list(self.buffers)}),
             }
         )
 
@@ -183,6 +183,7 @@ class Plan:
                 distances=tuple(map(float, measured)) if measured is not None else None,
                 split=tuple(OutputFile(*file) for file in document.get("split", ())),
                 warnings=tuple(map(ModelWarning.from_json, document.get("warnings", ()))),
+                buffers=tuple(document["buffers"]) if "buffers" in document else None,
             )
             if plan.digest != hashlib.sha256(body).hexdigest():
                 raise ContractError("the stored plan has fields that this build does not support")
@@ -217,6 +218,12 @@ class Plan:
             unkeyed = None if self.sigma is None else Noise("", self.sigma)
             return Clipped(self.aggregation, factors, self.server is not None, unkeyed)
         return self.aggregation
+
+    @cached_property
+    def treated(self) -> Treated:
+        """The runs of this revision's tasks, with their treatments."""
+        has_base, has_noise = self.server is not None, self.sigma is not None
+        return treated(self.layout, self.work, has_base=has_base, has_noise=has_noise)
 
     @cached_property
     def factors(self) -> tuple[float, ...] | None:
@@ -347,11 +354,8 @@ class Plan:
                 self.files[0].key if self.files else self.output_key,
                 *(vector.key for vector in self.vectors),
             ],
-            extents=[
-                *(p.extents for p in self.sources),
-                *(one.extents for one in self._before),
-            ],
-            runs=self.layout.runs,
+            extents=[*(p.extents for p in self.sources), *(one.extents for one in self._before)],
+            runs=self.treated.runs,
             size=self.layout.size,
             header_bytes=self.header_length,
             method=self.work,

@@ -28,7 +28,7 @@ from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.planning.weights import capped
 from gradsharding.reason import Reason
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import Method, has_state
+from gradsharding_reducer.task import METHODS, Method, has_state
 
 BODY_TOLERANCE = 1.1
 """Factor by which the part bodies may exceed the prediction. The memory reserve covers it."""
@@ -50,6 +50,9 @@ def first_plan(
     warnings: Iterable[ModelWarning] = (),
 ) -> Plan:
     """Plan revision 1. Raises RoundFailed if the round exceeds the functions' limits."""
+    # Masked values differ by design, whatever their tensors are called.
+    if not METHODS[spec.aggregation.method].needs_everyone:
+        layout = layout.with_roles(spec.aggregation.buffers)
     return _sized(
         Plan(
             round=uid,
@@ -77,6 +80,7 @@ def first_plan(
             server=server,
             split=split,
             warnings=tuple(warnings),
+            buffers=spec.aggregation.buffers,
         ),
         spec,
         tuning,
@@ -190,7 +194,7 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
         plan = _cut_files(plan, sizing.part_bytes)
     else:
         size, header = plan.layout.size, plan.header_length
-        parts = cut(plan.layout.runs, size, header, sizing.part_bytes, state, tile)
+        parts = cut(plan.treated.runs, size, header, sizing.part_bytes, state, tile)
         plan = replace(plan, parts=parts)
     plan = replace(plan, sizing=sizing)
     equal = None if plan.measuring else with_equal_parts(plan, state.least if state else 0)

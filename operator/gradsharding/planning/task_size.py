@@ -35,7 +35,7 @@ USUAL_KEY = 100
 """Length of the URL-encoded key that ``URL_BYTES`` includes."""
 
 EXTENT_JSON, RUN_JSON = 50, 40
-"""Maximum bytes of JSON, for offsets of up to twelve digits."""
+"""Maximum bytes of JSON, for offsets of up to twelve digits. A run's includes its treatment."""
 
 MAX_TASK_BYTES = 16 << 20
 """The reducer's limit for an unpacked task."""

@@ -6,11 +6,13 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from gradsharding.api.fields import shown
 from gradsharding.planning.participant import ExcludedUpdate
 from gradsharding.planning.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.refusal import MAX_PARTS
 from gradsharding.reason import Reason
+from gradsharding.rounds import quantized
 from gradsharding_reducer.task import BadKind, FaultKind, PartResult, ReduceResult
 
 BAD_VALUE_DESCRIPTIONS = {
@@ -94,6 +96,11 @@ def progress(plan: Plan, digest: str, records: Iterable[ReduceResult]) -> Progre
         unreported = first_missing(plan.shard_parts(shard), outputs[0])
         if unreported:
             missing[shard] = unreported
+    if not missing:
+        differing, undecided = quantized.compare(plan, matching, bad)
+        bad |= {source: (at, BadKind.QUANTIZED_DIFFERS) for source, at in differing.items()}
+        if undecided is not None:
+            faults[FaultKind.QUANTIZED_DISAGREES] = undecided
     reported, *state = outputs
     return Progress(reported, missing, bad, faults, tuple(matching), len(plan.shards), tuple(state))
 
@@ -101,6 +108,7 @@ def progress(plan: Plan, digest: str, records: Iterable[ReduceResult]) -> Progre
 def is_within(plan: Plan, record: ReduceResult) -> bool:
     """Return whether all offsets in a record are within the model, as a reducer's always are."""
     offsets = [one.offset for one in record.bad] + [one.offset for one in record.faults]
+    offsets += [one.offset for one in record.variants]
     return all(offset < plan.layout.size for offset in offsets)
 
 
@@ -176,9 +184,15 @@ def bad_updates(plan: Plan, bad: Mapping[int, tuple[int, BadKind]]) -> tuple[Exc
     for index in sorted(bad):
         offset, kind = bad[index]
         participant = plan.sources[index]
-        reason = (
-            f"contains {BAD_VALUE_DESCRIPTIONS[kind]} in {describe_offset(plan, offset)}{shared}"
-        )
+        if kind is BadKind.QUANTIZED_DIFFERS:
+            others = "the base model" if plan.server else "most updates"
+            reason = (
+                f"has quantized weights that differ from those of {others}, from tensor "
+                f"{shown(plan.layout.tensor_at(offset).name)} on: {quantized.REMEDY}"
+            )
+        else:
+            where = describe_offset(plan, offset)
+            reason = f"contains {BAD_VALUE_DESCRIPTIONS[kind]} in {where}{shared}"
         rows.append(ExcludedUpdate(participant.key, participant.etag, reason))
     return tuple(rows)
 
@@ -215,6 +229,14 @@ def fault_message(plan: Plan, faults: Mapping[FaultKind, int]) -> tuple[Reason, 
             (
                 f"the server optimizer step overflows in {where}: lower "
                 "spec.aggregation.serverLearningRate"
+            ),
+        )
+    if kind is FaultKind.QUANTIZED_DISAGREES:
+        return (
+            Reason.QUANTIZED_DISAGREES,
+            (
+                f"the updates disagree in {where}, quantized weights cannot be averaged, and no "
+                f"majority has the same ones: {quantized.REMEDY}"
             ),
         )
     if kind is FaultKind.BOOL_DISAGREES:

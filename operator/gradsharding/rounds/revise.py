@@ -22,7 +22,7 @@ from gradsharding.rounds.progress import (
 )
 from gradsharding.rounds.step import Calls, Intent, Phase, Step
 from gradsharding.store.error_mapping import TOO_MANY_HEADERS
-from gradsharding_reducer.task import ContractError
+from gradsharding_reducer.task import ContractError, FaultKind
 
 UPLOADS_LOST = 2
 """Number of revisions that may be created only because an upload was lost."""
@@ -54,7 +54,8 @@ def reduce(context: Context, observation: Observation, revision: Revision) -> St
         changed_participants(context, plan, calls.source_gone.values()) if calls.source_gone else ()
     )
     found = None
-    if plan.measuring and state.complete:
+    # A selection would hide the lack of a majority, since only the chosen updates are read again.
+    if plan.measuring and state.complete and FaultKind.QUANTIZED_DISAGREES not in state.faults:
         found = context.round_store.measured(plan.revision)
     # With Exclude, drop all invalid updates together: when every shard has finished, or when a
     # new plan is needed anyway.

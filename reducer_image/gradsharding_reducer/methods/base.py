@@ -198,6 +198,8 @@ class AggregationMethod(ABC):
     """The supported element types, or None for all."""
     needs_base: ClassVar[bool] = False
     """Whether the method needs the previous model. Its fold must then be a ``ServerFold``."""
+    steps: ClassVar[bool] = False
+    """Whether it is a server optimizer. It must then implement ``unstepped_fold``."""
     takes_clipping: ClassVar[bool] = False
     """Whether the method supports norm clipping. It must then implement ``clipped_fold``."""
     chooses: ClassVar[bool] = False
@@ -303,6 +305,30 @@ class AggregationMethod(ABC):
             factors: A factor in (0, 1] per update. It scales the update's difference from the
                 base, or the update itself if that is already a difference.
             parameters: A validated value for every declared parameter.
+            memory: The buffers that ``memory()`` requested.
+            findings: The collector for bad values and faults, as in ``fold``.
+
+        Returns:
+            A fold that is ready for its first block.
+        """
+        raise NotImplementedError
+
+    def unstepped_fold(
+        self,
+        weights: Sequence[int],
+        factors: Sequence[float],
+        deltas: bool,
+        memory: FoldMemory,
+        findings: Findings,
+    ) -> ServerFold:
+        """Create the fold for statistics, which skip the step. Called only if ``steps`` is set.
+
+        It gets no state, and shares ``memory`` with the method's fold, at different elements.
+
+        Args:
+            weights: The weight of each update, in task order.
+            factors: The clipping factor of each update, or all 1 without clipping.
+            deltas: Whether the updates are differences from the base rather than whole models.
             memory: The buffers that ``memory()`` requested.
             findings: The collector for bad values and faults, as in ``fold``.
 

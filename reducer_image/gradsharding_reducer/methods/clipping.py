@@ -69,6 +69,7 @@ class Clipped(AggregationMethod):
         self.shape: Shape = method.shape  # type: ignore[misc]
         self.takes_weights: bool = method.takes_weights  # type: ignore[misc]
         self.vectors: tuple[str, ...] = method.vectors  # type: ignore[misc]
+        self.steps: bool = method.steps  # type: ignore[misc]
         self.needs_base: bool = from_base  # type: ignore[misc]
 
     def memory(self, sources: int) -> Memory:

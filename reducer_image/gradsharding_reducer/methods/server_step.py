@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.methods.base import Fold, FoldMemory, Value
+    from gradsharding_reducer.methods.base import Fold, FoldMemory, ServerFold, Value
     from gradsharding_reducer.methods.folds.server_step import Optimizer
 
 
@@ -52,6 +52,7 @@ class _ServerMethod(AggregationMethod):
     takes_weights = True
     takes_clipping = True
     needs_base = True
+    steps = True
     vectors: ClassVar[tuple[str, ...]] = ("momentum", "variance")
 
     def memory(self, sources: int) -> Memory:
@@ -84,6 +85,22 @@ class _ServerMethod(AggregationMethod):
         return ServerStepFold(
             weights, optimizer, len(self.vectors), memory, findings, factors=factors
         )
+
+    def unstepped_fold(
+        self,
+        weights: Sequence[int],
+        factors: Sequence[float],
+        deltas: bool,
+        memory: FoldMemory,
+        findings: Findings,
+    ) -> ServerFold:
+        from gradsharding_reducer.methods.folds.clipped_mean import ClippedMeanFold  # loads numpy
+        from gradsharding_reducer.methods.folds.server_step import Identity, ServerStepFold
+
+        if deltas:
+            return ServerStepFold(weights, Identity(), 0, memory, findings, factors=factors)
+        # The base plus its difference from the mean would not have the mean's bits.
+        return ClippedMeanFold(weights, factors, memory, findings)
 
     @abstractmethod
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer: ...

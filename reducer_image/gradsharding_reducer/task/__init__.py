@@ -7,7 +7,7 @@ object, including its header.
 """
 
 from gradsharding_reducer.document import VERSION, ContractError, canonical_json
-from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind
+from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import STATE_DTYPE
 from gradsharding_reducer.task.fields import (
@@ -30,6 +30,7 @@ from gradsharding_reducer.task.fields import (
     Source,
     SourceObject,
     TaskOutput,
+    Treatment,
     Tuning,
     UrlKind,
 )
@@ -84,8 +85,10 @@ __all__ = [
     "SourceObject",
     "StateIndex",
     "TaskOutput",
+    "Treatment",
     "Tuning",
     "UrlKind",
+    "Variant",
     "canonical_json",
     "has_state",
     "stretches",

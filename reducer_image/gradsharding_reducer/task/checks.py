@@ -17,9 +17,10 @@ from gradsharding_reducer.task.fields import (
     Run,
     Source,
     TaskOutput,
+    Treatment,
     Tuning,
 )
-from gradsharding_reducer.task.state_index import StateIndex
+from gradsharding_reducer.task.state_index import StateIndex, has_state
 from gradsharding_reducer.task.stretches import stretches
 from gradsharding_reducer.tiles import MEASURED_BYTES, MEASURED_ELEMENTS
 
@@ -47,6 +48,8 @@ class Task(Protocol):
     def measure(self) -> str | None: ...
     @property
     def noise(self) -> Noise | None: ...
+    @property
+    def treatments(self) -> str: ...
     @property
     def work(self) -> AggregationMethod: ...
 
@@ -118,6 +121,23 @@ def check_server(task: Task, reader: Reader) -> None:
     for i, vector in enumerate(step.vectors):
         own = step.outputs[i].parts
         _check_extents(f"server.vectors[{i}]", vector.extents, own[0].start, own[-1].end, reader)
+
+
+def check_treatments(task: Task, reader: Reader) -> None:
+    """Check that each run has a treatment that the work supports. Raises ContractError."""
+    if not task.treatments:
+        return
+    if len(task.treatments) != len(task.runs):
+        raise reader.fail(".treatments must have one letter per run")
+    if unknown := set(task.treatments) - set(Treatment):
+        raise reader.fail(f".treatments has the unsupported value {min(unknown)!r}")
+    may_skip_step = task.work.steps and task.noise is None
+    for run, treatment in zip(task.runs, task.treatments, strict=True):
+        if treatment == Treatment.UNSTEPPED and not (may_skip_step and has_state(run.dtype)):
+            raise reader.fail(
+                f".treatments: the run at {run.start} cannot be unstepped, which requires floats, "
+                "a server optimizer and no noise"
+            )
 
 
 def _check_state(

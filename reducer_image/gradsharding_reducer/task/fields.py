@@ -34,6 +34,22 @@ class UrlKind(StrEnum):
     RECORD = "record"
 
 
+class Treatment(StrEnum):
+    """The handling of a run. Each value is one letter, since a task can have 100,000 runs.
+
+    Only ``COMBINED`` runs are measured or get noise. The optimizer state of the others is zero.
+    """
+
+    COMBINED = "c"
+    """The method combines the updates."""
+    UNSTEPPED = "u"
+    """The updates are averaged, and the server optimizer is skipped."""
+    FROZEN = "f"
+    """The updates are ignored. The result is the base's bytes, or zeros without a base."""
+    IDENTICAL = "i"
+    """All updates and any base must have the same bytes, which are the result."""
+
+
 @dataclass(frozen=True, slots=True)
 class Method:
     """The aggregation method of a task.

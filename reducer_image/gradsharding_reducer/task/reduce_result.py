@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 
 from gradsharding_reducer.document import VERSION, Reader, canonical_json
-from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind
+from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
 from gradsharding_reducer.task.fields import UrlKind
 
 
@@ -19,7 +19,7 @@ class Outcome(StrEnum):
     PARTIAL = "Partial"
     """Some parts are finished, but the time budget does not cover the next one."""
     BAD_VALUES = "BadValues"
-    """All parts were read, but ``bad`` or ``faults`` is not empty. The output must not be
+    """All parts were read, but there are bad values, faults or variants. The output must not be
     completed from this result."""
     SOURCE_GONE = "SourceGone"
     """A source object is missing (404) or no longer has its pinned ETag (412)."""
@@ -107,6 +107,7 @@ class ReduceResult:
         peak_rss_bytes: The peak resident memory, or 0 if unknown.
         reducer: The reducer's version.
         runtime: Details added by the platform.
+        variants: The sources that differ from the first in runs that must be identical.
     """
 
     round: str
@@ -128,6 +129,7 @@ class ReduceResult:
     peak_rss_bytes: int = 0
     reducer: str = ""
     runtime: Runtime = field(default_factory=Runtime)
+    variants: tuple[Variant, ...] = ()
 
     def to_json(self) -> bytes:
         """Serialize to canonical JSON: sorted keys, no spaces, ASCII only."""
@@ -135,6 +137,8 @@ class ReduceResult:
         for part in document["parts"]:
             if part["sums"] is None:  # older releases reject this field
                 del part["sums"]
+        if not self.variants:
+            del document["variants"]
         return canonical_json(document)
 
     @staticmethod
@@ -174,6 +178,12 @@ def _result(reader: Reader) -> ReduceResult:
     for r in reader.objects("faults"):
         faults.append(Fault(r.choice("kind", FaultKind), r.integer("offset", 0)))
         r.end()
+    variants = []
+    for r in reader.objects("variants") if reader.has("variants") else ():
+        variants.append(
+            Variant(r.integer("source", 1), r.integer("offset", 0), r.integer("group", 0))
+        )
+        r.end()
     refusal = None
     refused = reader.optional("refusal", "object")
     if refused is not None:
@@ -210,6 +220,7 @@ def _result(reader: Reader) -> ReduceResult:
         peak_rss_bytes=reader.integer("peak_rss_bytes", 0),
         reducer=reader.string("reducer"),
         runtime=runtime,
+        variants=tuple(variants),
     )
     reader.end()
     return result

@@ -11,7 +11,7 @@ from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.clipping import Clipped
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
-from gradsharding_reducer.task.checks import check, check_measure, check_server
+from gradsharding_reducer.task.checks import check, check_measure, check_server, check_treatments
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,
@@ -58,6 +58,7 @@ class ReduceTask:
         measure: A key of ``MEASUREMENTS`` to run instead of the method. Measured parts are not
             written, so they have no URL and no header.
         noise: Noise to add to the mean of clipped updates.
+        treatments: One ``Treatment`` letter per run, or empty if all runs are combined.
     """
 
     round: str
@@ -75,6 +76,7 @@ class ReduceTask:
     server: ServerStep | None = None
     measure: str | None = None
     noise: Noise | None = None
+    treatments: str = ""
 
     @property
     def work(self) -> AggregationMethod:
@@ -108,6 +110,8 @@ class ReduceTask:
         for name in ("server", "measure", "noise"):  # older reducers reject these fields
             if document[name] is None:
                 del document[name]
+        if not self.treatments:
+            del document["treatments"]
         if not self.tuning.is_streamed:
             del document["tuning"]["is_streamed"]
         server = document.get("server")
@@ -169,12 +173,14 @@ def _task(reader: Reader) -> ReduceTask:
         server=_server(reader.object("server")) if reader.has("server") else None,
         measure=reader.string("measure") if reader.has("measure") else None,
         noise=_noise(reader.object("noise")) if reader.has("noise") else None,
+        treatments=reader.string("treatments") if reader.has("treatments") else "",
     )
     reader.end()
     if task.measure is not None:
         check_measure(task.measure, tuning, reader)
     check(task, reader)
     check_server(task, reader)
+    check_treatments(task, reader)
     return task
 
 

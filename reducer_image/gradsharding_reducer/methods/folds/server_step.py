@@ -48,6 +48,13 @@ class Optimizer(ABC):
         """
 
 
+class Identity(Optimizer):
+    """The step is the change itself."""
+
+    def step(self, change: Doubles, vectors: Sequence[Doubles], spare: Doubles) -> None:
+        """Leave ``change`` as it is."""
+
+
 class Momentum(Optimizer):
     """``v = m*v + change``, and the step ``rate * v``; with Nesterov ``rate * (change + m*v)``."""
 
@@ -140,8 +147,8 @@ class ServerStepFold(MeanFold):
         super().__init__(weights, memory, findings, tile, factors)
         self._rest = share_of_base(weights, factors)
         self._optimizer, self._deltas = optimizer, False
-        rows = memory.scratch[SCRATCH_BYTES:].view(np.float64).reshape(2 + vectors, STEP_ELEMENTS)
-        self._start, self._spare, *self._wide = rows
+        rows = memory.scratch[SCRATCH_BYTES:].view(np.float64).reshape(-1, STEP_ELEMENTS)
+        self._start, self._spare, *self._wide = rows[: 2 + vectors]
         self._state = elements.of(STATE_DTYPE)
         self._base: Bytes = memory.scratch[:0]
         self._old: Sequence[Bytes] = ()
