@@ -24,7 +24,7 @@ _FLAX_COLLECTION = "batch_stats"
 _NNX_PARTNERS = {"mean": "var", "var": "mean"}
 _NNX_WRAPPERS = ("value", "raw_value")
 
-_CODE_DTYPES = frozenset({"U8", "I8", "U16", "I16", "U32", "I32", "F8_E4M3", "F8_E5M2"})
+_CODE_DTYPES = frozenset({"U8", "I8", "U16", "I16", "U32", "I32"})
 """The dtypes in which quantized values are stored. Counters and indices are usually I64."""
 
 _PACKED = frozenset({
