@@ -39,10 +39,10 @@ _PACKED = frozenset({
 _CODE_SUFFIXES = ("_packed", "_blocks", "_qdata", "_quantized")
 """Endings of quantized values that their scales do not repeat: ``w_blocks`` has ``w_scales``."""
 
-_SCALE_SUFFIXES = ("_scale", "_scales", "_scale_inv")
+_SCALE_SUFFIXES = ("_scale", "_scales", "_scale_inv", "_scale_and_zero")
 _STATE_SUFFIXES = (
     *_SCALE_SUFFIXES, "_scale_2", "_global_scale", "_zero_point", "_zero", "_shape", "_g_idx",
-    "_format", "_scale_and_zero", "_act_pre_scale", "_per_tensor_scale",
+    "_format", "_act_pre_scale", "_per_tensor_scale",
 )  # fmt: skip
 
 _GENERIC = frozenset({"weight", "blocks", "codes", "qvalue"})
@@ -54,7 +54,8 @@ _MODULE_STATE = (
     "qzeros", "g_idx",  # GPTQ, AWQ
     "q_scale", "q_scale_max", "q_groups", "q_invperm", "q_perm",  # ExLlamaV2
     "suh", "svh", "su", "sv", "mcg", "mul1",  # ExLlamaV3
-    "biases",  # MLX; the trainable one is "bias"
+    "biases", "qbiases",  # MLX and Metal; the trainable one is "bias"
+    "tables", "tables2",  # HIGGS
     "codebooks",  # AQLM
     "zero_point", "input_scale", "input_zero_point", "input_global_scale", "output_scale",
     "activation_scale", "pre_quant_scale",
