@@ -282,6 +282,9 @@ def test_every_field_of_a_manifest_is_listed():
         "unchosen",
         "clipping",
         "noise",
+        "buffers",
+        "quantized",
+        "warnings",
         *of_a_base,
     }
     assert manifest_fields("Participants") >= manifest["participants"][0].keys()

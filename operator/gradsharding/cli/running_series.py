@@ -7,10 +7,24 @@ from typing import TYPE_CHECKING
 from gradsharding.cli.ui.terminal import print_error, print_json, print_table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from gradsharding.api.series import SeriesSpec
-    from gradsharding.sdk.results import SeriesResult
+    from gradsharding.errors import ModelWarning
+    from gradsharding.sdk.results import RoundResult, SeriesResult
+
+
+def warning_printer() -> Callable[[RoundResult], None]:
+    """Return a callback that prints each distinct warning to stderr once, when its round ends."""
+    printed: set[ModelWarning] = set()
+
+    def on_round(result: RoundResult) -> None:
+        for one in result.warnings:
+            if one not in printed:
+                printed.add(one)
+                print_error("warning", f"round {result.round}: {one.code}: {one.message}")
+
+    return on_round
 
 
 def show_series(series: SeriesSpec, result: SeriesResult, as_json: bool) -> None:

@@ -35,6 +35,7 @@ from gradsharding.rounds.outcome import Attempt
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.step import Finished, Intent, Phase, Step
 from gradsharding.rounds.timing import Cadence
+from gradsharding.rounds.warnings import warnings_of
 
 ReportAttempts = Callable[[RoundIdentity, Sequence[Attempt]], None]
 """Callback that receives each attempt of a round exactly once."""
@@ -247,6 +248,7 @@ class RoundReconciler:
             intent is Intent.SUSPEND,
             trouble,
             step.finished,
+            warnings_of(step.plan) if step.plan else (),
         )
 
     def _has_progressed(self, seen: RoundObservation) -> bool:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from gradsharding.errors import ModelWarning
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.rounds.report import report
 from gradsharding.rounds.step import Counts, Finished, Phase
+from gradsharding.rounds.warnings import merged, warnings_in
 
 Json = dict[str, Any]
+
+MAX_WARNINGS = 16
+"""The ``maxItems`` of ``status.warnings`` in both CRDs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +33,7 @@ class RoundObservation:
     suspended: bool = False
     trouble: tuple[Reason, str] | None = None
     finished: Finished | None = None
+    warnings: tuple[ModelWarning, ...] = ()
 
 
 def project(
@@ -59,6 +65,7 @@ def project(
         status["shards"] = {**status["shards"], "active": seen.active, "retried": retried}
     if seen.revision is not None:
         status["plan"] = {"revision": seen.revision, "sha256": seen.digest}
+    set_warnings(status, warnings_in(seen.finished.document) if seen.finished else seen.warnings)
     if seen.finished is not None:
         _finish(status, seen.finished, spec, moment)
     status["conditions"] = _conditions(status, old.get("conditions", []), seen, generation, moment)
@@ -72,9 +79,17 @@ _FIELDS = {
     "shards",
     "plan",
     "output",
+    "warnings",
     "startTime",
     "completionTime",
 }
+
+
+def set_warnings(status: Json, warnings: Iterable[ModelWarning]) -> None:
+    """Add warnings to a status, within the CRDs' limits. Each replaces the last one of its code."""
+    latest = {one.code: one for one in (*warnings_in(status), *warnings)}
+    if latest:
+        status["warnings"] = [one.to_json() for one in merged(latest.values())[:MAX_WARNINGS]]
 
 
 def _known(counts: Counts, names: tuple[str, ...]) -> Json:

@@ -17,6 +17,7 @@ from gradsharding.planning.plan import Plan
 from gradsharding.rounds.collected import Collected
 from gradsharding.rounds.outcome import VERSION, Attempt
 from gradsharding.rounds.progress import Progress
+from gradsharding.rounds.warnings import warnings_field, warnings_of
 from gradsharding.store import ObjectInfo
 from gradsharding_reducer.task import PartResult, canonical_json
 
@@ -67,6 +68,8 @@ def participation_of(plan: Plan, drop: Sequence[ExcludedUpdate] = ()) -> dict[st
             else {"noise": {"multiplier": plan.noise_multiplier, "sigma": plan.sigma}}
         ),
         **_base_inputs(plan),
+        **roles_of(plan),
+        **warnings_field(warnings_of(plan)),
         "plan": {
             "revision": plan.revision,
             "sha256": plan.digest,
@@ -170,7 +173,7 @@ def manifest(
         "version": VERSION,
         "outcome": "Succeeded",
         **participation_of(plan),
-        **({"warnings": [one.to_json() for one in warnings]} if warnings else {}),
+        **warnings_field(warnings_of(plan, warnings)),
         "output": {
             "key": plan.output_key,
             "bytes": sum(
@@ -262,6 +265,17 @@ def _base_inputs(plan: Plan) -> dict[str, Any]:
         "state_before": before,
         **({"copied": copied_of(plan)} if plan.layout.copied else {}),
     }
+
+
+def roles_of(plan: Plan) -> dict[str, Any]:
+    """Name the tensors that are treated as normalization statistics or as quantized, if any."""
+    layout, roles = plan.layout, dict[str, Any]()
+    if layout.statistics or plan.buffers is not None:
+        patterns = None if plan.buffers is None else list(plan.buffers)
+        roles["buffers"] = {"patterns": patterns, "tensors": sorted(layout.statistics)}
+    if layout.quantized:
+        roles["quantized"] = {"tensors": sorted(layout.quantized)}
+    return roles
 
 
 def copied_of(plan: Plan) -> dict[str, int]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gradsharding.rounds.step import Finished
+from gradsharding.rounds.warnings import warnings_field, warnings_in
 from gradsharding_reducer.task import Outcome
 
 RESPONDED = {Outcome.DONE, Outcome.PARTIAL, Outcome.BAD_VALUES}
@@ -61,6 +62,7 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
             "range_bytes": plan.get("range_bytes"),
             "prefetch": plan.get("prefetch"),
         },
+        **warnings_field(warnings_in(document)),
     }
 
 

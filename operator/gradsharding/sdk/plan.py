@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.reason import Reason
+from gradsharding.rounds.warnings import warnings_in
 from gradsharding.sdk.arguments import require_posix
 from gradsharding.sdk.preview import preview
 from gradsharding.sdk.resources import Resource, read_round
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from gradsharding.api.spec import RoundSpec
+    from gradsharding.errors import ModelWarning
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,7 @@ class PlanResult:
         output_bytes: The size of the output.
         estimate: The estimate for the round as specified; None if its platform has no prices.
         comparison: Estimates for other function sizes, if `compare` was true.
+        warnings: The warnings that the round would report, each with a `code` and a `message`.
     """
 
     has_quorum: bool
@@ -66,6 +69,7 @@ class PlanResult:
     estimate: CostEstimate | None
     comparison: tuple[CostEstimate, ...]
     _document: dict[str, Any] = field(repr=False)
+    warnings: tuple[ModelWarning, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding plan --json` prints."""
@@ -120,6 +124,7 @@ def execute_plan(spec: RoundSpec, runtime: Runtime, compare: bool) -> PlanResult
         estimate=_estimate(document["estimate"]) if "estimate" in document else None,
         comparison=tuple(map(_estimate, document.get("comparison", {}).get("rows", ()))),
         _document=document,
+        warnings=warnings_in(document),
     )
 
 

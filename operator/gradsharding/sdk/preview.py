@@ -15,8 +15,9 @@ from gradsharding.rounds.base_model import read_base_inputs
 from gradsharding.rounds.collect import Collector
 from gradsharding.rounds.collected import Collected
 from gradsharding.rounds.config_files import config_files
-from gradsharding.rounds.manifest import copied_of
+from gradsharding.rounds.manifest import copied_of, roles_of
 from gradsharding.rounds.propose import no_quorum, propose, quorum_failure
+from gradsharding.rounds.warnings import warnings_field, warnings_of
 from gradsharding.sdk.estimates import comparison, estimated
 
 if TYPE_CHECKING:
@@ -93,6 +94,7 @@ def preview(
         "tensors": len(plan.layout.tensors),
         **({"selected": dict(plan.tensors)} if plan.tensors else {}),
         **({"copied": copied_of(plan)} if plan.layout.copied else {}),
+        **roles_of(plan),
         "bytes_to_read": sum(one.bytes_to_read for one in passes),
         **({"measured_first": [_measured(one) for one in measured]} if measured else {}),
         **({"chosen": len(plan.sources)} if plan.aggregation.chooses else {}),
@@ -109,6 +111,7 @@ def preview(
             "prefetch": plan.sizing.prefetch,
             "is_streamed": plan.sizing.is_streamed,
         },
+        **warnings_field(warnings_of(plan)),
     }
     estimate = estimated(spec, passes, tuning)
     if estimate is not None:

@@ -7,11 +7,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.rounds.report import report
+from gradsharding.rounds.warnings import warnings_field, warnings_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from gradsharding.api.spec import RoundSpec
+    from gradsharding.errors import ModelWarning
     from gradsharding.reason import AnyReason
     from gradsharding.rounds.step import Finished
 
@@ -34,6 +36,8 @@ class RoundResult:
         excluded: The reason for each update that was dropped during aggregation, by key.
         seconds: The duration of this run, including the wait for updates.
         manifest: The stored manifest, or the outcome document of a failed round.
+        warnings: Reasons why the model may not be what you expect, each with a `code` and a
+            `message`.
     """
 
     succeeded: bool
@@ -50,6 +54,7 @@ class RoundResult:
     seconds: float
     manifest: Mapping[str, Any] = field(repr=False)
     _report: dict[str, Any] = field(repr=False)
+    warnings: tuple[ModelWarning, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding run --json` prints."""
@@ -88,6 +93,11 @@ class SeriesResult:
     key: str | None
     seconds: float
 
+    @property
+    def warnings(self) -> tuple[ModelWarning, ...]:
+        """The distinct warnings of `rounds`, in order of first appearance."""
+        return tuple(dict.fromkeys(one for result in self.rounds for one in result.warnings))
+
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding run --json` prints."""
         return {
@@ -98,6 +108,7 @@ class SeriesResult:
             "rounds": [result.to_dict() for result in self.rounds],
             "skipped": list(self.skipped),
             "seconds": self.seconds,
+            **warnings_field(self.warnings),
         }
 
 
@@ -121,6 +132,7 @@ def round_result(
         seconds=seconds,
         manifest=finished.document,
         _report=summary,
+        warnings=warnings_in(summary),
     )
 
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -39,7 +39,8 @@ from gradsharding.verification.reading import (
     model_reader,
     update_reader,
 )
-from gradsharding.verification.server import Output, server_work
+from gradsharding.verification.roles import Role, roles_of, shared_bytes
+from gradsharding.verification.server import Compute, Output, server_work
 from gradsharding.verification.watching import ReadCounter, Watch
 from gradsharding_reducer.methods.base import Shape
 from gradsharding_reducer.task import DTYPES, Run
@@ -133,6 +134,7 @@ def verify(
     selection = selection_of(document, key)
     if "base" in document:
         layout = layout.taking(selection)
+    roles = roles_of(document, key, layout)
     model = Output("", layout, read_model)
     clients = [update_reader(updates, one, layout, selection) for one in participants]
     before, before_bytes, written, server = list[Read](), 0, [model], None
@@ -147,30 +149,30 @@ def verify(
         before_bytes = layout.bytes_combined
     if layout.copied and not (before and layout.runs):
         raise unreadable(key + MANIFEST_SUFFIX)  # copying needs a base and an aggregated tensor
-    noise = (
-        None
-        if max_norm is None
-        else noise_of(document, key, participants, layout, max_norm, noise_secret)
-    )
+    noise = None
+    if max_norm is not None:
+        planned = replace(layout, statistics=roles.statistics, quantized=roles.quantized)
+        noise = noise_of(document, key, participants, planned, max_norm, noise_secret)
     base = (
         before[0]
         if base_state is not None and not base_state.deltas and max_norm is not None
         else None
     )
     measured = measured_of(document, key) if method.chooses else []
-    reads = len(clients) + len(measured) + 1  # plus the output
-    if max_norm is not None:
-        reads += len(clients) + (base is not None)
+    measuring = len(measured) + (0 if max_norm is None else len(clients) + (base is not None))
+    reads = len(clients) + 1  # plus the output
     states = sum(vector.layout.size for vector in written[1:])
     to_read = layout.bytes_combined * reads + states + before_bytes + 2 * layout.bytes_copied
-    counter = ReadCounter(to_read, watch)
+    counter = ReadCounter(to_read + roles.measured.bytes_combined * measuring, watch)
     if layout.copied:
         found = _changed_copy(model, before[0], counter, block_elements)
         if found is not None:
             return Verified(len(participants), counter.bytes_read, info, found)
     if method.chooses:
         candidates = [update_reader(updates, one, layout, selection) for one in measured]
-        check_choice(document, key, [*map(counter.reader, candidates)], layout, 4 * block_elements)
+        check_choice(
+            document, key, [*map(counter.reader, candidates)], roles.measured, 4 * block_elements
+        )
     factors = None
     if max_norm is not None:
         factors = measured_factors(
@@ -179,32 +181,52 @@ def verify(
             key,
             [*map(counter.reader, clients)],
             None if base is None else counter.reader(base),
-            layout,
+            roles.measured,
             block_elements,
         )
+    compute: Compute
     if server is not None:
         compute = server.compute(factors)
     elif factors is not None:
         compute = partial(_clipped, factors)
     else:
         compute = partial(_without_base, reference.METHODS[method.name], parameters)
+    deltas = base_state is not None and base_state.deltas
+    statistic = compute if server is None else partial(_unstepped, factors, deltas)
     readers = [*before, *clients, *(one.read for one in written)]
     step = (
         4 * block_elements // len(participants) + 1
         if method.shape is Shape.GATHER
         else block_elements
     )
-    jobs = (partial(read, block) for block in _blocks(layout.runs, step) for read in readers)
+
+    def blocks() -> Iterator[tuple[Run, Role]]:
+        return ((block, role) for run, role in roles.runs for block in _blocks([run], step))
+
+    jobs = (partial(read, block) for block, _ in blocks() for read in readers)
     with closing(_prefetched(jobs)) as ahead:
         bodies = counter.each(ahead)
-        for block in _blocks(layout.runs, step):
+        for block, role in blocks():
             earlier = list(islice(bodies, len(before)))
-            added = None
-            if noise is not None and reference.is_float(block.dtype):
-                count = (block.end - block.start) // DTYPES[block.dtype]
-                added = noise(block.start, block.dtype, count)
             client_bodies = islice(bodies, len(clients))
-            expected = compute(block.dtype, client_bodies, weights, earlier, added)
+            expected: Sequence[bytes]
+            if role is Role.QUANTIZED:
+                named = zip(participants, client_bodies, strict=True)
+                expected = [shared_bytes(key, layout, block, named, next(iter(earlier), None))]
+            elif role is Role.FROZEN:
+                deque(client_bodies, maxlen=0)  # skip them
+                expected = earlier[:1] or [bytes(block.end - block.start)]
+            elif role is Role.STATISTIC:
+                expected = statistic(block.dtype, client_bodies, weights, earlier, None)
+            else:
+                added = None
+                if noise is not None and reference.is_float(block.dtype):
+                    count = (block.end - block.start) // DTYPES[block.dtype]
+                    added = noise(block.start, block.dtype, count)
+                expected = compute(block.dtype, client_bodies, weights, earlier, added)
+            if role is not Role.WEIGHT:  # the optimizer state of other tensors is +0
+                spans = (vector.span(block) for vector in written[1:])
+                expected = [expected[0], *(bytes(span.end - span.start) for span in spans)]
             for one, wanted in zip(written, expected, strict=True):
                 actual = next(bodies)
                 at = reference.first_difference(actual, wanted)
@@ -254,6 +276,26 @@ def _clipped(
     """Compute the mean of updates clipped by ``factors``, towards the base if there is one."""
     base = before[0] if before else None
     return [reference.clipped_mean(dtype, clients, weights, factors, base, noise)]
+
+
+def _unstepped(
+    factors: Sequence[float] | None,
+    deltas: bool,
+    dtype: str,
+    clients: Iterable[bytes],
+    weights: Sequence[int],
+    before: Sequence[bytes],
+    _noise: NDArray[np.float64] | None,
+) -> list[bytes]:
+    """Compute statistics in a round with a server optimizer, which they bypass."""
+    if deltas:
+        model, _ = reference.server_step(
+            dtype, clients, weights, before[0], [], True, lambda change, _: (change, []), factors
+        )
+        return [model]
+    if factors is None:
+        return [reference.weighted_mean(dtype, clients, weights)]
+    return [reference.clipped_mean(dtype, clients, weights, factors, before[0])]
 
 
 def _blocks(runs: Sequence[Run], max_elements: int) -> Iterator[Run]:

@@ -2,8 +2,10 @@ from dataclasses import replace
 from datetime import datetime
 
 import pytest
+from crd.rules import read_schema
 from support.round_kit import manifest
 
+from gradsharding.errors import ModelWarning
 from gradsharding.kube.status import (
     RoundObservation,
     collecting_since,
@@ -249,3 +251,21 @@ def test_must_write_urgent_changes(old, new):
 
 def test_parse_time():
     assert parse_time("1970-01-01T00:01:00Z") == 60.0
+
+
+def test_warnings_appear_with_the_plan_and_are_kept():
+    planned, committed = ModelWarning("Planned", "a"), ModelWarning("Committed", "b")
+    warned = replace(REDUCING, warnings=(planned,))
+    assert "warnings" not in run(COLLECTING, REDUCING, ended(True, "Succeeded"))
+    assert run(COLLECTING, warned, ALL_DONE)["warnings"] == [planned.to_json()]
+    rows = [planned.to_json(), committed.to_json()]
+    assert run(warned, ended(True, "Succeeded", warnings=rows))["warnings"] == rows
+
+
+@pytest.mark.parametrize("plural", ["aggregationrounds", "aggregationseries"])
+def test_warnings_fit_the_crd(plural):
+    schema = read_schema(plural)["properties"]["status"]["properties"]["warnings"]
+    rows = [{"code": f"Code{number}", "message": "x" * 5000} for number in range(40)]
+    found = run(ended(True, "Succeeded", warnings=rows))["warnings"]
+    assert len(found) == schema["maxItems"]
+    assert len(found[0]["message"]) <= schema["items"]["properties"]["message"]["maxLength"]

@@ -40,6 +40,7 @@ def report(
     with handle_interrupts(), wiring.runtime(profile, endpoint) as runtime:
         from gradsharding.cli.exits import DONE
         from gradsharding.cli.ui.report_page import page
+        from gradsharding.cli.ui.summary import warning_rows
         from gradsharding.cli.ui.terminal import format_bytes, print_json, print_table
         from gradsharding.errors import RoundFailed
         from gradsharding.reason import Reason
@@ -76,6 +77,7 @@ def report(
             ("invocations", str(len(attempts))),
             ("read", format_bytes(sum(attempt["bytes_read"] for attempt in attempts))),
             ("HTML report", str(html or "use --html FILE to write one")),
+            *warning_rows(document),
         ]  # fmt: skip
         print_table([(name, value) for name, value in rows if value])
         return DONE

@@ -64,7 +64,7 @@ def run(
     with handle_interrupts() as interrupts, wiring.runtime(profile, endpoint) as runtime:
         from gradsharding.api.series import SeriesSpec
         from gradsharding.cli.exits import DONE, FAILED
-        from gradsharding.cli.running_series import show_series
+        from gradsharding.cli.running_series import show_series, warning_printer
         from gradsharding.cli.ui.display import display
         from gradsharding.cli.ui.summary import summary
         from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
@@ -85,6 +85,7 @@ def run(
                 lambda _number: display(),
                 print_message,
                 lambda work: interrupts.run(work, _RESUME),
+                on_round=warning_printer(),
             )
             show_series(resource, outcome, as_json)
             return DONE if outcome.succeeded else FAILED

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.fields import shown
-from gradsharding.cli.ui.summary import from_base, named, update_rows
+from gradsharding.cli.ui.summary import from_base, named, role_rows, update_rows, warning_rows
 from gradsharding.cli.ui.terminal import format_bytes, format_mib
 from gradsharding.rounds.candidates import describe_ignored
 from gradsharding.sdk.preview import preview
@@ -24,6 +24,11 @@ _MEASURED = {
 
 def rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the rows for an object that ``preview`` returned."""
+    yield from _plan_rows(document)
+    yield from warning_rows(document)
+
+
+def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     updates = document["updates"]
     yield "plan", f"{document['message']}"
     yield "participants", f"{len(updates['participants'])} of {updates['found']} updates found"
@@ -49,6 +54,7 @@ def rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "tensors", "; ".join(patterns)
     if "copied" in document:
         yield "copied", from_base(document["copied"])
+    yield from role_rows(document)
     if "state" in output:
         yield "state", ", ".join(output["state"])
     if "config" in output:

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from gradsharding.cli.ui.summary import from_base
+from gradsharding.cli.ui.summary import from_base, role_rows
 from gradsharding.cli.ui.terminal import format_bytes
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.results import ended_at
+from gradsharding.rounds.warnings import warnings_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -40,6 +41,7 @@ def page(document: Document, where: str) -> str:
         outcome=document.get("outcome"),
         ending=_ending(document),
         overview=_overview(document),
+        warnings=[(one.code, one.message) for one in warnings_in(document)],
         timeline=_timeline(attempts),
         participants=_participants(_rows(document, "participants")),
         unused={
@@ -90,6 +92,7 @@ def _overview(document: Document) -> Iterable[tuple[str, str]]:
             "copied",
             from_base({name: _number(copied.get(name)) for name in ("tensors", "bytes")}),
         )
+    yield from role_rows(document)
     if plan:
         sizes = [format_bytes(_number(plan.get(name))) for name in ("part_bytes", "range_bytes")]
         shards, parts = len(plan.get("shards") or ()), plan.get("parts")

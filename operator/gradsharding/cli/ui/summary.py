@@ -8,6 +8,7 @@ from gradsharding.api.fields import shown
 from gradsharding.cli.ui.terminal import format_bytes, format_mib
 from gradsharding.rounds.candidates import describe_ignored
 from gradsharding.rounds.keys import MANIFEST_SUFFIX
+from gradsharding.rounds.warnings import warnings_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -36,6 +37,7 @@ def summary(
         yield "ignored", describe_ignored(updates["ignored"])
     if "copied" in document:
         yield "copied", from_base(document["copied"])
+    yield from role_rows(document)
     if shards["total"]:
         retries = f", {shards['retried']} invocations retried" if shards["retried"] else ""
         yield "shards", f"{shards['succeeded']} of {shards['total']} done{retries}"
@@ -59,6 +61,24 @@ def summary(
             f"${cost['usd_x86_64']:.6f} on x86 (arm ${cost['usd_arm64']:.6f}), {cost['gb_seconds']:.1f} GB-s",
         )
     yield "time", f"{result['seconds']:.1f} s"
+    yield from warning_rows(result)
+
+
+def warning_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield one row for each warning of a manifest, report or plan."""
+    for one in warnings_in(document):
+        yield "warning", f"{one.code}: {one.message}"
+
+
+def role_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Count the normalization statistics and quantized tensors of a manifest or plan."""
+    for field, label, remark in (
+        ("buffers", "statistics", ""),
+        ("quantized", "quantized", ", passed through unchanged"),
+    ):
+        match document.get(field):
+            case {"tensors": list(names)}:
+                yield label, f"{len(names)} tensor{'s' * (len(names) != 1)}{remark}"
 
 
 def from_base(copied: Mapping[str, float]) -> str:

@@ -17,6 +17,7 @@ from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import SKIP, SeriesSpec, parse_series
 from gradsharding.errors import (
     GradsShardingError,
+    ModelWarning,
     ResourceError,
     StoreError,
     StoreRefused,
@@ -32,6 +33,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.output import read_output
 from gradsharding.rounds.results import succeeded_document
 from gradsharding.rounds.timing import Cadence
+from gradsharding.rounds.warnings import warnings_in
 from gradsharding.series.actions import (
     CreateRound,
     Fail,
@@ -120,6 +122,8 @@ class SeriesReconciler:
         self._trouble = Cadence(timing.trouble, timing.trouble_longest)
         self._conflicting_round = -1
         """The round number whose name conflicted in the last reconciliation."""
+        self._warnings: dict[str, ModelWarning] = {}
+        """The latest warning of each code. A round may be deleted before the next status write."""
 
     async def step(self) -> float:
         """Reconcile once; return the seconds until the next time, or OVER. API errors propagate."""
@@ -171,6 +175,9 @@ class SeriesReconciler:
             return Decision(where, self._trouble.after((reason, str(error))))
 
     async def _next(self, spec: SeriesSpec, body: Json, seen: dict[int, Seen]) -> Decision:
+        for number in sorted(seen):
+            reported = warnings_in(seen[number].body.get("status", {}))
+            self._warnings |= {warning.code: warning for warning in reported}
         store = await self._open(spec)
         stored = store.pointer_writer.stored
         if await _call_store(Reason.POINTER_TAKEN, store.pointer_writer.read) != stored:
@@ -376,7 +383,8 @@ class SeriesReconciler:
         Only the operator whose write succeeds emits them.
         """
         old = body.get("status", {})
-        new = project(old, where, body["metadata"]["generation"], self._factory.clock())
+        generation, now = body["metadata"]["generation"], self._factory.clock()
+        new = project(old, where, generation, now, self._warnings.values())
         if new == old:
             return
         await self._api.write_status(body, new)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.kube.status import condition, since_when
+from gradsharding.kube.status import condition, set_warnings, since_when
 from gradsharding.reason import Reason
 
 if TYPE_CHECKING:
+    from gradsharding.errors import ModelWarning
     from gradsharding.series.progress import SeriesProgress
 
 Json = dict[str, Any]
@@ -36,8 +37,17 @@ class SeriesPosition:
     """The type of Event to post once: Normal, Warning, or empty if the rounds' Events suffice."""
 
 
-def project(old: Mapping[str, Any], where: SeriesPosition, generation: int, clock: float) -> Json:
-    """Return the complete new status, keeping old values for fields that were not observed."""
+def project(
+    old: Mapping[str, Any],
+    where: SeriesPosition,
+    generation: int,
+    clock: float,
+    warnings: Iterable[ModelWarning] = (),
+) -> Json:
+    """Return the complete new status, keeping old values for fields that were not observed.
+
+    ``warnings`` are those of the series' rounds.
+    """
     moment = datetime.fromtimestamp(clock, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     status: Json = {name: value for name, value in old.items() if name in _FIELDS}
     status["observedGeneration"] = generation
@@ -51,6 +61,7 @@ def project(old: Mapping[str, Any], where: SeriesPosition, generation: int, cloc
         status.pop("lastSuccess", None)
         if where.now.last_successful_round is not None:
             status["lastSuccess"] = where.now.last_successful_round
+    set_warnings(status, warnings)
     if where.ended is None:
         status.pop("completionTime", None)
     else:
@@ -75,6 +86,7 @@ _FIELDS = {
     "lastSuccess",
     "succeeded",
     "skipped",
+    "warnings",
     "startTime",
     "completionTime",
 }

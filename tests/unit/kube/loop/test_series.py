@@ -540,3 +540,14 @@ def test_finished_series_is_ignored_after_restart(world, training):
     training.world.apply("other")
     world.wait_for("Succeeded", "Unknown", "Collecting", name="other")
     assert len(second.operator.series) == 0
+
+
+def test_status_reports_warnings_of_rounds(world, training):
+    world.operator()
+    training.send(1, 2)
+    training.apply(rounds=2, template={"aggregation": {"buffers": ["*.typo"]}})
+    training.until("Finished")
+    (warning,) = training.get()["status"]["warnings"]
+    assert warning["code"] == "BuffersUnmatched"
+    assert "'*.typo'" in warning["message"]
+    assert world.cluster.get(ROUNDS, NAMESPACE, "digits-2")["status"]["warnings"] == [warning]

@@ -1,5 +1,6 @@
 """Projection of the status of a series."""
 
+from gradsharding.errors import ModelWarning
 from gradsharding.kube.series.status import (
     SeriesPosition,
     is_over,
@@ -94,3 +95,10 @@ def test_rounds_ended_counts_outcomes():
     assert rounds_ended(one, trouble) == {}
     assert succeeded(trouble) == ("StoreUnreachable", "it is away")
     assert succeeded({}) == ("", "")
+
+
+def test_status_keeps_latest_warning_of_each_code():
+    first = project({}, RUNNING, 1, NOW, [ModelWarning("A", "old"), ModelWarning("B", "kept")])
+    second = project(first, RUNNING, 1, NOW, [ModelWarning("A", "new")])
+    assert second["warnings"] == [{"code": "A", "message": "new"}, {"code": "B", "message": "kept"}]
+    assert project(second, RUNNING, 1, NOW) == second
