@@ -50,7 +50,7 @@ def merged(warnings: Iterable[ModelWarning]) -> tuple[ModelWarning, ...]:
     messages: dict[str, list[str]] = {}
     for one in dict.fromkeys(warnings):
         messages.setdefault(one.code, []).append(one.message)
-    return tuple(ModelWarning(code, _bounded("; ".join(texts))) for code, texts in messages.items())
+    return tuple(ModelWarning(code, _joined(texts)) for code, texts in messages.items())
 
 
 def warnings_field(warnings: Iterable[ModelWarning]) -> dict[str, Any]:
@@ -179,5 +179,13 @@ def _listed(names: Sequence[str], noun: str = "tensor") -> str:
     return f"{len(names)} {noun}{'s' * (len(names) != 1)}: {examples}{rest}"
 
 
-def _bounded(text: str, limit: int = MAX_CHARACTERS) -> str:
+def _joined(texts: Sequence[str]) -> str:
+    """Join messages. If they are too long, each gets an equal share, so that none is lost."""
+    whole = "; ".join(texts)
+    if len(whole) <= MAX_CHARACTERS:
+        return whole
+    return "; ".join(_bounded(text, (MAX_CHARACTERS + 2) // len(texts) - 2) for text in texts)
+
+
+def _bounded(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"

@@ -101,6 +101,9 @@ def test_long_names_leave_room_for_the_fix(bucket):
 def test_warnings_of_one_code_are_joined():
     first, second, other = ModelWarning("A", "1"), ModelWarning("A", "2"), ModelWarning("B", "3")
     assert merged([first, other, first, second]) == (ModelWarning("A", "1; 2"), other)
+    (long,) = merged([ModelWarning("A", "x" * 990), ModelWarning("A", "y" * 990)])
+    assert len(long.message) < 1000
+    assert long.message.count("x") == long.message.count("y") > 400
 
 
 @pytest.mark.parametrize("rows", [None, "text", [None, {"code": "A"}, {"code": 1, "message": ""}]])
