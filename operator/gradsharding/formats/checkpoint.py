@@ -8,17 +8,23 @@ file would silently drop layers from the model.
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradsharding.errors import UpdateError
+from gradsharding.formats.content import CONTENT
 from gradsharding.formats.header import AdditionalFile, TensorEntry, UpdateHeader, shown
 from gradsharding.formats.json_text import read_object
+from gradsharding.formats.model_config import CONFIG
 from gradsharding.formats.names import is_only_piece, is_piece
-from gradsharding.formats.num_examples import NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES
+from gradsharding.formats.num_examples import NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES, same_weight
 from gradsharding.formats.registry import format_of
 from gradsharding_reducer.task import canonical_json
+
+INTERPRETED = (NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES, CONTENT, CONFIG)
+"""The metadata keys that a round reads from an update."""
 
 MAX_FILES = 500
 """Maximum files per update. Each one costs requests and adds a URL to every task."""
@@ -33,7 +39,7 @@ class Index:
 
     Attributes:
         tensors: Tensor names by file name, sorted by file name.
-        metadata: The number of examples, if specified. Other metadata is dropped.
+        metadata: The ``INTERPRETED`` keys, if specified. Other metadata is dropped.
     """
 
     tensors: Mapping[str, frozenset[str]]
@@ -44,7 +50,8 @@ def parse_index(text: bytes) -> Index:
     """Parse an index. Raises UpdateError if it is invalid or refers to another folder."""
     if text.count(b",") >= MAX_ENTRIES:
         raise UpdateError(f"the index has more than {MAX_ENTRIES} entries")
-    document = read_object(text, "index")
+    # An editor may add a byte order mark or leading whitespace along with num_examples.
+    document = read_object(text.removeprefix(codecs.BOM_UTF8).lstrip(), "index")
     weight_map = document.get("weight_map")
     if not isinstance(weight_map, dict) or not weight_map:
         raise UpdateError("the index needs a non-empty weight_map that maps tensor names to files")
@@ -65,8 +72,8 @@ def parse_index(text: bytes) -> Index:
     declared = document.get("metadata")
     metadata = {
         key: str(declared[key])
-        for key in (NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES)
-        if isinstance(declared, dict) and type(declared.get(key)) in (int, str)
+        for key in INTERPRETED
+        if isinstance(declared, dict) and type(declared.get(key)) in (int, float, str)
     }
     return Index({file: frozenset(tensors[file]) for file in sorted(tensors)}, metadata)
 
@@ -125,7 +132,7 @@ def joined(headers: Sequence[UpdateHeader], index: Mapping[str, str] | None = No
     """Merge the headers of one update as if the files' data sections were concatenated.
 
     A metadata key is kept if all files that have it, and the ``index``, agree on its value.
-    Raises UpdateError if they disagree on the number of examples.
+    Raises UpdateError if they disagree on the number of examples, the content or the config.
     """
     if len(headers) == 1 and not index:
         return headers[0]
@@ -148,11 +155,16 @@ def _merge_metadata(declared: Sequence[Mapping[str, str]]) -> dict[str, str]:
     conflicting: set[str] = set()
     for metadata in declared:
         for key, value in metadata.items():
-            if values.setdefault(key, value) != value:
+            first = values.setdefault(key, value)
+            if first != value and not (key == NUM_EXAMPLES and same_weight(first, value)):
                 conflicting.add(key)
     if NUM_EXAMPLES in conflicting:
         raise UpdateError(
             "conflicting num_examples in the checkpoint: use the same value in the index and in "
             "every file that specifies it"
         )
+    if CONFIG in declared[0]:  # upload writes the folder's current config into the index
+        conflicting.discard(CONFIG)
+    if marks := sorted(conflicting & {CONTENT, CONFIG}):
+        raise UpdateError(f"conflicting {marks[0]} in the checkpoint: save all its files again")
     return {key: value for key, value in values.items() if key not in conflicting}

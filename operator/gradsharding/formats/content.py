@@ -6,10 +6,12 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import shown
-from gradsharding_reducer.task import DELTAS, WEIGHTS
+from gradsharding_reducer.task import DELTAS, WEIGHTS, has_state
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
+
+    from gradsharding.formats.header import TensorEntry
 
 CONTENT = "gradsharding.content"
 """Metadata key of the mark. Writers set it only if they are certain."""
@@ -23,3 +25,19 @@ def marked_content(metadata: Mapping[str, str]) -> str | None:
             f"{CONTENT} in __metadata__ is {shown(content)}; expected {WEIGHTS} or {DELTAS}"
         )
     return content
+
+
+def wrong_content(marked: str | None, expected: str, cause: str = "") -> str | None:
+    """Return the rejection reason for a mark other than ``expected``, or None.
+
+    ``cause`` explains the expectation, if it does not come from ``spec.updates.content``.
+    """
+    cause = cause or f"spec.updates.content is {expected}"
+    fix = "save it with as_delta" if expected == DELTAS else "save the weights, without as_delta"
+    clause = f"it holds {marked}, but {cause}: {fix}"
+    return None if marked in (None, expected) else clause
+
+
+def floating_only(tensors: Iterable[TensorEntry]) -> tuple[TensorEntry, ...]:
+    """Return the floating-point tensors. In a delta, the others hold plain values."""
+    return tuple(tensor for tensor in tensors if has_state(tensor.dtype))

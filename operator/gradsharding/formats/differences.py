@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gradsharding.formats.header import shown
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
 TensorKind = tuple[str, str, tuple[int, ...]]
 """Name, dtype and shape of a tensor."""
@@ -175,3 +175,17 @@ def _count_of(count: int, total: int) -> str:
 
 def _shape(shape: tuple[int, ...]) -> str:
     return f"[{', '.join(map(str, shape[:8]))}{', …' if len(shape) > 8 else ''}]"
+
+
+def unrelated(names: Sequence[str], model: Collection[str]) -> str | None:
+    """Return the rejection reason for tensor names of which the model has none, or None."""
+    if not names or not model or any(name in model for name in names):
+        return None
+    clause = (
+        f"it shares no tensor name with the model: it has {shown(min(names))}, and the model has "
+        f"{shown(min(model))}"
+    )
+    return (
+        f"{clause}; save the model's own tensors under their names, or start from the model that "
+        "clients train, such as the adapter"
+    )

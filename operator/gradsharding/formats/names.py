@@ -28,8 +28,10 @@ _PIECE = re.compile(r"[-_]([0-9]+)[-_]of[-_]([0-9]+)(?:\.[\w-]+)?\.safetensors",
 _ANY_INDEX = INDEX_NAME.removeprefix("model")
 _STEM = f"(?:{'|'.join(_STEMS)})"
 _VARIANT = r"(?:\.[\w-]+)?"
-_INDEX = re.compile(rf"{_STEM}{_VARIANT}\.safetensors{_VARIANT}\.index{_VARIANT}\.json")
-_WEIGHTS = re.compile(rf"{_STEM}{_VARIANT}(?:-0*1-of-0*1{_VARIANT})?\.safetensors")
+_INDEX = re.compile(rf"{_STEM}\.safetensors{_VARIANT}\.index{_VARIANT}\.json")
+_WEIGHTS = re.compile(rf"{_STEM}(?:\.(?:fp8|fp16|bf16|fp32|(?:non_)?ema))?\.safetensors")
+"""Only common variants match, because ``model.alice.safetensors`` may be named after a client."""
+_LIBRARY_PIECE = re.compile(rf"{_STEM}{_VARIANT}{_PIECE.pattern}")
 
 
 def is_macos_metadata(key: str) -> bool:
@@ -43,10 +45,17 @@ def has_library_name(key: str) -> bool:
     return is_index(key) or _WEIGHTS.fullmatch(key.rpartition("/")[2]) is not None
 
 
-def index_preference(key: str) -> tuple[int, str]:
-    """Return a sort key that orders the indexes of a folder: ``INDEX_NAMES``, then variants."""
+def is_library_piece(key: str) -> bool:
+    """Check whether a library chose this name for one of a checkpoint's numbered files."""
+    return _LIBRARY_PIECE.fullmatch(key.rpartition("/")[2]) is not None
+
+
+def index_preference(key: str) -> tuple[bool, int, str]:
+    """Return a sort key for a folder's indexes or weights: by library, and variants last."""
     name = key.rpartition("/")[2]
-    return INDEX_NAMES.index(name) if name in INDEX_NAMES else len(INDEX_NAMES), name
+    stem = name.partition(".")[0]
+    is_variant = name not in (f"{stem}.safetensors", *INDEX_NAMES)
+    return is_variant, _STEMS.index(stem) if stem in _STEMS else len(_STEMS), name
 
 
 def is_piece(key: str) -> bool:

@@ -15,7 +15,7 @@ from gradsharding_reducer.task import MAX_WEIGHT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-    from typing import SupportsIndex
+    from typing import SupportsFloat, SupportsIndex
 
 NUM_EXAMPLES = "num_examples"
 """Metadata key of a client's weight. It does not apply to an aggregate, so outputs omit it."""
@@ -28,18 +28,32 @@ NUM_EXAMPLES_OBJECT_METADATA = "num-examples"
 """S3 metadata key of the weight. Proxies drop HTTP headers with underscores, hence the hyphen."""
 
 
-def written(num_examples: SupportsIndex) -> str:
-    """Format a weight of any integer type for a header.
+def written(num_examples: SupportsIndex | SupportsFloat) -> str:
+    """Format a whole number of any numeric type as the weight in a header.
 
-    Raises UpdateError if it is out of range or a float, since rounds reject ``812.0``.
+    Raises UpdateError if it is out of range or has a fraction.
     """
     try:
-        count = operator.index(num_examples)
+        count = operator.index(num_examples)  # type: ignore[arg-type]
     except TypeError:
-        count = 0
+        count = _whole(num_examples)
     if not 1 <= count <= MAX_WEIGHT:
         raise UpdateError(f"num_examples is {num_examples}; expected an integer from 1 to 2^53")
     return str(count)
+
+
+def _whole(number: SupportsIndex | SupportsFloat) -> int:
+    """Return a float's value if it is whole, otherwise 0."""
+    try:
+        value = float(number) if hasattr(number, "__float__") else 0.0
+    except (TypeError, ValueError, OverflowError, RuntimeError):  # such as a tensor of two values
+        return 0
+    return int(value) if value.is_integer() else 0
+
+
+def same_weight(first: str, second: str) -> bool:
+    """Check whether two texts specify the same weight, such as ``1200`` and ``1200.0``."""
+    return (_parse_weight(first) or first) == (_parse_weight(second) or second)
 
 
 def read_num_examples(
@@ -59,7 +73,7 @@ def read_num_examples(
     # A client may have kept the base model's total weight, so its own value takes precedence.
     if not texts and OUTPUT_NUM_EXAMPLES in in_file:
         texts = [in_file[OUTPUT_NUM_EXAMPLES]]
-    if len({_parse_weight(text) or text for text in texts}) > 1:
+    if texts and not same_weight(texts[0], texts[-1]):
         raise UpdateError(
             f"conflicting num_examples: {shown(texts[0])} in __metadata__ but {shown(texts[1])} "
             "in the S3 object metadata"
@@ -99,5 +113,6 @@ def _like_num_examples(name: str) -> bool:
 
 
 def _parse_weight(text: str) -> int | None:
-    count = int(text) if re.fullmatch("[0-9]{1,16}", text) else 0
+    whole = re.fullmatch(r"([0-9]{1,16})(?:\.0{1,20})?", text)
+    count = int(whole[1]) if whole else 0
     return count if 1 <= count <= MAX_WEIGHT else None

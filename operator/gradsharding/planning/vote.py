@@ -10,11 +10,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from gradsharding.formats import shown
 from gradsharding.formats.differences import TensorKind, difference
 from gradsharding.planning.layout import TensorLayout
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from gradsharding.formats import TensorEntry, UpdateHeader
 
@@ -69,6 +70,24 @@ class Disagreement:
         return f"{same}; compared with {first.keys[0]!r}: {group.difference}"
 
 
+@dataclass(frozen=True, slots=True)
+class ConfigTie:
+    """A config field without a majority, and the update keys for each of its values."""
+
+    name: str
+    keys: Mapping[str, Sequence[str]]
+
+    def __str__(self) -> str:
+        groups = [
+            f"{value} in {len(keys)} ({_list_keys(keys)})"
+            for value, keys in list(self.keys.items())[:MAX_LISTED]
+        ]
+        return (
+            f"the updates have {len(self.keys)} different values of config field "
+            f"{shown(self.name)}, and none has a majority: {'; '.join(groups)}"
+        )
+
+
 def canonical_layout(headers: Mapping[str, UpdateHeader]) -> TensorLayout | Disagreement:
     """Find the majority layout of the headers, which are given by object key.
 
@@ -103,6 +122,6 @@ def canonical_layout(headers: Mapping[str, UpdateHeader]) -> TensorLayout | Disa
     return Disagreement(tuple(groups))
 
 
-def _list_keys(keys: tuple[str, ...]) -> str:
+def _list_keys(keys: Sequence[str]) -> str:
     rest = len(keys) - MAX_LISTED
     return ", ".join(map(repr, keys[:MAX_LISTED])) + (f" and {rest} more" if rest > 0 else "")

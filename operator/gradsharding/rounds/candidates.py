@@ -7,26 +7,31 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gradsharding.errors import ObjectGone
-from gradsharding.formats import HEADER_LIMIT
+from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.checkpoint import check_complete, digest, headers_of, parse_index
 from gradsharding.formats.header import check_header_length
+from gradsharding.formats.model_config import CONFIG_FILES, check_config_size, meaning_of
 from gradsharding.formats.names import (
+    has_library_name,
     incomplete_reason,
     is_candidate,
     is_index,
+    is_library_piece,
+    is_macos_metadata,
     is_only_piece,
     is_piece,
 )
 from gradsharding.formats.registry import FORMATS
 from gradsharding.planning.participant import UpdateObject
 from gradsharding.rounds.collected import Rejection
+from gradsharding.rounds.folders import Folders, sort_out
 from gradsharding.rounds.update_reader import UpdateReader
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from gradsharding.formats import UpdateHeader
     from gradsharding.formats.checkpoint import Index
@@ -51,6 +56,8 @@ class Candidate:
     listed: ObjectInfo
     pieces: Mapping[str, ObjectInfo] = field(default_factory=dict)
     index: Index | None = None
+    configs: tuple[ObjectInfo, ...] = ()
+    """The config files next to weights that a library named. They do not affect ``etag``."""
 
     @property
     def key(self) -> str:
@@ -76,7 +83,26 @@ class Candidate:
         return replace(self, pieces=named, index=index)
 
 
-def group_candidates(objects: Iterable[ObjectInfo]) -> tuple[list[Candidate], list[Rejection]]:
+def find_candidates(objects: Iterable[ObjectInfo], prefix: str) -> tuple[list[Candidate], Folders]:
+    """Find at most one candidate per client in a listing of ``prefix``.
+
+    The second result describes the other objects, including those rejected for their names.
+    """
+    folders = sort_out(objects, prefix)
+    candidates, incomplete = _group(folders.kept)
+    folders.rejected += incomplete
+    configs = {info.key: info for info in folders.kept if info.key.endswith(CONFIG_FILES)}
+
+    def with_configs(one: Candidate) -> Candidate:
+        if not configs or not (has_library_name(one.key) or is_library_piece(one.key)):
+            return one
+        keys = (one.key[: one.key.rfind("/") + 1] + name for name in CONFIG_FILES)
+        return replace(one, configs=tuple(configs[key] for key in keys if key in configs))
+
+    return [with_configs(one) for one in candidates], folders
+
+
+def _group(objects: Iterable[ObjectInfo]) -> tuple[list[Candidate], list[Rejection]]:
     """Group objects into candidates, and reject checkpoint files that form no valid update."""
     files: list[Candidate] = []
     rejected: list[Rejection] = []
@@ -87,7 +113,8 @@ def group_candidates(objects: Iterable[ObjectInfo]) -> tuple[list[Candidate], li
     for info in objects:
         folder, _, name = info.key.rpartition("/")
         if is_index(info.key):
-            indexes[folder] = info
+            if indexes.setdefault(folder, info) is not info:  # only directly under the prefix
+                rejected.append(Rejection(info.key, info.etag, NOT_ALONE))
         elif is_piece(info.key):
             pieces.setdefault(folder, {})[name] = info
         elif is_only_piece(info.key):
@@ -125,12 +152,13 @@ def ignored(keys: Iterable[str]) -> dict[str, int]:
     """Count objects that belong to no update by suffix (``.pt``, ``.npz``), most frequent first.
 
     A suffix that is missing, or not a plain word of up to 16 characters, counts under ``others``.
-    Folder markers, which storage consoles create, are not counted.
+    Folder markers, which storage consoles create, and macOS metadata are not counted.
     """
     counts = Counter(
         _suffix(key)
         for key in keys
-        if not key.endswith("/") and not is_candidate(key) and incomplete_reason(key) is None
+        if not (key.endswith("/") or is_macos_metadata(key) or is_candidate(key))
+        and incomplete_reason(key) is None
     )
     others = counts.pop(OTHERS, 0)
     ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
@@ -151,6 +179,29 @@ def _suffix(key: str) -> str:
 def describe_ignored(counts: Mapping[str, int]) -> str:
     """Format the counts as ``2 .pt, 1 .npz, 3 others``, or as "" if there are none."""
     return ", ".join(f"{count} {suffix}" for suffix, count in counts.items())
+
+
+def conversion_hint(keys: Sequence[str]) -> str:
+    """Explain how to submit the ``convertible`` files of a listing."""
+    more = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
+    return (
+        f"a round does not read {shown(keys[0])}{more}: send such files with "
+        "'gradsharding upload', which converts them"
+    )
+
+
+def read_meaning(bucket: Bucket, configs: Iterable[ObjectInfo]) -> dict[str, Any]:
+    """Read config files. Raises UpdateError, StoreError, or ObjectGone if one has changed."""
+    files = {}
+    for info in configs:
+        name = info.key.rpartition("/")[2]
+        check_config_size(name, info.size)
+        try:
+            files[name] = bucket.read(info.key, 0, info.size, info.etag) if info.size else b""
+        except StoreRefused as error:
+            if error.code != "AccessDenied":  # a policy may allow reading only the weights
+                raise
+    return meaning_of(files)
 
 
 def with_index(
@@ -219,6 +270,11 @@ class CandidateReader:
         takes = (lambda _name: True) if self._selection is None else self._selection.takes
         headers = headers_of(index, header, self._limit - info.size, takes)
         return ParsedCandidate(info, self._headers.joined(headers, index.metadata), tuple(files))
+
+    def meaning(self, candidate: Candidate) -> dict[str, Any]:
+        """Read the candidate's config files. Raises the same errors as ``read``."""
+        with self._room(sum(info.size for info in candidate.configs)):
+            return read_meaning(self._bucket, candidate.configs)
 
     def _stat(self, listed: ObjectInfo) -> ObjectInfo:
         """Fetch the version and metadata of a listed object."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -9,8 +10,10 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
-from gradsharding.formats import HEADER_LIMIT
+from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
+from gradsharding.formats import HEADER_LIMIT, shown
+from gradsharding.formats.content import marked_content
+from gradsharding.formats.model_config import encoded, marked_meaning
 from gradsharding.formats.num_examples import read_num_examples
 from gradsharding.planning.layout import (
     TensorLayout,
@@ -19,9 +22,17 @@ from gradsharding.planning.layout import (
 from gradsharding.planning.participant import UpdateObject
 from gradsharding.planning.selection import Selection, check_selected
 from gradsharding.planning.tuning import DEFAULT
-from gradsharding.rounds.candidates import CandidateReader, group_candidates, ignored
+from gradsharding.reason.warning_code import WarningCode
+from gradsharding.rounds.agreement import ContentRules
+from gradsharding.rounds.candidates import (
+    CandidateReader,
+    conversion_hint,
+    find_candidates,
+    ignored,
+)
 from gradsharding.rounds.collected import Accepted, Collected, Rejection, Update
-from gradsharding.rounds.compatibility import WeightRules, match_layout
+from gradsharding.rounds.compatibility import WeightRules, match_updates
+from gradsharding.rounds.expected_model import ExpectedModel
 from gradsharding.rounds.headers import NO_ROOM, Headers
 from gradsharding.store.error_mapping import TOO_MANY_HEADERS
 from gradsharding_reducer.task import MAX_WEIGHT
@@ -31,6 +42,7 @@ if TYPE_CHECKING:
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.rounds.candidates import Candidate
+    from gradsharding.rounds.folders import Folders
     from gradsharding.store import Bucket
 
 
@@ -76,11 +88,17 @@ def select(
 
 
 class _Seen(NamedTuple):
-    """The cached result for an object listed with this ETag and modification time."""
+    """The cached result for an object listed with this ETag, time and config ETags."""
 
     etag: str
     last_modified: str
+    configs: tuple[tuple[str, str], ...]
     found: Update | Rejection
+
+
+def _version(candidate: Candidate) -> tuple[str, str, tuple[tuple[str, str], ...]]:
+    configs = tuple((info.key, info.etag) for info in candidate.configs)
+    return candidate.etag, candidate.last_modified, configs
 
 
 class Collector:
@@ -100,6 +118,8 @@ class Collector:
         *,
         weights: Mapping[str, int] | None = None,
         selection: Selection | None = None,
+        content: ContentRules | None = None,
+        expected: ExpectedModel | None = None,
         header_limit: int = HEADER_LIMIT,
         workers: int = 64,
         header_bytes_in_flight: int = 64 * 1024**2,
@@ -114,6 +134,8 @@ class Collector:
         self._max_listed = max_listed
         self._pool = pool
         self._selection = selection
+        self._content = content or ContentRules()
+        self._expected = expected or ExpectedModel(bucket)
         self._headers = Headers(selection=selection)
         in_flight = _ByteBudget(header_bytes_in_flight)
         self._reader = CandidateReader(
@@ -123,8 +145,13 @@ class Collector:
         self._last: tuple[list[Update | Rejection], TensorLayout | None, Collected] | None = None
 
     @staticmethod
-    def of(bucket: Bucket, spec: RoundSpec, max_listed: int = DEFAULT.max_listed) -> Collector:
-        """Create the collector for a round."""
+    def of(
+        bucket: Bucket,
+        spec: RoundSpec,
+        max_listed: int = DEFAULT.max_listed,
+        output: Bucket | None = None,
+    ) -> Collector:
+        """Create the collector for a round. ``output`` is needed if it differs from ``bucket``."""
         updates, aggregation = spec.updates, spec.aggregation
         return Collector(
             bucket,
@@ -133,6 +160,8 @@ class Collector:
             updates.max_num_examples,
             weights=aggregation.weights,
             selection=Selection.asked(spec),
+            content=ContentRules.of(spec),
+            expected=ExpectedModel.of(output or bucket, spec),
             max_listed=max_listed,
         )
 
@@ -143,22 +172,28 @@ class Collector:
         that changes or is deleted while it is read is rejected for this listing only.
         """
         everything = {info.key: info for info in self._bucket.list(self._prefix, self._max_listed)}
-        candidates, incomplete = group_candidates(everything.values())
+        candidates, folders = find_candidates(everything.values(), self._prefix)
         listed = {candidate.key: candidate for candidate in candidates}
         self._forget(listed)
         changed = self._inspect_all([one for key, one in listed.items() if key not in self._seen])
-        inspected = [*(seen.found for seen in self._seen.values()), *changed, *incomplete]
+        inspected = [*(seen.found for seen in self._seen.values()), *changed, *folders.rejected]
         inspected.sort(key=lambda found: found.key)  # code points sort as their UTF-8 bytes do
         if self._last is None or self._last[:2] != (inspected, layout):
-            self._last = inspected, layout, match_layout(inspected, self.wanted, layout)
-        return replace(self._last[2], ignored=ignored(everything))
+            matched = match_updates(inspected, self.wanted, layout, self._content, self._expected)
+            self._last = inspected, layout, matched
+        return replace(
+            self._last[2],
+            ignored=ignored(everything),
+            warnings=(*self._last[2].warnings, *_files_left_out(folders)),
+            convertible=tuple(folders.convertible),
+        )
 
     def _forget(self, listed: Mapping[str, Candidate]) -> None:
         """Evict deleted or changed objects, and tensors that no update uses, from the cache."""
         kept = {
             key: seen
             for key, seen in self._seen.items()
-            if key in listed and seen[:2] == (listed[key].etag, listed[key].last_modified)
+            if key in listed and seen[:3] == _version(listed[key])
         }
         self._seen = kept
         found = (seen.found for seen in kept.values())
@@ -181,9 +216,9 @@ class Collector:
                         )
                     )
                 else:
-                    self._seen[one.key] = _Seen(one.etag, one.last_modified, found)
+                    self._seen[one.key] = _Seen(*_version(one), found)
         evicted = {id(tensors) for tensors in self._headers.evicted()}
-        for key, (etag, _, found) in list(self._seen.items() if evicted else ()):
+        for key, (etag, _, _, found) in list(self._seen.items() if evicted else ()):
             if isinstance(found, Update) and id(found.header.tensors) in evicted:
                 del self._seen[key]
                 changed.append(Rejection(key, etag, NO_ROOM))
@@ -202,6 +237,10 @@ class Collector:
                 required=self.wanted.weighting == "NumExamples",
                 most=self._max_num_examples,
             )
+            content = marked_content(header.metadata)
+            meaning = marked_meaning(header.metadata)
+            if candidate.configs:  # a loader would use these, whatever the header specifies
+                meaning = (meaning or {}) | self._reader.meaning(candidate)
         except ObjectGone:
             return None
         except StoreRefused as error:
@@ -220,7 +259,25 @@ class Collector:
             num_examples,
             replace(header, metadata=passthrough(header.metadata)),
             tuple(UpdateObject(file.key, file.etag, file.version_id) for file in files),
+            content,
+            sys.intern(encoded(meaning)) if meaning else None,
         )
+
+
+def _files_left_out(folders: Folders) -> Iterator[ModelWarning]:
+    """Yield the warning about weights under the prefix that are not counted, if there are any."""
+    clauses = []
+    if keys := folders.left_out:
+        more = f" and {len(keys) - 3} more" if len(keys) > 3 else ""
+        clauses.append(
+            f"left out {', '.join(map(shown, keys[:3]))}{more}: a model folder counts as one "
+            "client, with its main weights or else its latest checkpoint. To use other weights, "
+            "upload only their folder"
+        )
+    if folders.convertible:
+        clauses.append(conversion_hint(folders.convertible))
+    if clauses:
+        yield ModelWarning(WarningCode.FILES_LEFT_OUT, "; ".join(clauses))
 
 
 class _ByteBudget:

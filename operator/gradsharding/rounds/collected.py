@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from gradsharding.formats import UpdateHeader
     from gradsharding.planning.layout import TensorLayout
     from gradsharding.planning.participant import UpdateObject
-    from gradsharding.planning.vote import Disagreement
+    from gradsharding.planning.vote import ConfigTie, Disagreement
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,10 @@ class Update:
     num_examples: int | None
     header: UpdateHeader
     files: tuple[UpdateObject, ...] = ()
+    content: str | None = None
+    """``Weights`` or ``Deltas``, or None if the file is unmarked."""
+    config: str | None = None
+    """The encoded config fields that change what its tensors mean, or None if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +72,9 @@ class Collected:
     layout: TensorLayout | None
     accepted: tuple[Accepted, ...]
     rejected: tuple[Rejection, ...]
-    disagreement: Disagreement | None = None
+    disagreement: Disagreement | ConfigTie | None = None
     ignored: Mapping[str, int] = field(default_factory=dict)
     """Number of objects under the prefix that belong to no update, by suffix."""
     warnings: tuple[ModelWarning, ...] = ()
+    convertible: tuple[str, ...] = ()
+    """Keys of ignored files that ``upload`` could convert to updates."""

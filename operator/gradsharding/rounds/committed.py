@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from gradsharding.errors import ObjectGone, UpdateError
-from gradsharding.rounds.candidates import Candidate, group_candidates, with_index
+from gradsharding.rounds.candidates import Candidate, find_candidates, with_index
 from gradsharding.rounds.context import Context
 from gradsharding.rounds.manifest import base_input_etags
 from gradsharding.rounds.output import read_output
@@ -90,7 +90,8 @@ def _changed_since(context: Context, document: Mapping[str, Any]) -> list[str]:
         for row in document.get(name, ())
     ]
     seen = {row["key"]: row["etag"] for row in rows}
-    now, _ = group_candidates(context.updates.list(context.spec.updates.prefix))
+    prefix = context.spec.updates.prefix
+    now, _ = find_candidates(context.updates.list(prefix), prefix)
     changed = [
         candidate.key
         for candidate in now

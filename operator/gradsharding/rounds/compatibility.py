@@ -1,21 +1,30 @@
-"""Match a round's updates against one layout and assign their weights. No I/O."""
+"""Match a round's updates against each other and assign their weights."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from gradsharding.api.aggregation import EXPLICIT
 from gradsharding.errors import UpdateError
-from gradsharding.formats.names import name_of
+from gradsharding.formats.names import has_library_name, name_of
 from gradsharding.planning.layout import TensorLayout, pieces, placed
 from gradsharding.planning.vote import Disagreement, canonical_layout
+from gradsharding.rounds.agreement import (
+    ContentRules,
+    content_warnings,
+    reject_other_configs,
+    reject_other_content,
+    without_unshared_integers,
+)
 from gradsharding.rounds.collected import Accepted, Collected, Rejection, Update
+from gradsharding.rounds.folders import CHECKPOINT
 
 if TYPE_CHECKING:
     from gradsharding.formats import TensorEntry
+    from gradsharding.rounds.expected_model import ExpectedModel
     from gradsharding_reducer.task import Extent
 
 NOT_NAMED = "it has no entry in spec.aggregation.weights"
@@ -33,8 +42,19 @@ class WeightRules:
     weights: Mapping[str, int] = field(default_factory=dict)
 
     def name(self, key: str) -> str:
-        """Return the key below the prefix without its suffix, or a checkpoint's folder."""
-        return name_of(key.removeprefix(self.prefix))
+        """Return the key below the prefix without its suffix, or a checkpoint's folder.
+
+        If a library named the file, ``weights`` may instead name the client's folder.
+        """
+        below = key.removeprefix(self.prefix)
+        name = name_of(below)
+        if not self.weights or name in self.weights or not has_library_name(below):
+            return name
+        *folders, file = below.split("/")
+        if len(folders) > 1 and CHECKPOINT.fullmatch(folders[-1]):
+            folders.pop()
+        aliases = name_of("/".join([*folders, file])), "/".join(folders)
+        return next((alias for alias in aliases if alias in self.weights), name)
 
     def unused(self, collected: Collected) -> list[str]:
         """Return the names in ``weights`` that match no update found."""
@@ -53,45 +73,60 @@ class WeightRules:
         return 1
 
 
-def match_layout(
-    inspected: Sequence[Update | Rejection], wanted: WeightRules, given: TensorLayout | None
+def match_updates(
+    inspected: Sequence[Update | Rejection],
+    wanted: WeightRules,
+    given: TensorLayout | None,
+    content: ContentRules,
+    expected: ExpectedModel,
 ) -> Collected:
-    """Match valid updates against the given layout, or else the layout of more than half of them.
+    """Accept the updates that agree on content, layout and config, checked in that order.
 
+    The layout is the given one, or else that of more than half of the remaining updates.
     ``inspected`` is in key order.
     """
     checked = _weighted(inspected, wanted)
-    headers = {found.key: found.header for found in checked if isinstance(found, Update)}
-    if not headers:
-        rejections = tuple(found for found in checked if isinstance(found, Rejection))
-        return Collected(len(checked), None, (), rejections)
-    layout = given or canonical_layout(headers)
+    rejected = {found.key: found for found in checked if isinstance(found, Rejection)}
+    updates = [found for found in checked if isinstance(found, Update)]
+
+    def without(rejections: Iterable[Rejection]) -> list[Update]:
+        rejected.update((one.key, one) for one in rejections)
+        return [update for update in updates if update.key not in rejected]
+
+    def rejections() -> tuple[Rejection, ...]:
+        return tuple(rejected[key] for key in sorted(rejected))
+
+    updates = without(expected.reject_unrelated(updates))
+    updates = without(reject_other_content(updates, content))
+    if not updates:
+        return Collected(len(checked), None, (), rejections())
+    dropped: dict[str, str] = {}
+    if given is None:
+        updates, dropped = without_unshared_integers(updates)
+    layout = given or canonical_layout({update.key: update.header for update in updates})
     if isinstance(layout, Disagreement):
         reasons = {key: layout.reason(group) for group in layout.groups for key in group.keys}
-        all_rejected = tuple(
-            Rejection(found.key, found.etag, reasons[found.key])
-            if isinstance(found, Update)
-            else found
-            for found in checked
-        )
-        return Collected(len(checked), None, (), all_rejected, layout)
+        without(Rejection(update.key, update.etag, reasons[update.key]) for update in updates)
+        return Collected(len(checked), None, (), rejections(), layout)
     # Updates that share one tensor tuple are compared once, however many there are.
-    distinct = {id(header.tensors): header.tensors for header in headers.values()}
+    distinct = {id(update.header.tensors): update.header.tensors for update in updates}
     fits = {identity: _fit(layout, tensors) for identity, tensors in distinct.items()}
-    accepted: list[Accepted] = []
-    rejected: list[Rejection] = []
-    for found in checked:
-        if isinstance(found, Rejection):
-            rejected.append(found)
-            continue
-        extents = fits[id(found.header.tensors)]
-        if isinstance(extents, str):
-            reason = f"compared with the base, {extents}" if given else extents
-            rejected.append(Rejection(found.key, found.etag, reason))
-        else:
-            where = placed(extents, found.header)
-            accepted.append(Accepted(found, wanted.weight(found) or 1, where))
-    return Collected(len(checked), layout, tuple(accepted), tuple(rejected))
+    updates = without(
+        Rejection(update.key, update.etag, f"compared with the base, {fit}" if given else fit)
+        for update in updates
+        if isinstance(fit := fits[id(update.header.tensors)], str)
+    )
+    outvoted, tie = reject_other_configs(updates)
+    updates = without(outvoted)
+    if tie is not None and not updates:
+        return Collected(len(checked), None, (), rejections(), tie)
+    accepted = tuple(
+        Accepted(update, wanted.weight(update) or 1, placed(extents, update.header))
+        for update in updates
+        if not isinstance(extents := fits[id(update.header.tensors)], str)
+    )
+    warnings = (*content_warnings(updates, content, dropped), *expected.warnings(layout, updates))
+    return Collected(len(checked), layout, accepted, rejections(), warnings=warnings)
 
 
 def _weighted(

@@ -20,7 +20,7 @@ from typing import Any, BinaryIO, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FORMATS, Format, TensorEntry, UpdateHeader
-from gradsharding.formats.num_examples import NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES
+from gradsharding.formats.checkpoint import INTERPRETED
 from gradsharding.planning.layout import passthrough
 
 IN_PLACE_BYTES = 64 * 1024
@@ -122,10 +122,8 @@ def _parse(name: str, header: bytes, object_size: int) -> _Response:
         parsed = _READERS[name].parse(header, object_size)
     except UpdateError as error:
         return _Response(str(error))
-    weights = {
-        k: parsed.metadata[k] for k in (NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES) if k in parsed.metadata
-    }
-    kept = {**passthrough(parsed.metadata), **weights}
+    interpreted = {key: parsed.metadata[key] for key in INTERPRETED if key in parsed.metadata}
+    kept = {**passthrough(parsed.metadata), **interpreted}
     return _Response("", parsed.data_start, parsed.tensors, tuple(kept.items()))
 
 

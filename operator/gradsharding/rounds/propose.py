@@ -5,6 +5,7 @@ from __future__ import annotations
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed
 from gradsharding.formats import suffixes
+from gradsharding.formats.content import CONTENT
 from gradsharding.formats.serialize import PYTORCH
 from gradsharding.planning.layout import merge_metadata
 from gradsharding.planning.participant import ExcludedUpdate, Participant
@@ -14,9 +15,11 @@ from gradsharding.planning.server import ServerPlan
 from gradsharding.planning.split import split_as
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
-from gradsharding.rounds.candidates import describe_ignored
+from gradsharding.rounds.agreement import ContentRules, holds_deltas
+from gradsharding.rounds.candidates import conversion_hint, describe_ignored
 from gradsharding.rounds.collect import select
 from gradsharding.rounds.collected import Collected
+from gradsharding_reducer.task import DELTAS
 
 SURPLUS = "maxCount was reached before it"
 """The reason recorded for a valid update beyond ``maxCount``. Scripts may match this text."""
@@ -36,12 +39,15 @@ def propose(
     assert collected.layout is not None  # there is an accepted update
     chosen, surplus = select(collected, spec.updates.max_count)
     headers = [accepted.update.header for accepted in collected.accepted]
+    # With noise, do not publish metadata that could reveal an individual client.
+    metadata = dict(merge_metadata(headers) if spec.aggregation.noise is None else PYTORCH)
+    if holds_deltas([accepted.update for accepted in chosen], ContentRules.of(spec)):
+        metadata[CONTENT] = DELTAS
     return first_plan(
         spec,
         uid,
         collected.layout,
-        # With noise, do not publish metadata that could reveal an individual client.
-        merge_metadata(headers) if spec.aggregation.noise is None else PYTORCH,
+        metadata,
         [
             Participant(
                 a.update.key,
@@ -84,10 +90,11 @@ def no_quorum(spec: RoundSpec, collected: Collected) -> str:
         f"found {count} usable update{'s' * (count != 1)} in {where}, "
         f"need at least {spec.updates.min_count}"
     )
+    hint = f"; {conversion_hint(collected.convertible)}" if collected.convertible else ""
     if collected.rejected:
         first = collected.rejected[0]
-        return f"{message}; {len(collected.rejected)} rejected, first {first.key}: {first.reason}"
+        message += f"; {len(collected.rejected)} rejected, first {first.key}: {first.reason}"
     if collected.found:
-        return message
+        return message + hint
     others = f"; ignored: {describe_ignored(collected.ignored)}" if collected.ignored else ""
-    return f"{message}: no key ends in {suffixes()}{others}"
+    return f"{message}: no key ends in {suffixes()}{others}{hint}"

@@ -114,7 +114,7 @@ class Round:
         self._wait = wait
         self._rerun = rerun
         self._check_store = check_store
-        self._collector = Collector.of(updates, spec, tuning.max_listed)
+        self._collector = Collector.of(updates, spec, tuning.max_listed, output)
         self._replacements = Replacements(unusable)
         self._completing = Completing(self.context)
         self._cadence = Cadence(timing.shortest, timing.longest)

@@ -47,7 +47,7 @@ def preview(
     limits = spec.updates
     base = read_base_inputs(output, spec, None)
     config = config_files(output, spec)
-    collector = Collector.of(updates, spec, tuning.max_listed)
+    collector = Collector.of(updates, spec, tuning.max_listed, output)
     collected = collector.collect(base.layout if base else None)
     if not collected.accepted:
         raise quorum_failure(spec, collected)
