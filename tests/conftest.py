@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import ssl
 
@@ -24,6 +25,12 @@ def pytest_addoption(parser):
         action="store_true",
         help="write the files of tests/golden/stored anew; read their diff",
     )
+
+
+def pytest_collection_finish():
+    """Keep the collected tests and imported modules out of every later garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")
