@@ -38,6 +38,7 @@ nav:
       - quickstart.md
   - Guides:
       - guides/clients.md
+      - guides/models.md
       - guides/series.md
       - guides/python.md
       - guides/kubernetes.md
@@ -62,6 +63,7 @@ nav:
       - reference/chart.md
       - reference/conditions.md
       - reference/errors.md
+      - reference/warnings.md
       - reference/rejections.md
       - reference/store-checks.md
       - reference/manifest.md
