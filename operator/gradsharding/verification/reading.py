@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
 from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.checkpoint import joined
-from gradsharding.formats.content import CONTENT, floating_only
+from gradsharding.formats.content import floating_only
 from gradsharding.planning.layout import TensorLayout, extents
 from gradsharding.planning.output_header import PLAN_TAG, output_metadata
 from gradsharding.planning.participant import UpdateObject
@@ -19,7 +19,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.output import MAX_HEADER
 from gradsharding.rounds.update_reader import UpdateReader
 from gradsharding.verification.manifest import file_keys_of
-from gradsharding_reducer.task import DELTAS, Extent, Run
+from gradsharding_reducer.task import Extent, Run
 
 if TYPE_CHECKING:
     from gradsharding.planning.selection import Selection
@@ -125,8 +125,9 @@ def update_reader(
         if selection is not None:
             header = replace(header, tensors=selection.of(header.tensors))
         floating = floating_only(header.tensors)
-        if header.metadata.get(CONTENT) == DELTAS and len(floating) == len(layout.combined):
-            # The round left out the integer tensors that only some deltas contain.
+        if len(floating) == len(layout.combined):
+            # A round leaves out integer tensors that only some deltas contain. The mark of a delta
+            # cannot be required here, because it may be in an index, which is not pinned.
             header = replace(header, tensors=floating)
         found = extents(layout, header)
     except ObjectGone as error:
