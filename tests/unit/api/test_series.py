@@ -56,6 +56,8 @@ SERIES_SPECIFIC = (
     "metadata.name",
     ".base",
     ".state",
+    ".updates.model.key",
+    ".updates.model",
 )
 """Fields whose rules differ between a round and a template."""
 

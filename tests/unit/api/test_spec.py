@@ -484,6 +484,7 @@ def test_crd_restricts_each_parameter_to_its_methods(schema):
         for parameter in own:
             owners.setdefault(parameter, set()).add(name)
     common = {"method", "weighting", "invalidUpdatePolicy", "weights", "maxWeightShare", "noise"}
+    common.add("buffers")
     assert field(schema, "spec.aggregation")["properties"].keys() - common == owners.keys()
     for parameter, methods in owners.items():
         assert set(map(frozenset, methods_in_rules(schema, parameter))) == {frozenset(methods)}
