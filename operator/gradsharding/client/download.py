@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import time
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,8 +14,9 @@ from gradsharding.api.pointer import digest_of
 from gradsharding.api.validation import INDEX_SUFFIX
 from gradsharding.client.file_names import ends_with_separator, file_name_problem
 from gradsharding.client.receiving import PartialDownload
-from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
-from gradsharding.formats.names import CONFIG_SUFFIXES
+from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, StoreUnreachable
+from gradsharding.formats.config_names import is_config_path, listed
+from gradsharding.reason import WarningCode
 
 if TYPE_CHECKING:
     import os
@@ -45,6 +47,7 @@ class Downloaded:
             ``length`` if no checksum is available.
         bytes_received: Bytes transferred by this call; less than ``bytes`` after a resume.
         left_out: The reason for each rejected or excluded update in the manifest, by key.
+        warnings: For a folder, the files that its loader may need but that are missing from it.
     """
 
     path: Path
@@ -53,6 +56,7 @@ class Downloaded:
     checked: str
     bytes_received: int
     left_out: Mapping[str, str]
+    warnings: tuple[ModelWarning, ...] = ()
 
 
 def download(
@@ -77,8 +81,8 @@ def download(
         key: The key of a model file, or of the index of a multi-file model.
         path: The destination. It is a folder if it exists as one, ends with a slash, or ``key`` is
             an index; a missing folder is created. A folder also receives the config and tokenizer
-            files that the round stored, for ``from_pretrained``. For a single-file model, existing
-            config files are kept.
+            files that the round stored, with their subfolders, for ``from_pretrained``. For a
+            single-file model, existing config files are kept.
         pointed: The model of a series' pointer. Any other object is rejected.
         wait_seconds: How long to wait for a round's output and its manifest. Outages are retried
             during this time, once the store has responded.
@@ -88,7 +92,8 @@ def download(
         progress: Callback receiving (bytes_done, total_bytes).
 
     Returns:
-        The model's path and size, and how it was verified.
+        The model's path and size, how it was verified, and any warnings. Those are also issued
+        with ``warnings.warn``.
 
     Raises:
         ObjectGone: The object does not exist, or changed during the download.
@@ -109,7 +114,10 @@ def download(
     if pointed is not None:
         manifest = _validate_against_pointer(pointed, manifest, stored)
     if is_folder or path.is_dir():
-        return _download_folder(store, key, path, stored, manifest, piece_bytes, parallel, progress)
+        done = _download_folder(store, key, path, stored, manifest, piece_bytes, parallel, progress)
+        for warning in done.warnings:
+            warnings.warn(warning, stacklevel=2)
+        return done
     size, etag = int(stored.headers["Content-Length"]), stored.etag
     transfer = PartialDownload(store, key, path, size, etag, piece_bytes, progress)
     with transfer.locked():
@@ -137,11 +145,7 @@ def _download_folder(
     is_split = key.endswith(INDEX_SUFFIX)
     manifest = manifest or {}
     pieces, config = _files_in_index(store, key) if is_split else [], manifest.get("config", ())
-    _validate_names(
-        key,
-        [*pieces, *config, main_name],
-        "Download each file separately, to a name of your choice.",
-    )
+    _validate_paths(key, [*pieces, *config, main_name])
     if not is_split:  # the folder may hold the user's own config
         config = [name for name in config if not (folder / name).exists()]
     elif _SINGLE_FILE not in pieces and (folder / _SINGLE_FILE).exists():
@@ -158,6 +162,8 @@ def _download_folder(
         parts[key] = manifest.get("parts")
     size = sum(int(one.headers["Content-Length"]) for one in stored.values() if one is not None)
     folder.mkdir(exist_ok=True)
+    for name in stored:
+        _create_parents(folder, name)
     done = received = 0
     checks = set()
     for name, file in stored.items():
@@ -190,7 +196,43 @@ def _download_folder(
         progress(done, size)
     weakest = next(one for one in ("length", "md5", "sha256") if one in checks)
     path = folder if is_split else folder / main_name
-    return Downloaded(path, size, last.etag, weakest, received, manifest.get("left_out", {}))
+    missing = [name for name in config if name not in stored and not (folder / name).exists()]
+    found = _files_left_out(manifest.get("not_copied", ()), missing)
+    return Downloaded(path, size, last.etag, weakest, received, manifest.get("left_out", {}), found)
+
+
+def _files_left_out(not_copied: Iterable[str], missing: list[str]) -> tuple[ModelWarning, ...]:
+    """Combine the round's messages about files it did not copy with those that were unreadable."""
+    messages = [*not_copied]
+    if missing:
+        messages.append(
+            f"config files of the model were not downloaded: {listed(missing)}. They were deleted, "
+            "or these credentials or URLs do not cover them: get them from the model's owner"
+        )
+    return (ModelWarning(WarningCode.FILES_LEFT_OUT, "; ".join(messages)),) if messages else ()
+
+
+def _create_parents(folder: Path, name: str) -> None:
+    """Create the subfolders of a file. Raises StoreRefused if a file is in the way."""
+    try:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    except (FileExistsError, NotADirectoryError):
+        raise StoreRefused(
+            f"Cannot create the subfolder of {name!r} in {folder}, because a file has its name: "
+            "choose another folder, or remove that file.",
+            "Busy",
+        ) from None
+
+
+def _validate_paths(key: str, paths: Iterable[str]) -> None:
+    """Raise StoreRefused unless this system can create these files and their subfolders."""
+    folders: dict[tuple[str, ...], list[str]] = {}
+    for path in paths:
+        segments = path.split("/")
+        for depth, name in enumerate(segments):
+            folders.setdefault(tuple(segments[:depth]), []).append(name)
+    for names in folders.values():
+        _validate_names(key, names, "Download each file separately, to a name of your choice.")
 
 
 def _validate_names(key: str, names: Iterable[str], remedy: str) -> None:
@@ -297,10 +339,11 @@ def _manifest(store: Access, key: str) -> dict[str, Any] | None:
         document = json.loads(response.body)
         parts = [(int(part["bytes"]), str(part["sha256"])) for part in document["parts"]]
         output = {"etag": str(document["output"]["etag"])}
-        config = [
-            name
-            for name in document.get("config", ())
-            if _NAME.fullmatch(name) and name.endswith(CONFIG_SUFFIXES)
+        config = [name for name in document.get("config", ()) if is_config_path(name)]
+        not_copied = [
+            str(row["message"])
+            for row in document.get("warnings", ())
+            if row["code"] == WarningCode.FILES_LEFT_OUT
         ]
         left_out = {
             str(row["key"]): str(row["reason"])
@@ -311,13 +354,14 @@ def _manifest(store: Access, key: str) -> dict[str, Any] | None:
             str(row["key"]): parts[row["parts"][0] - 1 : row["parts"][1]]
             for row in document.get("files", ())
         }
-    except (ValueError, KeyError, TypeError):
+    except (ValueError, KeyError, TypeError, AttributeError):
         return None
     return {
         "parts": parts,
         "output": output,
         "files": files,
         "config": config,
+        "not_copied": not_copied,
         "left_out": left_out,
     }
 

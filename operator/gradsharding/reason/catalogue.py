@@ -186,7 +186,7 @@ class Reason(StrEnum):
     BASE_UNUSABLE = "BaseUnusable", failure(
         "The `aggregation.base` model is missing, unreadable, changed during the round, has "
         "invalid values, or has no tensor that `updates.tensors` selects. Also reported if "
-        "`output.configFrom` has neither `config.json` nor `adapter_config.json`.",
+        "`output.configFrom` has no `config.json` or other entry point of a loader.",
         "Fix the object named in the message.")
     STATE_UNUSABLE = "StateUnusable", failure(
         "A file under `aggregation.state` is missing, unreadable, invalid, changed during the "

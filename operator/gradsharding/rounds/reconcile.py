@@ -17,7 +17,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import Any
 
 from gradsharding.api.spec import RoundSpec
@@ -26,7 +25,6 @@ from gradsharding.planning.plan import Plan
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding.rounds.base_model import BaseInputs, occupied_key, read_base_inputs
-from gradsharding.rounds.candidates import describe_ignored
 from gradsharding.rounds.cleanup import (
     clear_round_store,
     remove_states_without_model,
@@ -34,6 +32,7 @@ from gradsharding.rounds.cleanup import (
 )
 from gradsharding.rounds.collect import Collector, Quorum, quorum
 from gradsharding.rounds.collected import Collected
+from gradsharding.rounds.collection_status import listing_state, waiting_step
 from gradsharding.rounds.committed import output_exists_message, plan_of, stale_result_message
 from gradsharding.rounds.complete import Completing
 from gradsharding.rounds.config_files import config_files, copy_config
@@ -51,10 +50,10 @@ from gradsharding.rounds.outcome import Decision, Verdict
 from gradsharding.rounds.output import Output, read_output
 from gradsharding.rounds.progress import progress
 from gradsharding.rounds.propose import propose, quorum_failure
-from gradsharding.rounds.replacements import Replacements, describe_awaited
+from gradsharding.rounds.replacements import Replacements
 from gradsharding.rounds.revise import discover_updates_region, put_plan, reduce, revise
 from gradsharding.rounds.round_store import RoundStore
-from gradsharding.rounds.step import Calls, Counts, Finished, Intent, Phase, Step
+from gradsharding.rounds.step import Calls, Finished, Intent, Phase, Step
 from gradsharding.rounds.timing import DEFAULT_TIMING, Cadence, Timing
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
@@ -312,8 +311,10 @@ class Round:
             for key in plan.uploads
         }
         # Copy first, so that the folder is complete when the manifest appears.
-        config = copy_config(self.context.output, self.context.spec)
-        body = manifest(plan, state, attempts, written, config, now, self.context.price)
+        config, warnings = copy_config(self.context.output, self.context.spec)
+        body = manifest(
+            plan, state, attempts, written, config, now, self.context.price, warnings=warnings
+        )
         self.context.output.put(self.context.keys.manifest, body)
         return Step(Phase.ENDING, plan=plan, counts=Revision(plan, digest, state).counts)
 
@@ -401,26 +402,10 @@ class Round:
         max_count = None if awaited else limits.max_count
         match quorum(accepted, limits.min_count, max_count, left):
             case Quorum.WAIT:
-                wanted = limits.max_count or f"at least {limits.min_count}"
-                # Show the end time: a countdown would change the status on every reconciliation.
-                end = datetime.fromtimestamp(until, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-                message = f"received {accepted} of {wanted} updates; collection ends at {end}"
-                if collected.disagreement is not None:
-                    message += f"; {collected.disagreement}"
-                if collected.ignored:
-                    message += f"; ignored: {describe_ignored(collected.ignored)}"
-                if awaited:
-                    message += f"; {describe_awaited(awaited)}"
-                counts = Counts(
-                    collected.found,
-                    accepted,
-                    len(collected.rejected),
-                    ignored=sum(collected.ignored.values()),
-                )
                 now = context.clock()
                 left = max(0.0, until - now)
-                delay = self._cadence.after(_snapshot(collected), now - begun, left)
-                return Step(Phase.COLLECTING, delay, message, counts, until=until)
+                delay = self._cadence.after(listing_state(collected), now - begun, left)
+                return waiting_step(limits, collected, awaited, until, delay)
             case Quorum.FAILED:
                 return fail(
                     context,
@@ -439,9 +424,3 @@ class Round:
                 except RoundFailed as error:
                     return fail(context, observation, error, collected=collected)
                 return put_plan(context, plan)
-
-
-def _snapshot(collected: Collected) -> object:
-    """Return a comparable snapshot of the listing, to detect changes."""
-    accepted = [(found.update.key, found.update.etag) for found in collected.accepted]
-    return accepted, [(found.key, found.etag) for found in collected.rejected]

@@ -102,6 +102,8 @@ class Step:
     counts: Counts = field(default_factory=Counts)
     until: float | None = field(default=None, kw_only=True)
     """The collection deadline, in Unix seconds."""
+    rejection: str = field(default="", kw_only=True)
+    """During collection, the first rejected update with its cause and fix. It ends ``message``."""
     plan: Plan | None = None
     digest: str = ""
     missing: Mapping[int, tuple[PlannedPart, ...]] = field(default_factory=dict)

@@ -14,7 +14,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.base_model import read_base_inputs
 from gradsharding.rounds.collect import Collector
 from gradsharding.rounds.collected import Collected
-from gradsharding.rounds.config_files import config_files
+from gradsharding.rounds.config_files import config_files, config_warnings
 from gradsharding.rounds.manifest import copied_of, roles_of
 from gradsharding.rounds.propose import no_quorum, propose, quorum_failure
 from gradsharding.rounds.warnings import warnings_field, warnings_of
@@ -111,7 +111,7 @@ def preview(
             "prefetch": plan.sizing.prefetch,
             "is_streamed": plan.sizing.is_streamed,
         },
-        **warnings_field(warnings_of(plan)),
+        **warnings_field(warnings_of(plan, config_warnings(output, spec))),
     }
     estimate = estimated(spec, passes, tuning)
     if estimate is not None:

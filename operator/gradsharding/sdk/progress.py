@@ -27,6 +27,9 @@ class RoundProgress:
         bytes_total: Bytes that reducers have to read.
         shards_done: Finished shards.
         shards_total: All shards.
+        rejected: The number of updates rejected so far.
+        first_rejection: While collecting, the key of the first rejected update, the cause and the
+            fix; otherwise empty.
     """
 
     round: int | None
@@ -37,6 +40,8 @@ class RoundProgress:
     bytes_total: int = 0
     shards_done: int = 0
     shards_total: int = 0
+    rejected: int = 0
+    first_rejection: str = ""
 
 
 class RoundObserver(Protocol):
@@ -93,6 +98,11 @@ class ProgressReporter:
             amounts = 0, 0, 0, 0
         if step.finished is not None and step.finished.succeeded:
             amounts = amounts[1], amounts[1], amounts[3], amounts[3]
-        self._last = RoundProgress(self._number, str(step.phase), step.message, updates, *amounts)
+        rejected = counts.rejected
+        if rejected is None:
+            rejected = len(plan.rejected) if plan else last.rejected if last else 0
+        self._last = RoundProgress(
+            self._number, str(step.phase), step.message, updates, *amounts, rejected, step.rejection
+        )
         if self._last != last:
             self._emit(self._last)

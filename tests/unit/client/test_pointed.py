@@ -10,7 +10,7 @@ from support.memory_store import MemoryStore
 from gradsharding.api.pointer import Model, digest_of
 from gradsharding.client import UrlAccess, UrlSet, download
 from gradsharding.client.urls import Read
-from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused
 
 KEY, PARTS = "m.safetensors", (b"one", b"two")
 
@@ -66,3 +66,40 @@ def test_overwritten_model_is_rejected(bucket, tmp_path):
     with pytest.raises(ObjectGone, match="pointer") as raised:
         get(bucket, tmp_path, None, etag="another")
     assert raised.value.status == 412
+
+
+def get_folder(bucket, folder, config, readable, **more):
+    write_manifest(bucket, PARTS)
+    name = f"{KEY}.manifest.json"
+    bucket.put(name, json.dumps(json.loads(bucket.get(name)) | {"config": config} | more).encode())
+    for key in readable:
+        bucket.put(key, key.encode())
+    reads = tuple(
+        Read(bucket.name, key, bucket.presign_get(key, None, timedelta(hours=1)))
+        for key in (KEY, name, *readable)
+    )
+    store = UrlAccess(UrlSet("a", 1 << 40, None, None, reads, ()), bucket.name)
+    return download(store, KEY, f"{folder}/")
+
+
+def test_folder_receives_only_safe_config_paths(bucket, tmp_path):
+    safe = ["1_Pooling/config.json", "modules.json"]
+    unsafe = ["../up.json", "/root.json", "a//b.json", "a\\b.json", ".git/a.json", "a/run.py"]
+    assert get_folder(bucket, tmp_path / "m", [*safe, *unsafe], safe).warnings == ()
+    files = sorted(path for path in tmp_path.rglob("*") if path.is_file())
+    assert files == sorted(tmp_path / "m" / name for name in (*safe, KEY))
+    assert (tmp_path / "m" / safe[0]).read_text() == safe[0]
+
+
+def test_missing_config_files_are_named(bucket, tmp_path):
+    of_round = [{"code": "FilesLeftOut", "message": "'modeling.py'"}]
+    with pytest.warns(ModelWarning, match=r"'modeling\.py'.*'a/config\.json'"):
+        done = get_folder(bucket, tmp_path, ["a/config.json"], [], warnings=of_round)
+    assert [warning.code for warning in done.warnings] == ["FilesLeftOut"]
+
+
+def test_file_in_place_of_subfolder_is_reported(bucket, tmp_path):
+    (tmp_path / "a").write_text("mine")
+    with pytest.raises(StoreRefused, match=r"a/config\.json") as raised:
+        get_folder(bucket, tmp_path, ["a/config.json"], ["a/config.json"])
+    assert (raised.value.code, (tmp_path / "a").read_text()) == ("Busy", "mine")

@@ -1,9 +1,12 @@
 """Copying a model's configuration files next to the output."""
 
+import re
+
 import pytest
 from support.round_kit import OUTPUT, document, keys_under, make_round, run, spec, tensors, upload
 
 from gradsharding.errors import StoreRefused
+from gradsharding.rounds.config_files import MAX_BYTES, MAX_FILES, config_files, config_warnings
 from gradsharding.rounds.step import Calls, Phase
 
 NAMES = ["config.json", "merges.txt", "tokenizer.json"]
@@ -12,7 +15,12 @@ NAMES = ["config.json", "merges.txt", "tokenizer.json"]
 def fill(bucket):
     for i in range(2):
         upload(bucket, f"{i}.safetensors", tensors(i))
-    for name in (*NAMES, "model.safetensors", "model.safetensors.index.json", "old/config.json"):
+    for name in (
+        *NAMES,
+        "model.safetensors",
+        "model.safetensors.index.json",
+        "checkpoint-5/config.json",
+    ):
         bucket.put(f"base/{name}", name.encode())
 
 
@@ -42,6 +50,7 @@ def test_config_is_copied_before_manifest(bucket, platform):
     )
     assert bucket.get("round/merges.txt") == b"mine"
     assert document(bucket)["config"] == NAMES
+    assert "warnings" not in document(bucket)
 
 
 def test_missing_config_fails_before_planning(bucket, platform):
@@ -55,12 +64,64 @@ def test_missing_config_fails_before_planning(bucket, platform):
     assert all(key.endswith("outcome.json") for key in beside(bucket))
 
 
-def test_adapter_config_is_accepted(bucket, platform):
+@pytest.mark.parametrize("name", ["adapter_config.json", "modules.json", "model_index.json"])
+def test_other_entry_points_are_accepted(bucket, name):
+    bucket.put(f"base/{name}", b"{}")
+    assert config_files(bucket, spec(output_configFrom="base/")) == [name]
+
+
+def left_out(bucket):
+    (warning,) = document(bucket)["warnings"]
+    assert warning["code"] == "FilesLeftOut"
+    return warning["message"]
+
+
+def test_subfolders_are_copied_and_omissions_named(bucket, platform):
     fill(bucket)
-    bucket.delete(["base/config.json"])
-    bucket.put("base/adapter_config.json", b"{}")
+    nested = ["1_Pooling/config.json", "additional_chat_templates/tools.jinja"]
+    needed = ["2_Dense/model.safetensors", "modeling_x.py", "source.spm", "a/b/c/d/e.json"]
+    unrelated = [
+        "._config.json",
+        "1_Pooling/._config.json",
+        ".cache/huggingface/x.json",
+        "README.md",
+        "training_args.bin",
+        "pytorch_model.bin",
+        "runs/today/events.out.tfevents.1.host",
+        "earlier/config.json",
+        "earlier/model.safetensors.manifest.json",
+        "next/model.safetensors.round/uid/1/plan.json",
+    ]
+    for name in (*nested, *needed, *unrelated):
+        bucket.put(f"base/{name}", name.encode())
     assert go(bucket, platform).succeeded
-    assert "adapter_config.json" in document(bucket)["config"]
+    assert document(bucket)["config"] == sorted([*NAMES, *nested])
+    assert [bucket.get(f"round/{name}").decode() for name in nested] == nested
+    assert sorted(re.findall(r"'([^' ]+)'", left_out(bucket))) == sorted(needed)
+
+
+def test_folders_of_a_series_are_not_copied(bucket):
+    for name in ("config.json", "1_Pooling/config.json", "updates/1/a/config.json", "out/1/a.json"):
+        bucket.put(f"job/{name}", b"{}")
+    second = spec(
+        output_configFrom="job/",
+        output_key="job/out/2/model.safetensors",
+        updates_prefix="job/updates/2/",
+    )
+    assert config_files(bucket, second) == ["1_Pooling/config.json", "config.json"]
+    assert config_warnings(bucket, second) == ()
+
+
+def test_limits_keep_top_level_files(bucket):
+    bucket.put("base/config.json", b"{}")
+    bucket.put("base/tokenizer.json", bytes(MAX_BYTES + 1))
+    for number in range(MAX_FILES):
+        bucket.put(f"base/a/{number:03}.json", b"{}")
+    wanted = spec(output_configFrom="base/")
+    names = config_files(bucket, wanted)
+    assert (len(names), names[-1]) == (MAX_FILES, "config.json")
+    (warning,) = config_warnings(bucket, wanted)
+    assert re.findall(r"'([^' ]+)'", warning.message) == ["tokenizer.json", "a/499.json"]
 
 
 def test_missing_config_fails_before_updates_arrive(bucket):
@@ -90,6 +151,7 @@ def test_config_deleted_before_commit_is_skipped(bucket, platform):
     bucket.complete_upload = completing
     assert go(bucket, platform).succeeded
     assert "config" not in document(bucket)
+    assert "configFrom" in left_out(bucket)
 
 
 @pytest.mark.parametrize("there", [[], ["config.json"]])
@@ -107,3 +169,4 @@ def test_denied_config_copy_still_commits(bucket, platform, there):
     bucket.put_new = putting
     assert go(bucket, platform).succeeded
     assert document(bucket).get("config", []) == there
+    assert [name for name in NAMES if repr(name) not in left_out(bucket)] == there

@@ -1,5 +1,6 @@
 """``gradsharding download``: download and verify a model."""
 
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -74,11 +75,17 @@ def download(
     with handle_interrupts("run the same command again to resume"):
         from gradsharding.api.validation import INDEX_SUFFIX
         from gradsharding.cli.exits import DONE
-        from gradsharding.cli.ui.terminal import format_bytes, print_json, print_message
+        from gradsharding.cli.ui.terminal import (
+            format_bytes,
+            print_error,
+            print_json,
+            print_message,
+        )
         from gradsharding.cli.ui.transfer import transfer_bar
         from gradsharding.client import download as get
         from gradsharding.client.configured import open_store
         from gradsharding.client.file_names import ends_with_separator, file_name_problem
+        from gradsharding.errors import ModelWarning
 
         if urls is not None and file is None and source and not source.startswith("s3://"):
             file, source = source, None
@@ -103,8 +110,11 @@ def download(
             raise typer.BadParameter(
                 f"Directory {Path(path).parent} does not exist. Create it first."
             )
-        with transfer_bar(key.rpartition("/")[2]) as progress:
+        with transfer_bar(key.rpartition("/")[2]) as progress, warnings.catch_warnings():
+            warnings.simplefilter("ignore", ModelWarning)  # printed below
             done = get(store, key, path, wait_seconds=wait, parallel=parallel, progress=progress)
+        for warning in done.warnings:
+            print_error("warning", warning.message)
         if as_json:
             print_json(
                 {
@@ -114,6 +124,7 @@ def download(
                     "bytes_received": done.bytes_received,
                     "etag": done.etag,
                     "checked": done.checked,
+                    "warnings": [warning.to_json() for warning in done.warnings],
                 }
             )
         else:

@@ -89,13 +89,17 @@ class Bar:
         self._progress = progress
         self._task = progress.add_task("", total=None, shards="", until=None)
         self._total = 0
+        self._rejection = ""
 
     def note(self, text: str) -> None:
         """Write a line above the bar."""
         self._progress.console.print(printable(text), soft_wrap=True)
 
     def show(self, snapshot: ProgressSnapshot) -> None:
-        """Update the bar."""
+        """Update the bar. A new rejection gets its own line, because the status line is cut off."""
+        if snapshot.rejection not in ("", self._rejection):
+            self._rejection = snapshot.rejection
+            self.note(f"rejected {snapshot.rejection}")
         if (
             snapshot.total and snapshot.total != self._total
         ):  # A new revision reads everything again.

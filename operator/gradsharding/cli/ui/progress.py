@@ -32,14 +32,19 @@ class ProgressSnapshot:
     left_out: tuple[ExcludedUpdate, ...] = ()
     until: float | None = None
     """Unix time at which the current wait expires."""
+    rejection: str = ""
+    """The first rejected update with its cause and fix, which ``line`` also contains."""
 
 
 def snapshot_of(step: Step, reading: Mapping[int, int]) -> ProgressSnapshot:
     """Build a snapshot. ``reading`` maps each running shard to the bytes it has read so far."""
     plan, counts = step.plan, step.counts
     if plan is None:
+        # While collecting, the message changes only when the listed updates do.
+        detail = step.message if step.phase is Phase.COLLECTING else ""
+        milestone = (step.phase, counts.accepted, detail)
         return ProgressSnapshot(
-            _without_plan(step), (step.phase, counts.accepted), until=step.until
+            _without_plan(step), milestone, until=step.until, rejection=step.rejection
         )
     total = plan.bytes_to_read
     # All parts of a plan except the last have the same size.
