@@ -1,8 +1,10 @@
-"""Parse untrusted YAML into a single document of JSON-compatible values."""
+"""Parse untrusted YAML into JSON-compatible values."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import yaml
@@ -11,36 +13,97 @@ from yaml.constructor import ConstructorError
 from gradsharding.api.fields import shown
 from gradsharding.errors import ResourceError
 
-MAX_CHARACTERS = 64 * 1024
+MAX_CHARACTERS = 256 * 1024
+"""Leaves room for a Secret with a CA bundle next to the resource."""
 MAX_DEPTH = 20
+_MAX_OTHER_DEPTH = 100
+"""The limit for objects that are not used, such as a CRD."""
+
+_NULL = "tag:yaml.org,2002:null"
 
 
-def read_document(text: str, where: str) -> object:
-    """Parse one YAML document. Raises ResourceError with ``where``, the line and the column.
+class YamlFile:
+    """The documents of a file, as nodes whose aliases are not expanded.
 
-    Also rejects anchors on mappings and lists (which allow exponential expansion), tags (which
-    request non-JSON types), duplicate keys, deep nesting and oversized input. The merge key ``<<``
-    is treated as an ordinary key.
+    The constructor and ``plain`` raise ResourceError with ``where``, the line and the column.
+
+    Attributes:
+        documents: The documents that are not empty.
     """
-    if len(text) > MAX_CHARACTERS:
-        raise ResourceError(
-            f"{where} is too large: {len(text)} characters, the limit is {MAX_CHARACTERS}"
-        )
-    try:
-        _check_events(text)
-        return yaml.load(text, _PlainLoader)  # noqa: S506 - a SafeLoader
-    except yaml.reader.ReaderError as error:
-        before = text[: error.position]
-        line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
-        raise ResourceError(
-            f"{where}, line {line}, column {column}: invalid character {_code(error)} in YAML"
-        ) from None
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        position = f", line {mark.line + 1}, column {mark.column + 1}" if mark else ""
-        raise ResourceError(
-            f"{where}{position}: {error.problem or error.context or 'invalid YAML'}"
-        ) from None
+
+    def __init__(self, text: str, where: str) -> None:
+        if len(text) > MAX_CHARACTERS:
+            raise ResourceError(f"{where} is too large: the limit is {MAX_CHARACTERS} characters")
+        self._text, self._where = text, where
+        with self._reporting():
+            self._unsupported = _unsupported(text)
+            nodes = yaml.compose_all(text, _PlainLoader)
+            self.documents: list[yaml.Node] = [node for node in nodes if node.tag != _NULL]
+
+    def plain(self, node: object) -> object:
+        """Convert a node to dicts, lists and scalars. Anything but a node becomes None.
+
+        Rejects anchors on mappings and lists (which allow exponential expansion), tags (which
+        request non-JSON types), duplicate keys and deep nesting. The merge key ``<<`` is treated
+        as an ordinary key.
+        """
+        if not isinstance(node, yaml.Node):
+            return None
+        with self._reporting():
+            for index, error in self._unsupported:
+                if node.start_mark.index <= index < node.end_mark.index:
+                    raise error
+            return _PlainLoader("").construct_document(node)
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except yaml.reader.ReaderError as error:
+            before = self._text[: error.position]
+            line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
+            raise ResourceError(
+                f"{self._where}, line {line}, column {column}: invalid character {_code(error)} "
+                "in YAML"
+            ) from None
+        except yaml.MarkedYAMLError as error:
+            problem = error.problem or error.context or "invalid YAML"
+            if re.search(r"\bSecret(List)?\b", self._text) and type(error) is not ConstructorError:
+                problem = _without_text(problem)
+            position = _position(error.problem_mark or error.context_mark)
+            raise ResourceError(f"{self._where}{position}: {problem}") from None
+
+
+def field_of(mapping: object, name: str) -> object:
+    """Read a field of a mapping or mapping node, or return None.
+
+    From a node, a scalar is returned as written, and a sequence as a list of nodes.
+    """
+    if isinstance(mapping, Mapping):
+        return mapping.get(name)
+    if not isinstance(mapping, yaml.MappingNode):
+        return None
+    found = next((value for key, value in reversed(mapping.value) if key.value == name), None)
+    if found is None or found.tag == _NULL:
+        return None
+    return found if isinstance(found, yaml.MappingNode) else found.value
+
+
+def position_of(node: object) -> str:
+    """Format a node's position as ``, line 1, column 2``. Returns "" for other values."""
+    return _position(node.start_mark) if isinstance(node, yaml.Node) else ""
+
+
+def _position(mark: Any) -> str:
+    return f", line {mark.line + 1}, column {mark.column + 1}" if mark else ""
+
+
+def _without_text(problem: str) -> str:
+    """Remove the quoted input from a PyYAML message, because it may be part of a secret."""
+    if problem.startswith("found"):
+        stripped = re.sub(r""" ?['"].*['"]""", "", problem)
+        return problem if stripped == problem else f"{stripped}: put the value in single quotes"
+    return re.sub(r",? but found .*", "", problem)
 
 
 def _code(error: yaml.reader.ReaderError) -> str:
@@ -48,33 +111,38 @@ def _code(error: yaml.reader.ReaderError) -> str:
     return f"U+{character if isinstance(character, int) else ord(character):04X}"
 
 
-def _check_events(text: str) -> None:
-    """Reject unsupported YAML from the event stream, without recursion or building objects."""
-    depth = documents = 0
+def _unsupported(text: str) -> list[tuple[int, yaml.MarkedYAMLError]]:
+    """Locate unsupported YAML in the event stream, without recursion or building objects."""
+    found: list[tuple[int, yaml.MarkedYAMLError]] = []
+    anchors: set[str | None] = set()
+    depth, too_deep = 0, yaml.MarkedYAMLError()
+
+    def note(problem: str, event: Any) -> yaml.MarkedYAMLError:
+        error = yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+        found.append((event.start_mark.index, error))
+        return error
+
     for event in yaml.parse(text, yaml.SafeLoader):
         if isinstance(event, yaml.DocumentStartEvent):
-            documents += 1
-            if documents > 1:
-                raise _yaml_error("multiple documents are not supported: use one file each", event)
+            anchors.clear()
         if isinstance(event, yaml.CollectionStartEvent):
             depth += 1
             if event.anchor is not None:
-                raise _yaml_error(
-                    "anchors on mappings and lists are not supported: write the fields out", event
-                )
-            if depth > MAX_DEPTH:
-                raise _yaml_error(f"nested more than {MAX_DEPTH} levels deep", event)
+                anchors.add(event.anchor)
+            if depth == MAX_DEPTH + 1:
+                too_deep = note(f"nested more than {MAX_DEPTH} levels deep", event)
+            if depth > _MAX_OTHER_DEPTH:
+                raise too_deep
         if isinstance(event, yaml.CollectionEndEvent):
             depth -= 1
+        if isinstance(event, yaml.NodeEvent) and event.anchor in anchors:
+            note("anchors on mappings and lists are not supported: write the fields out", event)
         if (
             isinstance(event, yaml.CollectionStartEvent | yaml.ScalarEvent)
             and event.tag is not None
         ):
-            raise _yaml_error("tags (!) are not supported: write plain values", event)
-
-
-def _yaml_error(problem: str, event: Any) -> yaml.MarkedYAMLError:
-    return yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
+            note("tags (!) are not supported: write plain values", event)
+    return found
 
 
 _NOT_JSON = {"tag:yaml.org,2002:timestamp", "tag:yaml.org,2002:merge", "tag:yaml.org,2002:value"}

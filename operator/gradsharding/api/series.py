@@ -10,13 +10,14 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gradsharding.api import validation as names
 from gradsharding.api.constraints import SAME_AS_OUTPUT, UNDER_UPDATES
 from gradsharding.api.fields import Fields
-from gradsharding.api.resource_yaml import read_document
+from gradsharding.api.resource_file import resource_in_yaml
+from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
 from gradsharding.errors import ResourceError
@@ -71,6 +72,8 @@ class SeriesSpec:
     suspend: bool
     pointer: PointerSpec | None
     template: Mapping[str, Any] = field(hash=False)
+    secrets: FileSecrets = field(default=NO_SECRETS, compare=False, repr=False)
+    """The Secrets in the resource's file. They are not part of the resource."""
 
     @property
     def last_round(self) -> int:
@@ -82,17 +85,28 @@ class SeriesSpec:
         """The maximum number of attempts per round."""
         return 1 + self.retries
 
+    @property
+    def has_base(self) -> bool:
+        """Whether the rounds compute their output from a base model."""
+        return _needs_base(self.template)
+
+    def updates_location(self, number: int) -> tuple[str, str]:
+        """Return the bucket and prefix of a round's updates, even outside the series' range."""
+        updates = _numbered(self.template, number)["updates"]
+        return updates["bucket"], updates["prefix"]
+
     def manifest(self, number: int, before: int | None) -> dict[str, Any]:
         """Build the resource for a round. ``before`` is the last successful round, or None."""
         spec = _numbered(self.template, number)
         method = _method(self.template)
-        if _needs_base(self.template):
-            last = None if before is None else _numbered(self.template, before)["output"]
-            spec["aggregation"]["base"] = {
-                "key": self.initial_model if last is None else last["key"]
-            }
+        last = None if before is None else _numbered(self.template, before)["output"]
+        model = self.initial_model if last is None else last["key"]
+        if self.has_base:
+            spec["aggregation"]["base"] = {"key": model}
             if last is not None and method is not None and method.vectors:
                 spec["aggregation"]["state"] = {"prefix": last["statePrefix"]}
+        elif model is not None and isinstance(spec.get("updates"), dict):
+            spec["updates"]["model"] = {"key": model}
         return {
             "apiVersion": API_VERSION,
             "kind": ROUND_KIND,
@@ -102,14 +116,14 @@ class SeriesSpec:
 
     def round(self, number: int, before: int | None) -> RoundSpec:
         """Build and parse the resource for a round; see ``manifest``."""
-        return parse_round(self.manifest(number, before))
+        return replace(parse_round(self.manifest(number, before)), secrets=self.secrets)
 
 
 def load_series(text: str, where: str) -> SeriesSpec:
     """Parse a series from YAML. Raises ResourceError, prefixed with the file name ``where``."""
-    document = read_document(text, where)
+    document, secrets = resource_in_yaml(text, where)
     try:
-        return parse_series(document)
+        return replace(parse_series(document), secrets=secrets)
     except ResourceError as error:
         raise ResourceError(f"{where}: {error}") from None
 
@@ -199,7 +213,7 @@ def _check(series: SeriesSpec) -> None:
         _check_raw_template(series)
         series.round(first, None)
     except ResourceError as error:
-        raise ResourceError(_with_template_path(f"{error}".replace(_BASE, _MODEL))) from None
+        raise ResourceError(_with_template_path(_STARTS_FROM.sub(_MODEL, f"{error}"))) from None
     try:
         latest = series.round(last, first if last > first else None)
     except ResourceError as error:
@@ -208,7 +222,8 @@ def _check(series: SeriesSpec) -> None:
         raise ResourceError(f"spec.template.updates.content {NO_MODEL}")
 
 
-_BASE, _MODEL = "spec.aggregation.base.key", "spec.initialModel.key"
+_MODEL = "spec.initialModel.key"
+_STARTS_FROM = re.compile(r"spec\.(aggregation\.base|updates\.model)\.key")
 
 
 def _with_template_path(message: str) -> str:

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from typing import Any
 
 from gradsharding.api import validation as names
@@ -22,7 +22,8 @@ from gradsharding.api.constraints import (
 from gradsharding.api.fields import Fields, join_or
 from gradsharding.api.platforms import DEFAULT as DEFAULT_PLATFORM
 from gradsharding.api.platforms import PLATFORMS, Declaration, in_resources
-from gradsharding.api.resource_yaml import read_document
+from gradsharding.api.resource_file import resource_in_yaml
+from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.sections import (
     AggregationSpec,
     BaseSpec,
@@ -67,6 +68,8 @@ class RoundSpec:
     active_deadline_seconds: int | None
     suspend: bool
     ttl_seconds_after_finished: int | None
+    secrets: FileSecrets = field(default=NO_SECRETS, compare=False, repr=False)
+    """The Secrets in the resource's file. They are not part of the resource."""
 
     def digest(self) -> str:
         """Return the spec digest: 64 hex digits that identify what is computed and where it goes."""
@@ -87,7 +90,8 @@ class RoundSpec:
 
     def with_output_key(self, key: str) -> RoundSpec:
         """Return a copy with another output key. Raises ResourceError if the key is invalid."""
-        return parse_round(replace(self, output=replace(self.output, key=key)).to_manifest())
+        changed = replace(self, output=replace(self.output, key=key))
+        return replace(parse_round(changed.to_manifest()), secrets=self.secrets)
 
     def to_manifest(self) -> dict[str, Any]:
         """Convert back to a resource, with defaults and without unset fields.
@@ -103,7 +107,7 @@ def load_round(text: str, where: str) -> RoundSpec:
     """Parse and validate a round from YAML.
 
     Args:
-        text: YAML text containing one AggregationRound.
+        text: YAML text containing one AggregationRound, and any objects of other kinds.
         where: The file name, used as the prefix of error messages.
 
     Returns:
@@ -112,9 +116,9 @@ def load_round(text: str, where: str) -> RoundSpec:
     Raises:
         ResourceError: The YAML or the resource is invalid.
     """
-    document = read_document(text, where)
+    document, secrets = resource_in_yaml(text, where)
     try:
-        return parse_round(document)
+        return replace(parse_round(document), secrets=secrets)
     except ResourceError as error:
         raise ResourceError(f"{where}: {error}") from None
 
@@ -334,7 +338,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        value = getattr(section, row.name)
+        value = getattr(section, row.name) if row.name != "secrets" else None
         if row.name == "parameters":  # method parameters are siblings of the method name
             document.update(value)
         elif value is not None and (value != () or row.name == "buffers"):  # [] is not unset

@@ -161,6 +161,10 @@ class Store:
         """The source of the credentials that sign each request."""
         return self._transport.credentials
 
+    @credentials.setter
+    def credentials(self, credentials: Provider) -> None:
+        self._transport.credentials = credentials
+
     @property
     def retry_policy(self) -> RetryPolicy:
         """The timeouts and backoff of each request."""

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from gradsharding.client.configured import open_store
-from gradsharding.sdk.connections import certificates
+from gradsharding.sdk.connections import certificates, credentials, open_client
 from gradsharding.store.checks import Bench
-from gradsharding.store.credentials import ambient
 from gradsharding.store.endpoint import aws_endpoint
 from gradsharding.store.retry import COORDINATOR_POLICY
 from gradsharding.store.s3 import S3Bucket
@@ -18,6 +16,8 @@ from gradsharding.store.transport import client_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from gradsharding.api.spec import RoundSpec
 
 _SMALL_PAGE_SIZE = 3
 
@@ -31,23 +31,27 @@ class CheckTarget:
     bucket: str
     folder: str
     addressing_style: str | None = None
+    spec: RoundSpec | None = field(default=None, compare=False, repr=False)
+    """The round whose file may contain the credentials and certificates."""
 
 
 def open_bench(target: CheckTarget, profile: str | None) -> Bench:
     """Open the clients. Raises StoreRefused without credentials or for an invalid target."""
-    credentials, ca_pem = ambient(profile), certificates()
+    provider, ca_pem = credentials(profile, target.spec), certificates(target.spec)
     connect = partial(
         S3Bucket.connect,
         target.endpoint,
         target.bucket,
         target.region,
-        credentials,
+        provider,
         ca_pem,
         addressing_style=target.addressing_style,
     )
     bucket = connect()
     endpoint = target.endpoint or aws_endpoint(target.region)
-    client = open_store(target.bucket, endpoint, target.region, profile, target.addressing_style)
+    client = open_client(
+        target.bucket, endpoint, target.region, profile, target.addressing_style, target.spec
+    )
 
     def put(key: str, body: bytes, metadata: Mapping[str, str]) -> None:
         signed = {f"x-amz-meta-{name}": value for name, value in metadata.items()}

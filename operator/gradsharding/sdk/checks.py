@@ -152,6 +152,7 @@ def execute_checks(
             spec.output.bucket,
             f"{spec.output.key}.doctor/",
             style or spec.store.addressing_style,
+            spec,
         )
     bench = runtime.open_bench(location, runtime.profile)
     return bench.bucket, examine(bench, on_finding, checks)

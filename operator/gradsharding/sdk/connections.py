@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from gradsharding.api.platforms import FIELD, on_command_line
+from gradsharding.client.configured import open_store
+from gradsharding.client.store import Store
 from gradsharding.errors import ResourceError, StoreRefused
-from gradsharding.store.credentials import ambient, resolve_endpoint
+from gradsharding.store.credentials import ambient, resolve_endpoint, static
+from gradsharding.store.endpoint import PATH, aws_endpoint
 from gradsharding.store.s3 import S3Bucket
 
 if TYPE_CHECKING:
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.platforms.base import Platform
     from gradsharding.store import Bucket
+    from gradsharding.store.credentials import Provider
     from gradsharding.store.retry import RetryPolicy
 
 
@@ -40,7 +45,7 @@ def open_buckets(
     connect = partial(
         S3Bucket.connect, addressing_style=spec.store.addressing_style, retry_policy=retry_policy
     )
-    settings = spec.store.region, ambient(profile), certificates()
+    settings = spec.store.region, credentials(profile, spec), certificates(spec)
     updates = connect(endpoint, spec.updates.bucket, *settings)
     if spec.output.bucket == spec.updates.bucket:
         return updates, updates
@@ -71,11 +76,67 @@ def open_platform(
     )
 
 
-def certificates() -> str | None:
-    """Read the additional CA certificates in the file named by ``AWS_CA_BUNDLE``."""
+def credentials(profile: str | None, spec: RoundSpec | None = None) -> Provider:
+    """Find this process's credentials, or else use the round's Secret if its file contains it.
+
+    Raises StoreRefused without credentials, and ResourceError for an invalid Secret.
+    """
+    try:
+        return ambient(profile)
+    except StoreRefused as error:
+        name = None if spec is None else spec.store.credentials_secret_name
+        is_missing = error.code == "NoCredentials" and not (
+            profile or os.environ.get("AWS_PROFILE")
+        )
+        if spec is None or name is None or name not in spec.secrets or not is_missing:
+            raise
+    access, secret = (spec.secrets.require(name, key) for key in ("accessKey", "secretKey"))
+    return static(access, secret, spec.secrets.get(name, "sessionToken"))
+
+
+def open_client(
+    bucket: str,
+    endpoint: str | None,
+    region: str | None,
+    profile: str | None,
+    style: str | None,
+    spec: RoundSpec | None,
+) -> Store:
+    """Open a bucket for the client library, with the credentials and certificates of a round.
+
+    Raises StoreRefused and ResourceError.
+    """
+    if spec is None or not any(
+        name in spec.secrets
+        for name in (spec.store.credentials_secret_name, spec.store.ca_secret_name)
+    ):
+        return open_store(bucket, endpoint, region, profile, style)
+    provider, ca_pem = credentials(profile, spec), certificates(spec)
+    region, current = region or spec.store.region, provider.retrieve()
+    with TemporaryDirectory() as folder:  # the constructor reads the certificates from a file
+        ca_file = Path(folder, "ca.crt")
+        ca_file.write_text(ca_pem or "")
+        store = Store(
+            endpoint or resolve_endpoint(profile) or aws_endpoint(region),
+            bucket,
+            current.access_key,
+            current.secret_key,
+            region=region,
+            ca_file=str(ca_file) if ca_pem else None,
+            addressing_style=style or PATH,
+        )
+    store.credentials = provider
+    return store
+
+
+def certificates(spec: RoundSpec | None = None) -> str | None:
+    """Read additional CA certificates from ``AWS_CA_BUNDLE``, or else from the round's Secret."""
     file = os.environ.get("AWS_CA_BUNDLE")
     if not file:
-        return None
+        name = None if spec is None else spec.store.ca_secret_name
+        if spec is None or name is None or name not in spec.secrets:
+            return None
+        return spec.secrets.require(name, "ca.crt")
     try:
         return Path(file).read_text()
     except (OSError, UnicodeDecodeError):

@@ -16,16 +16,21 @@ VARIABLE = "GRADSHARDING_NOISE_SECRET"
 
 
 def secret_for(spec: RoundSpec, given: str | None = None) -> bytes | None:
-    """Return the given secret or the environment's, or None if the round adds no noise.
+    """Return the given secret, else the environment's, else the one in the resource's file.
 
-    Raises ResourceError if the secret is missing or too short.
+    Returns None if the round adds no noise. Raises ResourceError if the secret is missing or too
+    short.
     """
     check_text("noise_secret", given)
     if spec.aggregation.noise is None:
         return None
-    secret = (os.environ.get(VARIABLE, "") if given is None else given).strip().encode()
+    source, name = "noise_secret", spec.aggregation.noise.secret_name
+    if given is None:
+        source, given = VARIABLE, os.environ.get(VARIABLE, "")
+        if not given.strip() and name is not None and name in spec.secrets:
+            source, given = f"key noise of Secret {name}", spec.secrets.require(name, "noise")
+    secret = given.strip().encode()
     if len(secret) < MIN_SECRET_BYTES:
-        source = VARIABLE if given is None else "noise_secret"
         problem = f"has {len(secret)} characters" if secret else "is not set"
         raise ResourceError(
             f"spec.aggregation.noise requires a secret of at least {MIN_SECRET_BYTES} characters "

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from gradsharding.api.fields import shown
-from gradsharding.api.resource_yaml import MAX_DEPTH, read_document
+from gradsharding.api.resource_file import resource_in_mapping, resource_in_yaml
+from gradsharding.api.resource_yaml import MAX_CHARACTERS, MAX_DEPTH
 from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import SeriesSpec, parse_series
 from gradsharding.api.spec import RoundSpec, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding.sdk.arguments import UsageError
 
-T = TypeVar("T")
+T = TypeVar("T", bound=RoundSpec | SeriesSpec)
 
 Resource = str | os.PathLike[str] | Mapping[str, Any]
 """The path of a YAML or JSON file, or the same document as a mapping."""
-
-_MAX_FILE_BYTES = 1 << 20
 
 
 def read_round(resource: Resource) -> RoundSpec:
@@ -45,13 +46,14 @@ def _parse_by_kind(document: object) -> RoundSpec | SeriesSpec:
 
 def _load(resource: object, parse: Callable[[object], T]) -> T:
     if isinstance(resource, Mapping):
-        return parse(_plain_copy(resource))
+        document, secrets = resource_in_mapping(_plain_copy(resource))
+        return replace(parse(document), secrets=secrets)
     if not isinstance(resource, str | os.PathLike):
         raise UsageError(f"The resource must be a path or a mapping, not {shown(resource)}.")
     file = Path(os.fsdecode(resource))
-    document = read_document(_read_text(file), str(file))
+    document, secrets = resource_in_yaml(_read_text(file), str(file))
     try:
-        return parse(document)
+        return replace(parse(document), secrets=secrets)
     except ResourceError as error:
         raise ResourceError(f"{file}: {error}") from None
 
@@ -70,7 +72,10 @@ def _plain_copy(value: object, depth: int = 0) -> object:
 def _read_text(file: Path) -> str:
     try:
         with file.open("rb") as opened:
-            return opened.read(_MAX_FILE_BYTES).decode()
+            body = opened.read(4 * (MAX_CHARACTERS + 2))
+        # Windows PowerShell redirects the output of kubectl as UTF-16.
+        is_utf16 = body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return body.decode("utf-16" if is_utf16 else "utf-8-sig")
     except OSError as error:
         if "\n" in str(file):
             raise ResourceError(

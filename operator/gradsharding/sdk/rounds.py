@@ -109,7 +109,7 @@ def execute_round(
             runtime.open_platform(platform, spec, runtime.profile, observer.read),
             wait,
             observer.watch,
-            certificates(),
+            certificates(spec),
             runtime.tuning,
             runtime.timing,
             noise_secret=noise_secret,

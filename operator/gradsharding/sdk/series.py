@@ -119,7 +119,7 @@ def execute_series(
                 runtime.open_platform(platform, spec, runtime.profile, observer.read),
                 True,
                 watch,
-                certificates(),
+                certificates(spec),
                 runtime.tuning,
                 runtime.timing,
                 unusable,

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.fields import shown
 from gradsharding.api.series import SeriesSpec
-from gradsharding.client.configured import open_store
 from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.client.urls import ObjectLocation
 from gradsharding.client.waiting import warn
 from gradsharding.sdk.arguments import UsageError, check_text
+from gradsharding.sdk.connections import open_client
 from gradsharding.sdk.resources import Resource, read_resource
 from gradsharding.sdk.runtime import Runtime
 
@@ -56,10 +56,15 @@ class IssuedUrls:
 
 @dataclass(frozen=True, slots=True)
 class UrlScope:
-    """The objects to sign URLs for, and the resource's store settings, if there is a resource."""
+    """The objects to sign URLs for, and the resource's first round, if there is a resource."""
 
     request: UrlRequest
-    store: StoreSpec | None = None
+    spec: RoundSpec | None = None
+
+    @property
+    def store(self) -> StoreSpec | None:
+        """The resource's store settings."""
+        return None if self.spec is None else self.spec.store
 
 
 def issue_urls(
@@ -162,9 +167,9 @@ def execute_issue(
         style = style or scope.store.addressing_style
         public_endpoint = public_endpoint or scope.store.public_endpoint
     _, bucket, _ = scope.request.updates[0]
-    store, public = open_store(bucket, endpoint, region, runtime.profile, style), None
+    store, public = open_client(bucket, endpoint, region, runtime.profile, style, scope.spec), None
     if public_endpoint:
-        public = open_store(bucket, public_endpoint, region, runtime.profile, style)
+        public = open_client(bucket, public_endpoint, region, runtime.profile, style, scope.spec)
     issuer = Issuer(store, lifetime, public, on_warning=on_warning)
     sets = {name: issuer.issue(name, scope.request) for name in names}
     files = {}
@@ -182,8 +187,8 @@ def _round_scope(spec: RoundSpec, up_to: int | None) -> UrlScope:
     models = [] if base is None else [ObjectLocation(spec.output.bucket, base.key)]
     updates = [(None, spec.updates.bucket, spec.updates.prefix)]
     if spec.output.split is not None:  # the number of output files is not known yet
-        return UrlScope(UrlRequest(updates, models, up_to=up_to), spec.store)
-    return UrlScope(UrlRequest(updates, [*models, output], model=output, up_to=up_to), spec.store)
+        return UrlScope(UrlRequest(updates, models, up_to=up_to), spec)
+    return UrlScope(UrlRequest(updates, [*models, output], model=output, up_to=up_to), spec)
 
 
 def _series_scope(
@@ -219,7 +224,7 @@ def _series_scope(
         if number >= first
     ]
     pointer = ObjectLocation(series.pointer.bucket, series.pointer.key)
-    return UrlScope(UrlRequest(updates, models, pointer=pointer, up_to=up_to), specs[first].store)
+    return UrlScope(UrlRequest(updates, models, pointer=pointer, up_to=up_to), specs[first])
 
 
 def _client_names(clients: object) -> list[str]:

@@ -73,7 +73,7 @@ def _was_skipped(series: SeriesSpec, ended: Ended, number: int, before: int | No
 
     This cannot be determined for methods that have no base model.
     """
-    if series.manifest(number + 1, before) == series.manifest(number + 1, number):
+    if not series.has_base:
         return False
     for later in range(number + 1, series.last_round + 1):
         try:

@@ -32,7 +32,8 @@ from hypothesis import strategies as st
 
 from gradsharding.api import validation as names
 from gradsharding.api.fields import join_or
-from gradsharding.api.resource_yaml import read_document
+from gradsharding.api.resource_file import resource_in_yaml
+from gradsharding.api.resource_yaml import MAX_CHARACTERS
 from gradsharding.api.spec import RoundSpec, cli_uid, load_round, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding_reducer import methods as registry
@@ -314,7 +315,7 @@ def test_with_output_key_validates_the_key():
         ("spec:\n  a: b\n  a: c", (3, 3), "duplicate key 'a'"),
         ("1: b\n'1': c", (2, 1), "duplicate key '1'"),
         ("? [a]\n: b", (1, 3), "plain string"),
-        ("a: 1\n---\nb: 1", (2, 1), "documents"),
+        ("kind: A\n---\nb: 1", (3, 1), "no kind"),
         ("a: *b", (1, 4), "undefined alias"),
         ("a: !!int 7", (1, 4), "tags"),
         ("a: !!python/object/apply:os.system [id]", (1, 4), "tags"),
@@ -327,7 +328,7 @@ def test_with_output_key_validates_the_key():
         ("a: \t b", (1, 4), "found character"),
         ("[" * 60_000, (1, 21), "nested"),
         ("- " * 30_000, (1, 41), "nested"),
-        ("a" * 70_000, None, "65536"),
+        ("a" * (MAX_CHARACTERS + 1), None, "262144"),
     ],
     ids=lambda value: value[:24] if isinstance(value, str) else "",
 )
@@ -532,6 +533,6 @@ def test_crd_describes_every_field_and_bounds_every_string(schema):
      ("1.2.3", "1.2.3"), ("e3", "e3"), ("'1e3'", "1e3"), ("-2.5e1", -25)],
 )  # fmt: skip
 def test_numbers_are_read_as_kubectl_reads_them(written, read):
-    found = read_document(f"a: {written}\n", "round.yaml")["a"]
+    found = resource_in_yaml(f"a: {written}\n", "round.yaml").document["a"]
     assert found == read
     assert type(found) is type(read)

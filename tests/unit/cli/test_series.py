@@ -394,3 +394,41 @@ def test_resumed_aggregation_does_not_reopen_collection(bucket, command, series_
     status, _, err = command("run", file)
     assert status == 0, err
     assert states == ["Aggregating", "Finished"]
+
+
+def plain_mean(**changes):
+    output = {"bucket": "federation", "key": "digits/{round}/model.safetensors"}
+    return {"template": {"aggregation": {}, "output": output}} | changes
+
+
+def test_plain_mean_does_not_adopt_unrelated_output(bucket, command, series_file):
+    fill(bucket, rounds=(1,))
+    for i in range(3):
+        put(bucket, f"digits/2/updates/{i}.safetensors", {"loss": ("F32", np.ones(1, np.float32))})
+    changes = plain_mean(rounds=2)
+    changes["template"]["updates"] = series()["spec"]["template"]["updates"] | {
+        "deadlineSeconds": 1
+    }
+    status, _, err = command("run", series_file(**changes))
+    assert status == 3
+    assert re.search(r"3 rejected.*shares no tensor.*'loss'", err)
+    assert outputs(bucket) == ["digits/1/model.safetensors"]
+    assert pointer(bucket).model.key == "digits/1/model.safetensors"
+
+
+def test_model_of_plain_mean_is_outside_the_digest():
+    parsed = parse_series(series(**plain_mean()))
+    without = parse_series(series(**plain_mean(initialModel=None))).round(2, None)
+    assert without.updates.model is None
+    assert parsed.round(2, None).updates.model.key == "digits/0.safetensors"
+    assert parsed.round(2, 1).digest() == without.digest()
+
+
+def test_series_continues_from_its_own_last_output(bucket, command, series_file):
+    fill(bucket, rounds=(1, 2))
+    assert command("run", series_file(**plain_mean(rounds=1)))[0] == 0
+    model = {"key": "digits/1/model.safetensors"}
+    status, _, err = command(
+        "run", series_file(**plain_mean(rounds=1, firstRound=2, initialModel=model))
+    )
+    assert status == 0, err

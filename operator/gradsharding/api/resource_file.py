@@ -1,0 +1,103 @@
+"""Find the round or series among the Kubernetes objects of a file, with its Secrets.
+
+As for ``kubectl apply``, a file may have several documents, and a document may be a ``List``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from gradsharding.api.fields import shown
+from gradsharding.api.resource_yaml import YamlFile, field_of, position_of
+from gradsharding.api.secrets import KEYS, FileSecrets, SecretValue
+from gradsharding.errors import ResourceError
+
+_KINDS = ("AggregationRound", "AggregationSeries")
+_GROUP = "gradsharding.dev/"
+
+
+class FoundResource(NamedTuple):
+    """The unvalidated round or series, and the Secrets of its namespace."""
+
+    document: object
+    secrets: FileSecrets
+
+
+def resource_in_yaml(text: str, where: str) -> FoundResource:
+    """Find the resource in YAML text. Raises ResourceError, prefixed with ``where``."""
+    file = YamlFile(text, where)
+    node, secrets = _select(file.documents, where)
+    return FoundResource(file.plain(node), secrets)
+
+
+def resource_in_mapping(document: object) -> FoundResource:
+    """Find the resource in a mapping, which may be a ``List``. Raises ResourceError."""
+    return _select([document], "the resource")
+
+
+def _select(documents: Sequence[object], where: str) -> FoundResource:
+    objects = list(_objects(documents))
+    is_alone = len(objects) == len(documents) == 1
+    if not documents or (is_alone and not _text(objects[0], "kind")):
+        # The parser of the resource reports what is missing.
+        return FoundResource(objects[0] if objects else None, FileSecrets())
+    for one in objects:
+        if not _text(one, "kind"):  # probably the rest of a resource, which must not be dropped
+            raise ResourceError(
+                f"{where}{position_of(one)}: one of several documents or items has no kind: add "
+                "it, or remove the '---' that splits a resource"
+            )
+    ours = [
+        one
+        for one in objects
+        if _text(one, "kind") in _KINDS or _text(one, "apiVersion").startswith(_GROUP)
+    ]
+    if not ours:
+        found = f"; found {_describe(objects)}" if objects else ""
+        raise ResourceError(f"{where}: expected an object of kind {' or '.join(_KINDS)}{found}")
+    if len(ours) > 1:
+        raise ResourceError(
+            f"{where}{position_of(ours[1])}: found {len(ours)} rounds or series "
+            f"({_describe(ours)}), but only one can be used at a time: put each in its own file"
+        )
+    return FoundResource(ours[0], _secrets(objects, _metadata(ours[0], "namespace")))
+
+
+def _objects(documents: Sequence[object]) -> Iterator[object]:
+    """Replace each list, such as the output of ``kubectl get -o yaml``, by its items."""
+    for document in documents:
+        items = field_of(document, "items")
+        if _text(document, "kind").endswith("List") and isinstance(items, list):
+            yield from items
+        else:
+            yield document
+
+
+def _secrets(objects: Sequence[object], namespace: str) -> FileSecrets:
+    found: dict[str, Mapping[str, SecretValue]] = {}
+    for one in objects:
+        name, own = _metadata(one, "name"), _metadata(one, "namespace")
+        is_visible = not namespace or own in ("", namespace)
+        if _text(one, "kind") == "Secret" and name and is_visible:
+            found[name] = {
+                key: SecretValue(value, section == "data")
+                for section in ("data", "stringData")  # Kubernetes prefers stringData
+                for key in KEYS
+                if (value := field_of(field_of(one, section), key)) is not None
+            }
+    return FileSecrets(found)
+
+
+def _describe(objects: Sequence[object]) -> str:
+    named = (shown(f"{_text(one, 'kind')}/{_metadata(one, 'name')}") for one in objects[:3])
+    return ", ".join(named) + (", …" if len(objects) > 3 else "")
+
+
+def _metadata(one: object, name: str) -> str:
+    return _text(field_of(one, "metadata"), name)
+
+
+def _text(one: object, name: str) -> str:
+    value = field_of(one, name)
+    return value if isinstance(value, str) else ""

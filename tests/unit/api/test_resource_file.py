@@ -1,0 +1,164 @@
+"""Resource files with several documents, lists and Secrets."""
+
+import base64
+import json
+
+import pytest
+import yaml
+from support.round_kit import manifest
+from unit.cli.test_series import series
+
+from gradsharding.api.series import load_series, parse_series
+from gradsharding.api.spec import load_round, parse_round
+from gradsharding.errors import ResourceError, StoreRefused
+from gradsharding.sdk.connections import certificates, credentials, open_client
+from gradsharding.sdk.noise import VARIABLE, secret_for
+from gradsharding.sdk.resources import read_resource
+
+PASSWORD = "hunter2" * 6
+NOISY = {
+    "clipping": {"maxNorm": 1},
+    "noise": {"multiplier": 1, "secretName": "store"},
+    "weighting": "Uniform",
+}
+STORE = {"endpoint": "http://store.test:9000", "credentialsSecretName": "store"}
+ROUND = manifest(store=STORE)
+OTHER = "kind: ConfigMap\nmetadata: &m {name: a}\ndata: {<<: *m, b: !!binary aGk=}\n"
+
+
+def secret(section="stringData", namespace=None, **values):
+    values = {"accessKey": "reader", "secretKey": PASSWORD} | values
+    if section == "data":
+        values = {key: base64.b64encode(text.encode()).decode() for key, text in values.items()}
+    metadata = {"name": "store", "namespace": namespace}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, section: values}
+
+
+def as_list(*items):
+    return {"apiVersion": "v1", "kind": "List", "items": list(items)}
+
+
+def load(*documents):
+    return load_round(yaml.safe_dump_all(documents), "round.yaml")
+
+
+@pytest.fixture
+def no_credentials(monkeypatch, tmp_path):
+    for name in ("ACCESS_KEY_ID", "ACCESS_KEY", "PROFILE", "CA_BUNDLE"):
+        monkeypatch.delenv(f"AWS_{name}", raising=False)
+    for name in ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"):
+        monkeypatch.setenv(name, str(tmp_path / "none"))
+    monkeypatch.delenv(VARIABLE, raising=False)
+
+
+@pytest.mark.parametrize(
+    ("document", "parse", "load_text"),
+    [(ROUND, parse_round, load_round), (series(), parse_series, load_series)],
+)
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda one: f"---\n{yaml.safe_dump(one)}---\n",
+        lambda one: f"---\n# Source: empty.yaml\n---\n{yaml.safe_dump(one)}...\n",
+        lambda one: yaml.safe_dump_all([secret(), one]),
+        lambda one: f"{yaml.safe_dump(one)}---\n{OTHER}",
+        lambda one: yaml.safe_dump(as_list(secret(), one)),
+        lambda one: json.dumps(as_list(one) | {"kind": f"{one['kind']}List"}),
+    ],
+)
+def test_resource_is_found(tmp_path, document, parse, load_text, write):
+    assert load_text(write(document), "a.yaml") == parse(document)
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        (tmp_path / "a.yaml").write_text(write(document), encoding=encoding)
+        assert read_resource(tmp_path / "a.yaml") == parse(document)
+
+
+def test_mapping_may_be_a_list():
+    found = read_resource(as_list(secret(), series()))
+    assert found == parse_series(series())
+    assert found.round(1, None).secrets.get("store", "secretKey") == PASSWORD
+
+
+@pytest.mark.parametrize(
+    ("documents", "pattern"),
+    [
+        ([ROUND, series()], r"line \d+.*2 rounds.*AggregationRound/test.*AggregationSeries/digits"),
+        ([as_list(ROUND, manifest())], "2 rounds"),
+        ([secret()], "AggregationRound.*Secret/store"),
+        ([as_list()], "AggregationRound"),
+        ([ROUND, {"suspend": True}], "no kind"),
+        ([ROUND, PASSWORD], "no kind"),
+        ([secret(), ROUND | {"kind": "AggregationRund"}], "kind.*AggregationRund"),
+    ],
+)
+def test_ambiguous_file_is_rejected(documents, pattern):
+    with pytest.raises(ResourceError, match=f"^round.yaml.*{pattern}") as raised:
+        load_round(yaml.safe_dump_all(json.loads(json.dumps(documents))), "round.yaml")
+    assert "hunter2" not in str(raised.value)
+
+
+def test_missing_separator_is_rejected():
+    with pytest.raises(ResourceError, match="duplicate key 'apiVersion'"):
+        load_round(yaml.safe_dump(secret()) + yaml.safe_dump(ROUND), "round.yaml")
+
+
+def test_resource_cannot_expand_anchor_of_another_item():
+    text = "kind: List\nitems:\n- {kind: A, a: &a [1]}\n- {kind: AggregationRound, spec: *a}\n"
+    with pytest.raises(ResourceError, match=r"line 4.*anchors"):
+        load_round(text, "round.yaml")
+
+
+@pytest.mark.parametrize("value", ["*ZZ", "@ZZ", "!ZZ!x y", '"a\\Z"', '"\\xZZ"', "&Z^", "|Z", "%Z"])
+def test_syntax_error_does_not_quote_secret(value):
+    with pytest.raises(ResourceError, match="line 3") as raised:
+        load_round(f"kind: Secret\nstringData:\n  secretKey: {value}\n", "round.yaml")
+    assert not set("Z@^%") & set(str(raised.value))
+
+
+@pytest.mark.usefixtures("no_credentials")
+@pytest.mark.parametrize("section", ["data", "stringData"])
+def test_secret_supplies_missing_credentials(section, monkeypatch):
+    spec = load(secret(section), ROUND).with_output_key("other.safetensors")
+    client = open_client("federation", STORE["endpoint"], None, None, None, spec)
+    for provider in (credentials(None, spec), client.credentials):
+        found = provider.retrieve()
+        assert (found.access_key, found.secret_key) == ("reader", PASSWORD)
+    assert "hunter2" not in f"{spec!r}{spec.secrets!r}{spec.to_manifest()}"
+    with pytest.raises(StoreRefused, match="typo"):
+        credentials("typo", spec)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "mine")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "also mine")
+    assert credentials(None, spec).retrieve().access_key == "mine"
+
+
+@pytest.mark.usefixtures("no_credentials")
+@pytest.mark.parametrize(
+    "documents",
+    [
+        [secret(), manifest()],
+        [secret(namespace="a"), ROUND | {"metadata": {"name": "test", "namespace": "b"}}],
+    ],
+)
+def test_unrelated_secret_is_not_used(documents):
+    with pytest.raises(StoreRefused) as raised:
+        credentials(None, load(*documents))
+    assert raised.value.code == "NoCredentials"
+
+
+@pytest.mark.usefixtures("no_credentials")
+def test_invalid_secret_fails_only_when_used():
+    spec = load(secret("data") | {"data": {"accessKey": f"{PASSWORD}!"}}, ROUND)
+    with pytest.raises(ResourceError, match=r"accessKey.*base64") as raised:
+        credentials(None, spec)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.usefixtures("no_credentials")
+def test_secret_supplies_noise_and_certificates(monkeypatch):
+    document = manifest(
+        store=STORE | {"caSecretName": "store"}, aggregation=NOISY, updates_content="Deltas"
+    )
+    spec = load(document, secret(noise=PASSWORD, **{"ca.crt": "PEM"}))
+    assert (secret_for(spec), certificates(spec)) == (PASSWORD.encode(), "PEM")
+    monkeypatch.setenv(VARIABLE, "x" * 32)
+    assert secret_for(spec) == b"x" * 32
