@@ -73,6 +73,26 @@ def digest_of(parts: Sequence[str]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Validation:
+    """The rules by which the current round rejects updates, so that clients can apply them first.
+
+    Attributes:
+        has_base: The pointer's model is the round's base, whose tensors an update must match.
+        checks_model: The round validates updates against the pointer's model, as its base or as
+            ``spec.updates.model``.
+        include: Patterns of the tensors that the round aggregates. Empty means all.
+        exclude: Patterns of the tensors that it does not aggregate.
+        max_num_examples: The largest valid ``num_examples``, or None if the round needs none.
+    """
+
+    has_base: bool = False
+    checks_model: bool = False
+    include: tuple[str, ...] = ()
+    exclude: tuple[str, ...] = ()
+    max_num_examples: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Pointer:
     """The published state of a series.
 
@@ -91,6 +111,7 @@ class Pointer:
             round has succeeded yet.
         unusable: ETags of updates that an earlier attempt at this round could not use. Their
             clients should upload new ones.
+        validation: The rules of the round that is collecting, or None if they are not published.
     """
 
     series: str
@@ -105,6 +126,7 @@ class Pointer:
     content: str
     model: Model | None
     unusable: tuple[str, ...] = ()
+    validation: Validation | None = None
 
     def to_json(self) -> bytes:
         """Serialize the pointer.
@@ -112,7 +134,11 @@ class Pointer:
         Returns:
             The canonical JSON that is written to the store.
         """
-        return canonical_json({"version": VERSION, **asdict(self)})
+        document = {"version": VERSION, **asdict(self)}
+        rules = document.pop("validation")
+        if rules is not None:
+            document["validation"] = {name: value for name, value in rules.items() if value}
+        return canonical_json(document)
 
     @property
     def has_ended(self) -> bool:
@@ -201,7 +227,30 @@ def _pointer(document: dict[str, Any]) -> Pointer:
             None if model.get("sha256") is None else _text(model, "sha256"),
         ),
         unusable=tuple(unusable),
+        validation=_validation(document.get("validation")),
     )
+
+
+def _validation(rules: object) -> Validation | None:
+    if rules is None:
+        return None
+    if not isinstance(rules, dict):
+        raise TypeError("validation must be an object")
+    is_weighted = rules.get("max_num_examples") is not None
+    return Validation(
+        has_base=rules.get("has_base") is True,
+        checks_model=rules.get("checks_model") is True,
+        include=_patterns(rules, "include"),
+        exclude=_patterns(rules, "exclude"),
+        max_num_examples=_count(rules, "max_num_examples") if is_weighted else None,
+    )
+
+
+def _patterns(rules: dict[str, Any], name: str) -> tuple[str, ...]:
+    patterns = rules.get(name, [])
+    if not isinstance(patterns, list) or not all(isinstance(one, str) for one in patterns):
+        raise ValueError(f"{name} must be a list of patterns")
+    return tuple(patterns)
 
 
 def _model_key(model: dict[str, Any]) -> str:

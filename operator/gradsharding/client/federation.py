@@ -7,14 +7,14 @@ import re
 import time
 from functools import partial
 from math import inf
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.api.pointer import MAX_BYTES, Pointer, SeriesState
+from gradsharding.api.pointer import MAX_BYTES, Model, Pointer, SeriesState
 from gradsharding.client.download import download
-from gradsharding.client.folder import single_weights_file, stored_etag
+from gradsharding.client.folder import stored_etag
+from gradsharding.client.model_check import check_against_model, read_model_header
 from gradsharding.client.single_put import is_damaged
-from gradsharding.client.upload import Uploaded, upload
+from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.client.url_access import UrlAccess
 from gradsharding.client.urls import UrlSet
 from gradsharding.client.waiting import Waiting, warn
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from gradsharding.client.content import Update
     from gradsharding.client.download import Downloaded
     from gradsharding.client.waiting import Tell
+    from gradsharding.errors import ModelWarning
+    from gradsharding.formats import UpdateHeader
 
 THERE = "there"
 """Placeholder for the ETag of an update that this client uploaded but may not read."""
@@ -87,6 +89,8 @@ class Federation:
         """The ETag of a replacement that was identical to the unusable update it replaced."""
         self._replaces = self._is_write_only = False
         self._has_reached = False
+        self._model: tuple[Model, UpdateHeader] | None = None
+        """The last model whose header was read."""
 
     def poll(self, until: float = inf) -> Pointer | None:
         """Read the pointer once, without waiting for a round.
@@ -249,6 +253,9 @@ class Federation:
     def upload(self, update: Update, **options: Any) -> Uploaded:
         """Upload this client's update for the round that ``wait`` returned.
 
+        The update is first checked against the round's model. It is rejected if the round would
+        certainly reject it; other differences are issued as a ``ModelWarning``.
+
         An update that an earlier attempt of the round could not use is replaced. If this client
         cannot read the bucket, an update that it uploaded before a restart is kept.
 
@@ -257,7 +264,7 @@ class Federation:
             **options: Options of ``gradsharding.client.upload``, such as ``num_examples``.
 
         Returns:
-            The stored update.
+            The stored update, and any warnings.
 
         Raises:
             TooLate: The round no longer accepts updates.
@@ -275,18 +282,45 @@ class Federation:
             raise TooLate(
                 f"round {now.round} no longer accepts updates ({where}): wait for the next round"
             )
-        key = f"{now.prefix}{self._client}{_suffix(update)}"
+        key = f"{now.prefix}{self._client}{suffix_of(update)}"
+        found: list[ModelWarning] = []
+        own_check, count = options.get("check"), options.get("num_examples")
+
+        def check(header: UpdateHeader) -> list[ModelWarning]:
+            found[:] = check_against_model(
+                header,
+                latest,
+                self._model_header(latest.model),
+                num_examples=None if count is None else int(count),
+                has_names=not key.endswith(".npy"),
+            )
+            if own_check is not None:
+                found.extend(own_check(header) or ())
+            return found
+
+        options["check"] = check
         options.setdefault("replace", self._replaces)
         try:
             sent = upload(update, self._store.other(now.bucket), key, **options)
         except StoreRefused as error:
             if not self._is_write_only or error.code != "KeyExists":
                 raise
-            sent = Uploaded(key, 0, THERE, 0)  # only this client writes the key
+            sent = Uploaded(key, 0, THERE, 0, tuple(found))  # only this client writes the key
         self._served, self._sent = latest, (now.prefix, sent.etag)
         if sent.etag in latest.unusable:
             self._unchanged_etag = sent.etag
         return sent
+
+    def _model_header(self, model: Model | None) -> UpdateHeader | None:
+        """Return a model's header, or None if there is no model or it cannot be read."""
+        if model is None:
+            return None
+        if self._model is None or self._model[0] != model:
+            header = read_model_header(self._store, model)
+            if header is None:
+                return None
+            self._model = model, header
+        return self._model[1]
 
 
 def is_of(client: str, key: str, prefix: str) -> bool:
@@ -313,13 +347,3 @@ def _etag(store: Access, key: str) -> str | None:
     if stored is None:
         return None
     return "" if is_damaged(stored) else stored.etag
-
-
-def _suffix(update: Update) -> str:
-    """Return the suffix that follows the client's name in the key; empty for a folder."""
-    if isinstance(update, str | os.PathLike):
-        if Path(update).is_dir() and single_weights_file(Path(update)) is None:
-            return ""
-        if Path(update).suffix == ".npy":
-            return ".npy"
-    return ".safetensors"

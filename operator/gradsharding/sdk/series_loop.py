@@ -137,7 +137,8 @@ class SeriesRun:
         # A round that already has a plan accepts no more updates.
         if not await self._retry(partial(asyncio.to_thread, is_planned, self._output, keys)):
             deadline = self._clock() + spec.updates.deadline_seconds
-            await self._publish(SeriesState.COLLECTING, number, previous, deadline, running.tries)
+            state = SeriesState.COLLECTING
+            await self._publish(state, number, previous, deadline, running.tries, spec)
         started = self._clock()
         finished = await self._run_and_publish(spec, number, previous)
         result = round_result(spec, finished, self._clock() - started, number)
@@ -190,8 +191,9 @@ class SeriesRun:
         previous: int | None,
         deadline: float | None = None,
         attempt: int | None = None,
+        collecting: RoundSpec | None = None,
     ) -> None:
-        write = partial(self._pointer.write, state, number, previous, deadline, attempt)
+        write = partial(self._pointer.write, state, number, previous, deadline, attempt, collecting)
         guard = SpinGuard(immediate=1)
         while not await self._retry(lambda: asyncio.to_thread(write)):
             stored = self._pointer.stored

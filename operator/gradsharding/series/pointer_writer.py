@@ -9,13 +9,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from gradsharding.api.pointer import MAX_UNUSABLE, Model, Pointer, SeriesState, digest_of
+from gradsharding.api.pointer import (
+    MAX_BYTES,
+    MAX_UNUSABLE,
+    Model,
+    Pointer,
+    SeriesState,
+    Validation,
+    digest_of,
+)
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.rounds.keys import MANIFEST_SUFFIX
 from gradsharding.rounds.results import succeeded_document, unusable_updates
 
 if TYPE_CHECKING:
     from gradsharding.api.series import SeriesSpec
+    from gradsharding.api.spec import RoundSpec
     from gradsharding.store import Bucket
 
 MAX_UNEXPLAINED = 4
@@ -65,11 +74,8 @@ class PointerWriter:
                 f"{where} belongs to the series {pointer.series!r:.80}. Change spec.pointer.key or "
                 "delete the object"
             )
-        expected = self._series.round(pointer.round, None).updates
-        if not pointer.has_ended and (pointer.bucket, pointer.prefix) != (
-            expected.bucket,
-            expected.prefix,
-        ):
+        expected = self._series.updates_location(pointer.round)
+        if not pointer.has_ended and (pointer.bucket, pointer.prefix) != expected:
             raise ResourceError(
                 f"{where} belongs to an unfinished series {pointer.series} whose updates go to "
                 f"{pointer.bucket}/{pointer.prefix}. Delete it if that was an earlier version of "
@@ -85,11 +91,13 @@ class PointerWriter:
         before: int | None,
         deadline: float | None = None,
         run: object = None,
+        collecting: RoundSpec | None = None,
     ) -> bool:
         """Publish the state of round ``number``, which starts from the successful round ``before``.
 
         ``run`` distinguishes the attempts of one round. The pointer may move back to Collecting
-        or to a final state, but never back to Aggregating.
+        or to a final state, but never back to Aggregating. ``collecting`` is the spec of a round that
+        accepts updates; its validation rules are published if they fit.
 
         Returns False if another process wrote the pointer since it was read; the caller must then
         determine the progress again. Raises ResourceError if the clients' model is missing, and
@@ -110,6 +118,9 @@ class PointerWriter:
             model=self._model(before),
         )
         pointer = replace(pointer, unusable=self._unusable(pointer, before, run))
+        if collecting is not None:
+            with_rules = replace(pointer, validation=_validation(collecting, pointer.model))
+            pointer = with_rules if len(with_rules.to_json()) <= MAX_BYTES else pointer
         stored = self._stored
         # A Failed pointer is out of date if its round is running after all.
         marked_failed = stored is not None and (stored.state, stored.round) == (
@@ -170,7 +181,7 @@ class PointerWriter:
         last = self._stored
         if last is None or last.has_ended or self._bucket is None or self.read() != last:
             return
-        self._put(replace(last, state=SeriesState.FAILED, deadline=None))
+        self._put(replace(last, state=SeriesState.FAILED, deadline=None, validation=None))
 
     def _put(self, pointer: Pointer) -> bool:
         """Write conditionally on the last read. Returns False if the pointer has changed."""
@@ -182,6 +193,21 @@ class PointerWriter:
         if is_written:
             self.read()
         return is_written
+
+
+def _validation(spec: RoundSpec, model: Model | None) -> Validation:
+    """Describe how a round validates updates. ``model`` is the one that clients start from."""
+    updates, base = spec.updates, spec.aggregation.base
+    reference = base or updates.model
+    uses_model = model is not None and reference is not None and reference.key == model.key
+    is_weighted = spec.aggregation.weighting == "NumExamples"
+    return Validation(
+        has_base=uses_model and base is not None,
+        checks_model=uses_model,
+        include=updates.tensors.include if updates.tensors else (),
+        exclude=updates.tensors.exclude if updates.tensors else (),
+        max_num_examples=updates.max_num_examples if is_weighted else None,
+    )
 
 
 def model_after(series: SeriesSpec, output: Bucket, before: int | None) -> Model | None:

@@ -182,10 +182,6 @@ def test_conflicting_arguments_are_rejected(command, round_file, update, tmp_pat
         (("download",), "s3://BUCKET/KEY or --urls"),
         (("join", "--exec", "true", "--urls", str(file), "--client", "b"), "--client"),
         (("join", "--exec", "true"), "--client"),
-        (
-            ("join", "--exec", "true", "--urls", str(file), "--num-examples", "3"),
-            "--num-examples",
-        ),
         (("upload-urls", round_file, "a", "--rounds", "1-2"), "--rounds"),
     ):
         status, _, err = command(*line)

@@ -1,5 +1,7 @@
 """``gradsharding join``: take part in a series with any training program."""
 
+import warnings
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -19,8 +21,8 @@ from gradsharding.cli.transfer_options import (
 EPILOG = """[bold]Environment of the trainer[/bold]
 
   GRADSHARDING_MODEL    path of the model to start from; empty if the series has no model yet
-  GRADSHARDING_UPDATE   path to write: a file with all tensors and num_examples in its metadata,
-                        or a save_pretrained directory (requires --num-examples)
+  GRADSHARDING_UPDATE   path to write: a safetensors file with num_examples in its metadata, or with
+                        --num-examples the output of save_pretrained, torch.save or numpy.savez
   GRADSHARDING_ROUND    number of the current round
   GRADSHARDING_ROUNDS   number of the last round
   GRADSHARDING_CONTENT  what the update must contain: Weights or Deltas
@@ -90,20 +92,25 @@ def join(
     profile: Profile = None,
 ) -> int:
     """Join a series: in each round, download the model, run a trainer and upload its update."""
-    with handle_interrupts("run the same command again to rejoin the series"):
+    with (
+        handle_interrupts("run the same command again to rejoin the series"),
+        warnings.catch_warnings(),
+    ):
         import os
-        import shutil
         import subprocess
 
         from gradsharding.api.pointer import SeriesState
         from gradsharding.cli.exits import DONE, FAILED
         from gradsharding.cli.systems import split_command
+        from gradsharding.cli.trainer_output import TrainerOutput
         from gradsharding.cli.ui.terminal import format_bytes, print_error, print_message
         from gradsharding.client.configured import open_store
         from gradsharding.client.federation import Federation, TooLate
         from gradsharding.client.file_names import file_name_problem
         from gradsharding.client.waiting import retry_until_reachable
+        from gradsharding.errors import ModelWarning
 
+        warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
         try:
             command = split_command(trainer)
         except ValueError as error:
@@ -111,11 +118,6 @@ def join(
         if not command:
             raise typer.BadParameter("--exec is empty. Specify the training command.")
         if urls is not None and pointer is None and client is None:
-            if num_examples is not None:
-                raise typer.BadParameter(
-                    "--num-examples cannot be combined with --urls. Have the trainer write num_examples "
-                    "to the update's metadata, as gradsharding.torch.save_update does."
-                )
             url_set, _ = open_url_file(urls, endpoint, region, profile)
             federation, source, client = Federation(urls=url_set), str(urls), url_set.client
         elif urls is None and pointer is not None and client is not None:
@@ -146,9 +148,7 @@ def join(
                 retry_until_reachable(
                     lambda: federation.download(model, tell=print_message), print_message
                 )
-            if update.is_dir():  # Written by save_pretrained.
-                shutil.rmtree(update)
-            update.unlink(missing_ok=True)
+            output = TrainerOutput(update)
             print_message(f"round {current.round} of {current.rounds}: {trainer}")
             environment = {
                 "GRADSHARDING_MODEL": str(model) if current.model is not None else "",
@@ -169,19 +169,29 @@ def join(
                     f"the trainer exited with status {done.returncode} in round {current.round}",
                 )
                 return FAILED
-            if not update.exists():
+            written = output.written()
+            if not written:
                 print_error("error", f"the trainer did not write {update} in round {current.round}")
+                return FAILED
+            if len(written) > 1:
+                names = " and ".join(map(str, written))
+                print_error("error", f"the trainer wrote {names}: have it write only {update}")
                 return FAILED
             try:
                 sent = retry_until_reachable(
-                    lambda: federation.upload(
-                        update, num_examples=num_examples, weighted=not uniform
+                    partial(
+                        federation.upload,
+                        written[0],
+                        num_examples=num_examples,
+                        weighted=not uniform,
                     ),
                     print_message,
                 )
             except TooLate as error:
                 print_message(str(error))
                 continue
+            for warning in sent.warnings:
+                print_error("warning", warning.message)
             if sent.bytes_sent:
                 print_message(f"round {current.round}: uploaded {format_bytes(sent.bytes)}")
             else:

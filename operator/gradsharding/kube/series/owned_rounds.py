@@ -6,7 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.api.spec import RoundSpec, parse_round
+from gradsharding.errors import ResourceError
 from gradsharding.kube.status import collecting_since, is_terminal, parse_time
+from gradsharding.rounds.collection_status import rejection_in
 from gradsharding.series.actions import OwnedRound
 from gradsharding.series.progress import RoundEnd
 
@@ -20,6 +23,8 @@ TRIES = "gradsharding.dev/try"
 POINTER = "gradsharding.dev/pointer"
 """Annotation: the location of the series' pointer. Without one, clients cannot learn that an update
 must be replaced."""
+
+_RESOURCE = ("apiVersion", "kind", "metadata", "spec")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +51,31 @@ class Seen:
         conditions = self.body.get("status", {}).get("conditions", [])
         planned = any(c["type"] == "Planned" and c["status"] == "True" for c in conditions)
         return self.made.end is None and not planned
+
+    @property
+    def spec(self) -> RoundSpec | None:
+        """The spec that the round runs with, or None if it is invalid.
+
+        It may differ from the series' template: the round may predate a change of the series or
+        an upgrade, and the API server drops fields that an outdated CRD does not have.
+        """
+        try:
+            return parse_round({key: self.body[key] for key in _RESOURCE})
+        except ResourceError:
+            return None
+
+    @property
+    def activity(self) -> str:
+        """What a running round is doing. Accepted updates do not change this text."""
+        if not self.collects:
+            return f"AggregationRound {self.name} is aggregating updates"
+        message = f"AggregationRound {self.name} is collecting updates"
+        rejected = self.body.get("status", {}).get("updates", {}).get("rejected")
+        if rejected:
+            message += f"; {rejected} rejected"
+            if first := rejection_in(_succeeded(self.body).get("message", "")):
+                message += f", first {first}"
+        return message
 
     def deadline(self, now: float) -> float | None:
         """Return the collection deadline in Unix seconds, or None while suspended."""

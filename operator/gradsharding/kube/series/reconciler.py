@@ -228,13 +228,8 @@ class SeriesReconciler:
                 return Decision(position, 0.0, lambda: self._remove(seen[failed.number]))
             case Wait(running):
                 reason = await self._point_at(store, seen[running.number])
-                doing = "is collecting" if reason is Reason.COLLECTING else "is aggregating"
-                position = where(
-                    reason,
-                    f"AggregationRound {seen[running.number].name} {doing} updates",
-                    running.number,
-                    running.tries,
-                )
+                activity = seen[running.number].activity
+                position = where(reason, activity, running.number, running.tries)
                 return Decision(position, self._timing.series)
             case Hold(number):
                 held = f"round {number} will not start while spec.suspend is true"
@@ -325,7 +320,8 @@ class SeriesReconciler:
         if running.made.number == store.now.current:  # else its status lags behind the store
             state = SeriesState.COLLECTING if running.collects else SeriesState.AGGREGATING
             deadline = running.deadline(self._factory.clock()) if running.collects else None
-            await self._point(store, state, running.made.number, deadline, running.made.uid)
+            made, spec = running.made, running.spec if running.collects else None
+            await self._point(store, state, made.number, deadline, made.uid, spec)
         return reason
 
     async def _point(
@@ -335,11 +331,12 @@ class SeriesReconciler:
         number: int,
         deadline: float | None = None,
         run: str | None = None,
+        collecting: RoundSpec | None = None,
     ) -> None:
         before = None if store.now is None else store.now.last_successful_round
         if not await _call_store(
             Reason.MODEL_MISSING,
-            lambda: store.pointer_writer.write(state, number, before, deadline, run),
+            lambda: store.pointer_writer.write(state, number, before, deadline, run, collecting),
         ):
             raise Conflict
 

@@ -1,14 +1,18 @@
 """Series run by the real operator, including failures, edits and restarts."""
 
 import json
+import re
 
 import pytest
+import safetensors.numpy
 from support.kubernetes_mock import NAMESPACE, ROUNDS, SERIES
 from support.round_kit import keys_under, tensors, upload
 from support.soak_cases import soak_except
 from unit.cli.test_series import POINTER, pointer, series
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.api.series import parse_series
+from gradsharding.kube.series.owned_rounds import round_body
 from gradsharding.verification.verify import verify
 
 pytestmark = pytest.mark.slow
@@ -157,6 +161,41 @@ def test_rounds_run_in_sequence(world, training):
     for number in (1, 2, 3):
         key = f"digits/{number}/model.safetensors"
         assert verify(world.bucket, world.bucket, key).difference is None
+
+
+def test_rejection_appears_in_both_conditions(world, training):
+    world.bucket.put("digits/1/updates/a.safetensors", safetensors.numpy.save(tensors(1, 400)))
+    world.operator()
+    training.apply()
+    world.cluster.wait(
+        lambda: "rejected" in (training.succeeded() or {}).get("message", ""), "the rejection"
+    )
+    (of_round,) = (
+        one for one in world.get("digits-1")["status"]["conditions"] if one["type"] == "Succeeded"
+    )
+    for condition in (training.succeeded(), of_round):
+        assert condition["reason"] == "Collecting"
+        assert re.search(r"1 rejected.*/a\.safetensors.*num_examples", condition["message"])
+
+
+def test_round_without_model_field_resumes(world, training):
+    """An earlier release created the round, or an outdated CRD dropped the field."""
+    upload(world.bucket, "0.safetensors", tensors(0, 400), 1, "digits/")
+    training.apply(rounds=2, initialModel={"key": "digits/0.safetensors"})
+    owner = training.get()
+    body = round_body(parse_series(owner), owner, 1, None, 1)
+    del body["spec"]["updates"]["model"]
+    world.cluster.create(ROUNDS, NAMESPACE, body)
+    world.operator()
+    world.cluster.wait(lambda: world.bucket.stat(POINTER), "the pointer")
+    assert not training.pointer().validation.checks_model
+    training.send(1)
+    world.cluster.wait(lambda: training.pointer().round == 2, "round 2")
+    assert training.pointer().validation.checks_model
+    assert world.get("digits-2")["spec"]["updates"]["model"]["key"] == "digits/1/model.safetensors"
+    training.send(2)
+    training.until("Finished")
+    assert training.created() == ["digits-1", "digits-2"]
 
 
 def test_without_a_pointer(world, training):

@@ -1,0 +1,165 @@
+"""A federation checks an update against the round's model, and agrees with the round."""
+
+import asyncio
+import json
+import sys
+from dataclasses import replace
+from datetime import timedelta
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from support.memory_store import MemoryStore
+from support.pointer_schema import check_pointer
+from support.round_kit import keys_under, make_round
+from unit.cli.test_series import POINTER, series
+
+from gradsharding.api.pointer import Pointer, SeriesState
+from gradsharding.api.series import parse_series
+from gradsharding.cli import main
+from gradsharding.cli.trainer_output import TrainerOutput
+from gradsharding.client import AsyncFederation, Federation, UrlSet
+from gradsharding.client.urls import ObjectLocation, Read, UpdateUrls
+from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.rounds.step import Calls
+from gradsharding.series.pointer_writer import PointerWriter
+
+MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"
+W, B = np.ones((2, 3), np.float32), np.ones(2, np.float32)
+DELTAS = {"gradsharding.content": "Deltas"}
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture
+def bucket():
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+        bucket.put(MODEL, safetensors.numpy.save({"w": W, "b": B}))
+        yield bucket
+
+
+def start(bucket, method, has_rules=True, **updates):
+    """Publish the first round of a series, and return its spec."""
+    document = series()
+    template = document["spec"]["template"]
+    template["updates"] |= updates
+    if method == "FedAvg":
+        template["aggregation"] = {}
+        del template["output"]["statePrefix"]
+    parsed = parse_series(document)
+    spec = parsed.round(1, None)
+    writer = PointerWriter(parsed, bucket, bucket)
+    writer.write(SeriesState.COLLECTING, 1, None, 9.0, 1, spec if has_rules else None)
+    check_pointer(json.loads(bucket.get(POINTER)))
+    return spec
+
+
+def urls(bucket, readable=(POINTER, MODEL, KEY)):
+    reads = tuple(Read(bucket.name, key, bucket.presign_get(key, None, HOUR)) for key in readable)
+    update = UpdateUrls(1, bucket.name, KEY, bucket.presign_put(KEY, HOUR), None)
+    return UrlSet("a", 1 << 40, ObjectLocation(bucket.name, POINTER), None, reads, (update,))
+
+
+@pytest.fixture
+def saved(tmp_path):
+    def save(tensors, metadata=None):
+        file = tmp_path / "saved.safetensors"
+        safetensors.numpy.save_file(tensors, file, {"num_examples": "7"} | (metadata or {}))
+        return file
+
+    return save
+
+
+def verdict(bucket, spec):
+    """Return the round's rejection, or "" if it accepts the update."""
+    return make_round(bucket, "uid", spec=spec).reconcile(Calls()).rejection
+
+
+@pytest.mark.parametrize(
+    ("method", "updates", "tensors", "metadata", "keyword"),
+    [
+        ("FedAdam", {}, {"w": W}, {}, "missing.*'b'"),
+        ("FedAdam", {}, {"w": W.astype(np.float16), "b": B}, {}, "F16"),
+        ("FedAdam", {}, {"w": W, "b": B}, DELTAS, "Deltas"),
+        ("FedAdam", {"tensors": {"include": ["w"]}}, {"b": B}, {}, "matches no tensor"),
+        ("FedAvg", {}, {"loss": B}, {}, "shares no tensor"),
+        ("FedAvg", {}, {"w": W, "b": B}, DELTAS, "Deltas"),
+        ("FedAvg", {"maxNumExamples": 5}, {"w": W, "b": B}, {}, "maxNumExamples"),
+    ],
+)
+def test_rejection_has_the_reason_of_the_round(
+    bucket, saved, method, updates, tensors, metadata, keyword
+):
+    spec, file = start(bucket, method, **updates), saved(tensors, metadata)
+    with pytest.raises(UpdateError, match=keyword) as raised:
+        Federation(urls=urls(bucket)).upload(file)
+    assert keys_under(bucket, "digits/1/") == []
+    bucket.put(KEY, file.read_bytes())
+    assert str(raised.value).partition(": ")[2] in verdict(bucket, spec)
+
+
+def test_unselected_tensors_are_not_compared(bucket, saved):
+    spec = start(bucket, "FedAdam", tensors={"exclude": ["b", "extra"]})
+    assert Federation(urls=urls(bucket)).upload(saved({"w": W, "extra": B})).warnings == ()
+    assert (bucket.stat(KEY) is not None, verdict(bucket, spec)) == (True, "")
+
+
+def test_difference_that_the_round_accepts_warns(bucket):
+    spec = start(bucket, "FedAvg")
+    with pytest.warns(ModelWarning, match="missing.*'b'"):
+        sent = asyncio.run(AsyncFederation(urls=urls(bucket)).upload({"w": W}, num_examples=3))
+    assert [warning.code for warning in sent.warnings] == ["ModelMismatch"]
+    assert (bucket.stat(KEY).etag, verdict(bucket, spec)) == (sent.etag, "")
+
+
+@pytest.mark.parametrize(
+    ("has_rules", "readable"), [(False, (POINTER, MODEL, KEY)), (True, (POINTER, KEY))]
+)
+def test_uncertain_rejection_only_warns(bucket, saved, has_rules, readable):
+    start(bucket, "FedAdam", has_rules)
+    with pytest.warns(ModelWarning, match="Deltas"):
+        Federation(urls=urls(bucket, readable)).upload(saved({"w": W, "b": B}, DELTAS))
+    assert bucket.stat(KEY) is not None
+
+
+def test_rules_that_exceed_the_size_limit_are_omitted(bucket):
+    start(bucket, "FedAdam", tensors={"include": [f"{n}{'ä' * 190}" for n in range(100)]})
+    assert "validation" not in json.loads(bucket.get(POINTER))
+
+
+def test_join_converts_and_warns(bucket, tmp_path, capsys):
+    start(bucket, "FedAvg")
+    finished = replace(Pointer.from_json(bucket.get(POINTER), POINTER), state=SeriesState.FINISHED)
+    uploads = []
+
+    def finish_after_upload(_operation, key):
+        if key == POINTER and not uploads and bucket.stat(KEY) is not None:
+            uploads.append(KEY)
+            bucket.put(POINTER, finished.to_json())
+
+    bucket.store.before = finish_after_upload
+    (tmp_path / "a.json").write_text(json.dumps(urls(bucket).to_document()))
+    (tmp_path / "train.py").write_text(
+        "import os, numpy\n"
+        "numpy.savez(os.environ['GRADSHARDING_UPDATE'], w=numpy.full((2, 3), 5, 'float32'))"
+    )
+    status = main(
+        ["join", "--urls", str(tmp_path / "a.json"), "--dir", str(tmp_path), "--num-examples", "4",
+         "--exec", f"{sys.executable} {tmp_path / 'train.py'}"]
+    )  # fmt: skip
+    err = capsys.readouterr().err
+    assert (status, err.count("warning"), "'b'" in err) == (0, 1, True), err
+    assert (safetensors.numpy.load(bucket.get(KEY))["w"] == 5).all()
+
+
+def test_trainer_output_is_named_by_format(tmp_path):
+    path, earlier = tmp_path / "update.safetensors", tmp_path / "update.pt"
+    earlier.write_bytes(b"the user's own file")
+    output = TrainerOutput(path)
+    assert output.written() == []
+    with path.open("wb") as file:
+        np.savez(file, w=W)
+    assert output.written() == [tmp_path / "update.safetensors.npz"]
+    output = TrainerOutput(path)
+    earlier.write_bytes(b"a new checkpoint")
+    assert output.written() == [earlier]
