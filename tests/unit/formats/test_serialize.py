@@ -116,7 +116,7 @@ def test_rejects_masked_array():
         serialize.to_safetensors({"x": np.ma.masked_invalid([1.0, np.nan])}, 1)
 
 
-@pytest.mark.parametrize("weight", [0, -1, 2**53 + 1, 812.0, np.float64(3), "7", None])
+@pytest.mark.parametrize("weight", [0, -1, 2**53 + 1, 812.5, np.float64("nan"), np.inf, "7", None])
 def test_rejects_invalid_weight(weight):
     with pytest.raises(UpdateError, match=f"num_examples is {weight};"):
         serialize.to_safetensors({}, weight)
