@@ -47,7 +47,8 @@ def adapter(value, alpha, **more):
 def test_base_rejects_other_content(bucket, platform, content, right, wrong):
     bucket.put(MODEL["key"], weights(10))
     put_all(bucket, weights(right), weights(right, content), wrong)
-    assert aggregate(bucket, platform, aggregation_base=MODEL, updates_content=content) == 11
+    step = {"aggregation": {"method": "FedAvgM", "base": MODEL}, "output_statePrefix": "state/"}
+    assert aggregate(bucket, platform, updates_content=content, **step) == 11
     (rejected,) = document(bucket)["rejected"]
     assert "spec.updates.content" in rejected["reason"]
     assert output_mark(bucket) is None
