@@ -31,8 +31,8 @@ QUANTIZED = ("c.qweight", "c.scales", "e.weight", "e.weight.absmax", "e.weight.q
 
 CUTS = (
     (1, Sizing(1 << 20, 1 << 20, 4)),
-    (3, Sizing(9000, 4096, 1)),
-    (8, Sizing(20_000, 8192, 2, is_streamed=True)),
+    (2, Sizing(26_000, 20_000, 1)),
+    (3, Sizing(38_000, 16_384, 2, is_streamed=True)),
 )
 """Shard counts and sizings: one block for everything, short ranges, and streamed reads."""
 

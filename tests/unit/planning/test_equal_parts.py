@@ -15,8 +15,8 @@ MIN_PART = 5 << 20
 LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
 
 
-def plan_of(tensors, **function):
-    layout = TensorLayout.of(tensors)
+def plan_of(tensors, copied=(), **function):
+    layout = TensorLayout(TensorLayout.of(tensors).tensors, frozenset(copied))
     extents = (Extent(0, layout.size, 0, 8),)
     clients = [Participant(str(i), "e", None, 1, extents) for i in range(3)]
     base = PinnedInput(UpdateObject("base", "e", None), extents)
@@ -44,6 +44,18 @@ def test_model_and_state_have_equal_parts(dtype, platform, shards, elements):
         stored = Plan.from_json(plan.to_json())
         lengths = [plan.header_length, *(vector.header_length for vector in plan.vectors)]
         assert [len(stored.header(output)) for output in range(3)] == lengths
+
+
+def test_copied_tensors_may_follow_the_last_run():
+    _, plan = plan_of([("a", "F32", (20_000_000,)), ("b", "F32", (8_000_000,))], ["b"], shards=4)
+    assert plan.parts[-1].end == plan.layout.size
+
+
+def test_statistics_count_towards_task_size():
+    names = ("weight", "running_var")
+    _, plan = plan_of((f"{i}.{name}", "F32", (64,)) for i in range(500) for name in names)
+    assert len(plan.layout.runs) == 1
+    assert plan.tasks.at_most(1).runs == len(plan.treated.treatments) == 1000
 
 
 def test_mixed_float_widths_keep_unequal_parts():
