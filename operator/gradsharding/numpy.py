@@ -190,7 +190,7 @@ def arrays_by_name(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     """Select the leaves that are arrays or numbers. Raises UpdateError for duplicate names."""
     arrays: dict[str, Any] = {}
     for name, leaf in named:
-        if not (hasattr(leaf, "dtype") or isinstance(leaf, _NUMBERS)):
+        if isinstance(leaf, type) or not (hasattr(leaf, "dtype") or isinstance(leaf, _NUMBERS)):
             continue
         if name in arrays:
             raise UpdateError(f"duplicate array name {shown(name)} in the tree: rename a key")
