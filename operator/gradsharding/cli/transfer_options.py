@@ -45,6 +45,17 @@ Urls = Annotated[
 ]
 
 
+def parse_num_examples(text: str) -> int:
+    """Parse ``--num-examples``. A whole number may be written as ``1200.0``."""
+    try:
+        count = int(re.sub(r"\.0*$", "", text))
+    except ValueError:
+        count = 0
+    if not 1 <= count <= 2**53:
+        raise typer.BadParameter(f"{text!r} is not a whole number from 1 to 2^53.")
+    return count
+
+
 def bucket_and_key(target: str, name: str = "") -> tuple[str, str]:
     """Split ``s3://BUCKET/KEY``, appending ``name`` if the key ends with a slash."""
     match = re.fullmatch(r"s3://([^/]+)/(.*)", target, re.DOTALL)

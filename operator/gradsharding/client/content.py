@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self
 from zlib import crc32
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, format_of, suffixes
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, format_of, safetensors, suffixes
 from gradsharding.formats.names import incomplete_reason
 from gradsharding.formats.num_examples import (
     NUM_EXAMPLES,
@@ -174,6 +174,36 @@ class MemoryContent(Content):
         for piece in self._pieces:
             found = crc32(piece, found)
         return found
+
+
+class ContentWithHeader(Content):
+    """Other content with its first ``replaced`` bytes exchanged for ``header``, without a copy."""
+
+    def __init__(self, original: Content, header: bytes, replaced: int) -> None:
+        self._original, self._header = original, header
+        self._shift = replaced - len(header)
+        self.size = original.size - self._shift
+        self.is_quick_to_check = original.is_quick_to_check
+
+    def read(self, start: int, end: int) -> bytes | memoryview:
+        """Read a range. Raises UpdateError if the original was truncated."""
+        length = len(self._header)
+        if end <= length:
+            return self._header[start:end]
+        data = self._original.read(max(start, length) + self._shift, end + self._shift)
+        return data if start >= length else b"".join((self._header[start:], data))
+
+    def check_unchanged(self) -> None:
+        """Raise UpdateError if the original has changed."""
+        self._original.check_unchanged()
+
+
+def with_metadata(content: Content, header: UpdateHeader, added: Mapping[str, str]) -> Content:
+    """Return a safetensors file with further entries in its ``__metadata__``."""
+    metadata = dict(sorted({**header.metadata, **added}.items()))
+    return ContentWithHeader(
+        content, safetensors.write(header.tensors, metadata), header.data_start
+    )
 
 
 class Body:

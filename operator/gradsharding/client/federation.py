@@ -300,6 +300,7 @@ class Federation:
 
         options["check"] = check
         options.setdefault("replace", self._replaces)
+        options.setdefault("owns_key", True)
         try:
             sent = upload(update, self._store.other(now.bucket), key, **options)
         except StoreRefused as error:

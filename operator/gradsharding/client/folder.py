@@ -7,11 +7,20 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import json
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
-from gradsharding.client.content import Content, FileContent, header_of, weight_metadata
+from gradsharding.client.content import (
+    Content,
+    ContentWithHeader,
+    FileContent,
+    header_of,
+    weight_metadata,
+)
+from gradsharding.client.origin import collision_warning
 from gradsharding.client.sending import Uploaded, send
+from gradsharding.client.stored import KeyExists, key_exists
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.checkpoint import (
@@ -22,7 +31,7 @@ from gradsharding.formats.checkpoint import (
     parse_index,
 )
 from gradsharding.formats.header import check_header_length
-from gradsharding.formats.names import INDEX_NAME
+from gradsharding.formats.names import INDEX_NAME, INDEX_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -36,22 +45,8 @@ WITHDRAWN = b"{}"
 """An index without files. It keeps rounds from mixing old and new files during a replacement."""
 
 
-def single_weights_file(folder: Path) -> Path | None:
-    """Return the only weights file of a folder without an index, or None.
-
-    ``save_pretrained`` writes small models and adapters this way.
-    """
-    # On network shares and exFAT disks, macOS keeps a file's extended attributes in "._<name>".
-    files = [
-        path
-        for path in folder.glob("*.safetensors")
-        if path.is_file() and not path.name.startswith("._")
-    ]
-    return files[0] if len(files) == 1 and not (folder / INDEX_NAME).exists() else None
-
-
 def upload_folder(
-    folder: Path,
+    index: Path,
     store: Access,
     key: str,
     *,
@@ -62,50 +57,65 @@ def upload_folder(
     parallel: int,
     progress: Progress,
     inspect: Callable[[UpdateHeader], None],
+    config: Mapping[str, str],
+    origin: str | None,
 ) -> Uploaded:
-    """Upload the files listed in a folder's index, then the index, into the folder ``key``.
+    """Upload the files listed in an index, then the index, into the folder ``key``.
 
-    The arguments and exceptions are those of ``upload``.
+    The index is stored as INDEX_NAME, with ``config`` added to its metadata. ``inspect`` receives
+    the joined header before anything is sent. For the other arguments, see ``send`` and ``upload``.
     """
     prefix = key.rstrip("/")
     index_key = f"{prefix}/{INDEX_NAME}"
     with ExitStack() as opened:
-        files, header = _open_checkpoint(folder, opened)
+        index_file = opened.enter_context(FileContent(index))
+        files, header = _open_checkpoint(index.parent, index_file, config, opened)
         metadata = weight_metadata(header.metadata, num_examples, weighted=weighted)
-        inspect(header)
         for name, content in files.items():
             store.cut(f"{prefix}/{name}", content.size, part_bytes)  # raises if a file is too large
+        inspect(header)
         size = sum(content.size for content in files.values())
         done: dict[str, Uploaded] = {}
 
         def put(name: str, replace: bool) -> Uploaded:
             before = sum(one.bytes for one in done.values())
+            is_index = name == INDEX_NAME
             return send(
                 files[name],
                 store,
                 f"{prefix}/{name}",
-                metadata if name == INDEX_NAME else {},
+                metadata if is_index else {},
                 replace=replace,
                 part_bytes=part_bytes,
                 parallel=parallel,
                 progress=lambda sent, _all: progress(before + sent, size),
+                origin=origin,
+                unmarked=(index_file, metadata) if is_index and config else None,
             )
 
-        may_replace = _has_no_index(store, index_key)
+        has_no_index = _has_no_index(store, prefix)
         for name in files:
             try:
-                done[name] = put(name, replace=may_replace and name != INDEX_NAME)
-            except StoreRefused as error:
-                if error.code != "KeyExists" or not replace:
-                    raise
-                if name != INDEX_NAME:
+                done[name] = put(name, replace=replace and has_no_index and name != INDEX_NAME)
+            except KeyExists as error:
+                is_leftover = has_no_index and name != INDEX_NAME and not error.has_other_origin
+                if not (replace or is_leftover):
+                    raise key_exists(
+                        store.bucket,
+                        prefix,
+                        has_other_origin=error.has_other_origin,
+                        is_unreadable=error.is_unreadable,
+                    ) from None
+                if name != INDEX_NAME and not has_no_index:
                     _withdraw_index(store, index_key)
-                    may_replace = True
+                    has_no_index = True
                 done[name] = put(name, replace=True)
+    stored = sum(one.bytes for one in done.values())
     sent = sum(one.bytes_sent for one in done.values())
-    index = done.pop(INDEX_NAME)
+    warnings = (collision_warning(prefix),) if any(one.warnings for one in done.values()) else ()
+    index_etag = done.pop(INDEX_NAME).etag
     etags = {name: one.etag for name, one in done.items()}
-    return Uploaded(index_key, size, digest(index.etag, etags), sent)
+    return Uploaded(index_key, stored, digest(index_etag, etags), sent, warnings)
 
 
 def _withdraw_index(store: Access, key: str) -> None:
@@ -115,34 +125,34 @@ def _withdraw_index(store: Access, key: str) -> None:
     store.ask(f"write {key!r}", "PUT", key, signed=signed, body=WITHDRAWN)
 
 
-def _has_no_index(store: Access, key: str) -> bool:
+def _has_no_index(store: Access, prefix: str) -> bool:
     """Check whether the stored files are leftovers of an interrupted upload, and may be replaced.
 
     A client without read permission leaves them alone.
     """
     try:
-        return store.head(key) is None
+        return all(store.head(f"{prefix}/{name}") is None for name in INDEX_NAMES)
     except StoreRefused as error:
         if error.code != "AccessDenied":
             raise
         return False
 
 
-def _open_checkpoint(folder: Path, opened: ExitStack) -> tuple[Mapping[str, Content], UpdateHeader]:
+def _open_checkpoint(
+    folder: Path, index_file: Content, config: Mapping[str, str], opened: ExitStack
+) -> tuple[Mapping[str, Content], UpdateHeader]:
     """Validate a folder. Returns its files by name, the index last, and their joined header.
 
     Raises:
         UpdateError: A round would reject the update, with the same message.
     """
     paths = {path.name: path for path in folder.iterdir() if path.is_file()}
-    if INDEX_NAME not in paths:
-        raise UpdateError(
-            f"the folder {folder} has no {INDEX_NAME} and does not contain exactly one "
-            ".safetensors file: save the model into it"
-        )
-    index_file = opened.enter_context(FileContent(paths[INDEX_NAME]))
     check_header_length(index_file.size, index_file.size, HEADER_LIMIT)
-    index = parse_index(bytes(index_file.read(0, index_file.size)))
+    text = bytes(index_file.read(0, index_file.size))
+    index = parse_index(text)
+    if config:
+        text = _with_config(text, config)
+        index, index_file = parse_index(text), ContentWithHeader(index_file, text, index_file.size)
     check_complete(index, paths)
     files = {name: opened.enter_context(FileContent(paths[name])) for name in index.tensors}
     headers = headers_of(
@@ -151,6 +161,13 @@ def _open_checkpoint(folder: Path, opened: ExitStack) -> tuple[Mapping[str, Cont
         HEADER_LIMIT - index_file.size,
     )
     return {**files, INDEX_NAME: index_file}, joined(headers, index.metadata)
+
+
+def _with_config(index: bytes, config: Mapping[str, str]) -> bytes:
+    document = json.loads(index)
+    declared = document.get("metadata")
+    document["metadata"] = {**(declared if isinstance(declared, dict) else {}), **config}
+    return json.dumps(document, separators=(",", ":")).encode()
 
 
 def stored_etag(store: Access, key: str) -> str | None:

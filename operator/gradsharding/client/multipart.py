@@ -93,7 +93,7 @@ class MultipartUpload:
             return self._issued, self._reusable(self._issued, listed)
         # An upload's metadata is fixed at creation and cannot be queried, so it is never resumed.
         found = self._find_interrupted() if resume and not self._to.metadata else None
-        return found or (begin_upload(self._store, self._key, self._to.metadata), {})
+        return found or (begin_upload(self._store, self._key, self._to.headers), {})
 
     def _find_interrupted(self) -> tuple[str, dict[int, str]] | None:
         try:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.client.access import MAX_PUT_BYTES
 from gradsharding.client.multipart import MultipartUpload, UploadLost, begin_upload
+from gradsharding.client.origin import collision_warning
 from gradsharding.client.single_put import SinglePut, is_own_write
 from gradsharding.client.stored import Destination
 from gradsharding.client.writing import Writer
@@ -53,19 +54,30 @@ def send(
     part_bytes: int,
     parallel: int,
     progress: Progress,
+    origin: str | None = None,
+    unmarked: tuple[Content, Mapping[str, str]] | None = None,
 ) -> Uploaded:
     """Store validated content under ``key`` unless the key already has it.
 
-    The arguments and exceptions are those of ``upload``.
+    ``origin`` identifies the machine and path of the content. ``unmarked`` is the file and object
+    metadata before a config was added to them: earlier releases stored that, so it also counts as
+    uploaded. The other arguments and the exceptions are those of ``upload``.
     """
     part_bytes, issued = store.cut(key, content.size, part_bytes)
-    destination = Destination(store, key, content, metadata, part_bytes)
+    destination = Destination(store, key, content, metadata, part_bytes, origin)
     writer = Writer(destination, progress)
+
+    def result(size: int, etag: str) -> Uploaded:
+        warnings = (collision_warning(key),) if destination.saw_other_origin else ()
+        return Uploaded(key, size, etag, writer.bytes_sent, warnings)
+
     damaged = None
     if (stored := destination.head()) is not None:
-        if destination.matches(stored):
-            progress(content.size, content.size)
-            return Uploaded(key, content.size, stored.etag, 0)
+        earlier = [Destination(store, key, *unmarked, part_bytes)] if unmarked else []
+        for form in (destination, *earlier):
+            if form.matches(stored):
+                progress(content.size, content.size)
+                return result(form.content.size, stored.etag)
         if not replace:
             if not is_own_write(destination, stored):
                 raise destination.key_exists()
@@ -79,7 +91,7 @@ def send(
         etag = SinglePut(destination, writer, replace=replace, damaged=damaged).run()
     else:
         etag = _send_in_parts(destination, writer, issued, parallel, replace=replace)
-    return Uploaded(key, content.size, etag, writer.bytes_sent)
+    return result(content.size, etag)
 
 
 def _send_in_parts(

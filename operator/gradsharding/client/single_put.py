@@ -106,7 +106,7 @@ class SinglePut:
                 f"write {to.key!r}",
                 (0, to.content.size),
                 md5,
-                metadata=to.metadata,
+                metadata=to.headers,
                 headers=condition | self._labels(md5),
                 accept=(200, 412, 404) if "If-Match" in condition else (200, 412),
             )

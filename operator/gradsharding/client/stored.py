@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from gradsharding.client.origin import ORIGIN_HEADER, distinct_name_advice, has_other_origin
 from gradsharding.errors import StoreRefused
 from gradsharding.store.error_mapping import TOO_MANY_HEADERS
 
@@ -19,6 +20,32 @@ _FIRST_READ_BYTES = 256 << 10
 _READ_BYTES = 8 << 20
 
 
+class KeyExists(StoreRefused):
+    """The key of a file or folder holds other content."""
+
+    has_other_origin = is_unreadable = False
+
+
+def key_exists(bucket: str, key: str, *, has_other_origin: bool, is_unreadable: bool) -> KeyExists:
+    """Build the error. It does not suggest replacing an update that came from elsewhere."""
+    message = f"The key {key!r} in bucket {bucket!r} already has different content"
+    if has_other_origin:
+        message += f", uploaded from another path or machine: {distinct_name_advice(key)}."
+    else:
+        message += (
+            f": {distinct_name_advice(key)}. Overwrite it (replace=True, --replace) only if it is "
+            "this client's own update."
+        )
+    if is_unreadable:
+        message += (
+            " The object could not be compared with this update: that requires s3:GetObject, and "
+            "kms:Decrypt with SSE-KMS."
+        )
+    error = KeyExists(message, "KeyExists")
+    error.has_other_origin, error.is_unreadable = has_other_origin, is_unreadable
+    return error
+
+
 class Destination:
     """The key that an upload writes, with the content and metadata headers meant for it."""
 
@@ -29,10 +56,15 @@ class Destination:
         content: Content,
         metadata: Mapping[str, str],
         part_bytes: int,
+        origin: str | None = None,
     ) -> None:
         self.store, self.key, self.content = store, key, content
         self.metadata = {f"x-amz-meta-{name}": value for name, value in metadata.items()}
-        self.part_bytes = part_bytes
+        self.part_bytes, self._origin = part_bytes, origin
+        self.headers = self.metadata | ({ORIGIN_HEADER: origin} if origin else {})
+        """The headers that the object keeps. Only ``metadata`` is compared by ``matches``."""
+        self.saw_other_origin = False
+        """Whether the key has held an upload from another machine or path."""
         self.is_unreadable = False
         """Whether the store has denied a read of the key."""
 
@@ -45,12 +77,14 @@ class Destination:
         A write-only client cannot see the object, so the precondition of its write decides.
         """
         try:
-            return self.store.head(self.key)
+            stored = self.store.head(self.key)
         except StoreRefused as error:
             if error.code not in ("AccessDenied", TOO_MANY_HEADERS):
                 raise
             self.is_unreadable = error.code == "AccessDenied"
             return None
+        self.saw_other_origin |= has_other_origin(stored, self._origin)
+        return stored
 
     def matches(self, stored: Response) -> bool:
         """Check whether the stored object has this content and metadata.
@@ -79,17 +113,13 @@ class Destination:
         stored = self.head()
         return stored.etag if stored is not None and self.matches(stored) else None
 
-    def key_exists(self) -> StoreRefused:
+    def key_exists(self) -> KeyExists:
         """Build the error for a key that holds other content."""
-        hint = (
-            " The object could not be compared with this update: that requires s3:GetObject, and "
-            "kms:Decrypt with SSE-KMS."
-        )
-        return StoreRefused(
-            f"The key {self.key!r} in bucket {self.store.bucket!r} already has different content: "
-            "choose another key, or replace it (replace=True, --replace)."
-            + (hint if self.is_unreadable else ""),
-            "KeyExists",
+        return key_exists(
+            self.store.bucket,
+            self.key,
+            has_other_origin=self.saw_other_origin,
+            is_unreadable=self.is_unreadable,
         )
 
     def _has_same_bytes(self, etag: str) -> bool:

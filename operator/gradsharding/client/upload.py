@@ -5,14 +5,19 @@ from __future__ import annotations
 import dataclasses
 import os
 import warnings
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.client.access import PART_BYTES
-from gradsharding.client.content import check_update, content_of
-from gradsharding.client.folder import single_weights_file, upload_folder
+from gradsharding.client.content import check_update, content_of, with_metadata
+from gradsharding.client.conversion import converted, converted_key, needs_conversion
+from gradsharding.client.folder import upload_folder
+from gradsharding.client.model_folder import config_metadata, find_model
+from gradsharding.client.origin import origin_of
 from gradsharding.client.sending import Uploaded, send
 from gradsharding.errors import UpdateError
+from gradsharding.formats.num_examples import NUM_EXAMPLES, written
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -33,7 +38,7 @@ def upload(
     store: Access,
     key: str,
     *,
-    num_examples: int | None = None,
+    num_examples: float | None = None,
     weighted: bool = True,
     replace: bool = False,
     snapshot: bool = False,
@@ -41,6 +46,7 @@ def upload(
     parallel: int = 4,
     progress: Progress = lambda _done, _all: None,
     check: Check | None = None,
+    owns_key: bool = False,
 ) -> Uploaded:
     """Validate and upload a model update, resuming if interrupted.
 
@@ -48,11 +54,14 @@ def upload(
     cannot show that, as with SSE-KMS, the stored object is read and compared.
 
     Args:
-        update: Tensors, a file, or a folder with a checkpoint. The files and index of a checkpoint
-            go into the folder ``key``; a folder's only file is stored as ``<key>.safetensors``.
+        update: Tensors, a file, or a model folder. PyTorch checkpoints and ``.npz`` archives are
+            converted, and their key gets the suffix ``.safetensors``. The files and index of a
+            safetensors checkpoint go into the folder ``key``; any other folder is stored as
+            ``<key>.safetensors``. The config fields that change what a folder's tensors mean are
+            added to the uploaded metadata.
         store: The bucket, as a ``Store`` or ``UrlAccess``.
         key: The object key.
-        num_examples: The update's weight, unless the file specifies it.
+        num_examples: The update's weight, a whole number, unless the file specifies it.
         weighted: Require a number of examples, as rounds with ``weighting: NumExamples`` do.
         replace: Overwrite other content under the key.
         snapshot: Copy the tensors first. Use this if another thread may modify them during the
@@ -62,48 +71,79 @@ def upload(
         progress: Callback receiving (bytes_done, total_bytes).
         check: Callback receiving the update's header before anything is sent. It may raise
             UpdateError or return warnings.
+        owns_key: No other client uses this key. Otherwise a key that is named after the file or
+            folder is checked for an upload from another path or machine.
 
     Returns:
         The key, size and ETag of the stored update, the number of bytes sent, and any warnings.
-        Those are also issued with ``warnings.warn`` before anything is sent.
+        Those are also issued with ``warnings.warn``.
 
     Raises:
-        UpdateError: A round would reject the update, or it changed during the upload.
+        UpdateError: A round would reject the update, it cannot be converted, a folder holds no
+            single complete model, or the update changed during the upload.
         StoreRefused: The store denied a request, the key holds other content (code ``KeyExists``),
             or every attempt was damaged in transit (code ``BadDigest``).
         StoreUnreachable: The store did not respond after retries.
     """
+    if num_examples is not None and not isinstance(num_examples, int):
+        num_examples = int(written(num_examples))
     found: list[ModelWarning] = []
 
     def inspect(header: UpdateHeader) -> None:
-        found.extend((check and check(header)) or ())
+        if check is not None:
+            found.extend(check(header) or ())
         for warning in found:
             warnings.warn(warning, stacklevel=3)
 
-    if not isinstance(update, str | os.PathLike):
-        if weighted and num_examples is None:
-            raise UpdateError(
-                "num_examples is required to weight the update: pass it, or pass weighted=False "
-                "if the round uses weighting: Uniform or Explicit"
+    def finish(done: Uploaded) -> Uploaded:
+        for warning in done.warnings:
+            warnings.warn(warning, stacklevel=3)
+        return dataclasses.replace(done, warnings=(*found, *done.warnings))
+
+    source = Path(update) if isinstance(update, str | os.PathLike) else None
+    # Presigned URLs cannot store an origin, and each client has its own key.
+    origin = origin_of(source, key) if source and store.can_sign and not owns_key else None
+    config: dict[str, str] = {}
+    is_folder = source is not None and source.is_dir()
+    if source is not None and is_folder:
+        model = find_model(source)
+        config = config_metadata(source)
+        found.extend(model.warnings)
+        if model.is_multi_file:
+            done = upload_folder(
+                model.weights,
+                store,
+                key,
+                num_examples=num_examples,
+                weighted=weighted,
+                replace=replace,
+                part_bytes=part_bytes,
+                parallel=parallel,
+                progress=progress,
+                inspect=inspect,
+                config=config,
+                origin=origin,
             )
-    elif Path(update).is_dir() and (alone := single_weights_file(Path(update))):
-        update, key = alone, f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
-    elif Path(update).is_dir():
-        done = upload_folder(
-            Path(update),
-            store,
-            key,
-            num_examples=num_examples,
-            weighted=weighted,
-            replace=replace,
-            part_bytes=part_bytes,
-            parallel=parallel,
-            progress=progress,
-            inspect=inspect,
+            return finish(done)
+        source, key = model.weights, f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
+    with ExitStack() as stack:
+        if source is None:
+            _require_weight(num_examples, weighted=weighted)
+        elif needs_conversion(source):
+            key = converted_key(key)
+            _require_weight(num_examples, weighted=weighted)
+            source, left_out = stack.enter_context(converted(source, num_examples))
+            found.extend(left_out)
+        content = stack.enter_context(
+            content_of(source or update, key, num_examples, snapshot=snapshot)
         )
-        return dataclasses.replace(done, warnings=tuple(found))
-    with content_of(update, key, num_examples, snapshot=snapshot) as content:
         header, metadata = check_update(content, key, num_examples, weighted=weighted)
+        unmarked = None
+        if config or (is_folder and metadata and not store.can_sign):
+            # In the header, the weight needs no signature and does not prevent resuming.
+            weight = {NUM_EXAMPLES: str(num_examples)} if metadata else {}
+            unmarked, content = (content, metadata), with_metadata(content, header, config | weight)
+            header, metadata = check_update(content, key, num_examples, weighted=weighted)
         inspect(header)
         done = send(
             content,
@@ -114,15 +154,29 @@ def upload(
             part_bytes=part_bytes,
             parallel=parallel,
             progress=progress,
+            origin=origin,
+            unmarked=unmarked,
         )
-    return dataclasses.replace(done, warnings=tuple(found))
+    return finish(done)
 
 
 def suffix_of(update: Update) -> str:
-    """Return the suffix that follows the client's name in the key; empty for several files."""
+    """Return the suffix that follows the client's name in the key; empty for several files.
+
+    Raises:
+        UpdateError: A folder holds no single complete model.
+    """
     if isinstance(update, str | os.PathLike):
-        if Path(update).is_dir() and single_weights_file(Path(update)) is None:
-            return ""
+        if Path(update).is_dir():
+            return "" if find_model(Path(update)).is_multi_file else ".safetensors"
         if Path(update).suffix == ".npy":
             return ".npy"
     return ".safetensors"
+
+
+def _require_weight(num_examples: int | None, *, weighted: bool) -> None:
+    if weighted and num_examples is None:
+        raise UpdateError(
+            "num_examples is required to weight the update: pass it (--num-examples), or pass "
+            "weighted=False (--uniform) if the round uses weighting: Uniform or Explicit"
+        )

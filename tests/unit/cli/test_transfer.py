@@ -185,3 +185,33 @@ def test_presigned_url_uploads_only_its_key(bucket, command, folder, update):
     connection.request("PUT", f"{at.path.replace('%201', '%202')}?{at.query}", b"stolen")
     assert connection.getresponse().status == 403
     connection.close()
+
+
+def test_trainer_folder_upload_reports_warnings(bucket, command, folder, update, tmp_path):
+    output = tmp_path / "output"
+    (output / "checkpoint-5").mkdir(parents=True)
+    (output / "checkpoint-5" / "model.safetensors").write_bytes(b"older")
+    update.rename(output / "model.safetensors")
+    line = ("upload", str(output), f"s3://transfers/{folder}", "--num-examples")
+    status, out, err = command(*line, "1200.0", "--json")
+    (warning,) = json.loads(out)["warnings"]
+    assert (status, warning["code"]) == (0, "FilesLeftOut")
+    assert "checkpoint-5" in warning["message"]
+    assert f"warning: {warning['message']}" in err
+    assert [info.key for info in bucket.list(folder)] == [f"{folder}output.safetensors"]
+    assert bucket.stat(f"{folder}output.safetensors").metadata["num-examples"] == "1200"
+    for invalid in ("1200.5", "0", "nan", str(2**53 + 1)):
+        status, _, err = command(*line, invalid)
+        assert (status, f"'{invalid}'" in err) == (2, True)
+
+
+def test_current_directories_with_one_name_collide(bucket, command, folder, tmp_path, monkeypatch):
+    results = []
+    for value in (1, 2):
+        final = tmp_path / str(value) / "final"
+        final.mkdir(parents=True)
+        safetensors.numpy.save_file({"w": np.full(2, value)}, final / "model.safetensors")
+        monkeypatch.chdir(final)
+        results.append(command("upload", ".", f"s3://transfers/{folder}", "--uniform"))
+    (first, _, _), (second, _, err) = results
+    assert (first, second, f"{folder}CLIENT" in err, "--replace" in err) == (0, 4, True, False)

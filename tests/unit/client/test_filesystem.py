@@ -7,7 +7,7 @@ import pytest
 
 from gradsharding.client.content import FileContent
 from gradsharding.client.file_names import ends_with_separator, file_name_problem
-from gradsharding.client.folder import single_weights_file
+from gradsharding.client.model_folder import find_model
 from gradsharding.client.parallel import run_all
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock
 
@@ -50,7 +50,7 @@ def test_concurrent_reads_return_their_own_ranges(tmp_path):
 def test_folder_ignores_macos_attribute_files(tmp_path):
     for name in ("model.safetensors", "._model.safetensors"):
         (tmp_path / name).touch()
-    assert single_weights_file(tmp_path) == tmp_path / "model.safetensors"
+    assert find_model(tmp_path).weights == tmp_path / "model.safetensors"
 
 
 def test_linux_accepts_names_that_other_systems_reserve():

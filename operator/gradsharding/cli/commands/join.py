@@ -16,6 +16,7 @@ from gradsharding.cli.transfer_options import (
     Urls,
     bucket_and_key,
     open_url_file,
+    parse_num_examples,
 )
 
 EPILOG = """[bold]Environment of the trainer[/bold]
@@ -73,8 +74,7 @@ def join(
     num_examples: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=2**53,
+            parser=parse_num_examples,
             metavar="N",
             help="Number of training examples per update, if its file does not specify it.",
         ),

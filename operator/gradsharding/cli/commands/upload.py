@@ -2,6 +2,7 @@
 
 import os
 import re
+import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +17,7 @@ from gradsharding.cli.transfer_options import (
     Region,
     Urls,
     bucket_and_key,
+    parse_num_examples,
     resolve_update,
 )
 
@@ -29,6 +31,8 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding upload client-18.npy s3://federation/flat/7/updates/ --num-examples 640
 
   gradsharding upload client-19/ s3://federation/digits/7/updates/ --num-examples 640   [dim]# from save_pretrained[/dim]
+
+  gradsharding upload last.ckpt s3://federation/digits/7/updates/client-20 --num-examples 640
 
   gradsharding upload client-17.safetensors --urls client-17.json
 
@@ -44,21 +48,22 @@ def upload(
         typer.Argument(
             metavar="FILE",
             exists=True,
-            help="A .safetensors or .npy file, or the directory of a multi-file checkpoint.",
+            help="A .safetensors or .npy file, or a model directory. "
+            "Files ending in .pt, .pth, .bin, .ckpt and .npz are converted.",
         ),
     ],
     target: Annotated[
         str | None,
         typer.Argument(
             metavar="s3://BUCKET/KEY",
-            help="Destination. If it ends with a slash, the file name is appended. Omit it with --urls.",
+            help="Destination. If it ends with a slash, the file name is appended, "
+            "which must then differ between clients. Omit it with --urls.",
         ),
     ] = None,
     num_examples: Annotated[
         int | None,
         typer.Option(
-            min=1,
-            max=2**53,
+            parser=parse_num_examples,
             metavar="N",
             help="Number of training examples, if the file does not specify it.",
         ),
@@ -90,11 +95,16 @@ def upload(
     """Validate a model update and upload it, in parallel parts if it is large."""
     with handle_interrupts("run the same command again to resume"):
         from gradsharding.cli.exits import DONE
-        from gradsharding.cli.ui.terminal import format_bytes, print_json, print_message
+        from gradsharding.cli.ui.terminal import (
+            format_bytes,
+            print_error,
+            print_json,
+            print_message,
+        )
         from gradsharding.cli.ui.transfer import transfer_bar
         from gradsharding.client import upload as send
         from gradsharding.client.configured import open_store
-        from gradsharding.errors import UpdateError
+        from gradsharding.errors import ModelWarning, UpdateError
 
         if urls is None and (target is None or round_number is not None):
             raise typer.BadParameter(
@@ -108,7 +118,8 @@ def upload(
             bucket, key = bucket_and_key(target or "", name)
             store = open_store(bucket, endpoint, region, profile, addressing_style)
         try:
-            with transfer_bar(name) as progress:
+            with transfer_bar(name) as progress, warnings.catch_warnings():
+                warnings.simplefilter("ignore", ModelWarning)  # printed below
                 done = send(
                     file,
                     store,
@@ -123,6 +134,8 @@ def upload(
             if re.search(rf"(?i:file|folder|directory) '?{re.escape(str(file))}", str(error)):
                 raise  # The message already names the file.
             raise UpdateError(f"{file}: {error}") from None
+        for warning in done.warnings:
+            print_error("warning", warning.message)
         if as_json:
             print_json(
                 {
@@ -132,6 +145,7 @@ def upload(
                     "bytes": done.bytes,
                     "bytes_sent": done.bytes_sent,
                     "etag": done.etag,
+                    "warnings": [warning.to_json() for warning in done.warnings],
                 }
             )
         else:

@@ -1,0 +1,241 @@
+"""Convert PyTorch checkpoints and ``.npz`` archives to safetensors on the client.
+
+Rounds never parse pickle. Here it is read only by the restricted loader of PyTorch, and only in
+versions where that loader cannot be made to run code (CVE-2025-32434).
+"""
+
+from __future__ import annotations
+
+import codecs
+import errno
+import re
+import tempfile
+import zipfile
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gradsharding.client.content import FileContent
+from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.formats import HEADER_LIMIT, shown
+from gradsharding.formats.header import check_header_length
+from gradsharding.formats.json_text import read_object
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+CONVERTED_SUFFIXES = (".pt", ".pth", ".pth.tar", ".bin", ".ckpt", ".npz")
+PICKLE_INDEX = ".bin.index.json"
+"""Suffix of the index of a sharded ``pytorch_model.bin``."""
+
+SHARD = re.compile(r"[-_][0-9]+[-_]of[-_]0*([2-9]|[1-9][0-9]+)\.", re.IGNORECASE)
+"""Matches the name of one of several files of a checkpoint, in any format."""
+
+_MIN_TORCH = (2, 6)
+_ZIP, _PICKLE, _NPY, _GIT_LFS = b"PK", b"\x80", b"\x93NUMPY", b"version https://git-lfs"
+_TENSORFLOW = re.compile(r"\.ckpt(-[0-9]+)?\.(index|meta)$|\.data-[0-9]{5}-of-[0-9]{5}$")
+_TENSORFLOW_FIX = "load the model and write a .safetensors file with gradsharding.numpy.save_update"
+_EXCLUDE_ADVICE = " If that is intended, add them to exclude."
+"""Ends the warnings of ``save_update``. An upload has no such option."""
+_SAVE_UPDATE = "gradsharding.torch.save_update(model, 'update.safetensors', num_examples=N)"
+
+
+def needs_conversion(path: Path) -> bool:
+    """Check whether a file must be converted. Raises UpdateError for a TensorFlow checkpoint."""
+    is_prefix = not path.exists() and Path(f"{path}.index").exists()
+    if is_prefix or _TENSORFLOW.search(path.name):
+        raise UpdateError(f"the file {path} is a TensorFlow checkpoint: {_TENSORFLOW_FIX}")
+    if not path.name.lower().endswith(CONVERTED_SUFFIXES):
+        return path.name.endswith(PICKLE_INDEX)
+    # A safetensors or .npy file may have any name, because the key determines its format.
+    first = _first_bytes(path)
+    return first[7:9] != b"\0{" and not first.startswith(_NPY)
+
+
+def converted_key(key: str) -> str:
+    """Give a key the suffix ``.safetensors``. Raises UpdateError if it asks for another."""
+    if key.endswith((".npy", "/")):
+        raise UpdateError(f"invalid key {key!r}: a converted file's key must end with .safetensors")
+    suffix = next((one for one in CONVERTED_SUFFIXES if key.lower().endswith(one)), "")
+    return f"{key[: len(key) - len(suffix)].removesuffix('.safetensors')}.safetensors"
+
+
+def listed_files(index: Path) -> dict[str, set[str]]:
+    """Map each file that an index lists to its tensor names. Raises UpdateError."""
+    size = index.stat().st_size
+    check_header_length(size, size, HEADER_LIMIT)
+    text = index.read_bytes().removeprefix(codecs.BOM_UTF8).lstrip()
+    weight_map = read_object(text, "index").get("weight_map")
+    if not isinstance(weight_map, dict) or not weight_map:
+        raise UpdateError("the index needs a non-empty weight_map that maps tensor names to files")
+    files: dict[str, set[str]] = {}
+    for name, file in weight_map.items():
+        files.setdefault(str(file), set()).add(name)
+    return files
+
+
+@contextmanager
+def converted(
+    source: Path, num_examples: int | None
+) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
+    """Yield a temporary safetensors file, and warnings about what it leaves out.
+
+    Equal sources give equal bytes, so the upload of the result is idempotent and can resume.
+
+    Raises:
+        UpdateError: The source is invalid or cannot be loaded safely.
+    """
+    with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
+        target = Path(folder) / "update.safetensors"
+        try:
+            warnings = _convert(source, target, num_examples)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise OSError(
+                error.errno,
+                "No space left for the converted model. Set TMPDIR to a larger disk",
+                str(Path(folder).parent),
+            ) from None
+        yield target, warnings
+
+
+def _convert(source: Path, target: Path, num_examples: int | None) -> Sequence[ModelWarning]:
+    if SHARD.search(source.name):
+        raise UpdateError(
+            f"the file {source} is named like one of several files of a checkpoint: "
+            "upload its folder, or rename the file if it is a complete model"
+        )
+    shards = _shards(source) if source.name.endswith(PICKLE_INDEX) else {}
+    warnings: Sequence[ModelWarning] = ()
+    with ExitStack() as stack:
+        watched = [stack.enter_context(FileContent(path)) for path in (source, *shards)]
+        if source.name.lower().endswith(".npz"):
+            from gradsharding.client.npz import convert_npz
+
+            convert_npz(source, target, num_examples)
+        else:
+            state = _load_shards(shards) if shards else _load(source)
+            warnings = _write_state(source, state, target, num_examples)
+        for file in watched:
+            file.check_unchanged()
+    return warnings
+
+
+def _write_state(
+    source: Path, state: Mapping[str, Any], target: Path, num_examples: int | None
+) -> list[ModelWarning]:
+    from gradsharding.model_files.left_out import collected_warnings, holds_arrays
+    from gradsharding.torch import save_update
+
+    if not holds_arrays(state):
+        raise UpdateError(f"the file {source} contains no tensors: save model.state_dict() into it")
+    try:
+        with collected_warnings() as found:
+            save_update(state, target, num_examples=num_examples)
+    except UpdateError as error:
+        raise UpdateError(
+            f"the file {source} must be converted with gradsharding.torch.save_update: {error}"
+        ) from None
+    return [ModelWarning(one.code, one.message.removesuffix(_EXCLUDE_ADVICE)) for one in found]
+
+
+def _shards(index: Path) -> dict[Path, set[str]]:
+    present = {path.name for path in index.parent.iterdir() if path.is_file()}
+    files = listed_files(index)
+    if missing := sorted(files.keys() - present):
+        raise UpdateError(
+            f"incomplete checkpoint: the index lists {shown(missing[0])}, which is missing from "
+            f"its folder (missing files: {len(missing)})"
+        )
+    return {index.parent / name: files[name] for name in sorted(files)}
+
+
+def _load_shards(shards: Mapping[Path, set[str]]) -> dict[str, Any]:
+    state: dict[str, Any] = {}
+    for path, names in shards.items():
+        part = _load(path)
+        if differing := names ^ (set(map(str, part)) if isinstance(part, dict) else set()):
+            raise UpdateError(
+                f"the index and the file {path} disagree on whether that file contains tensor "
+                f"{shown(min(differing))}: save the checkpoint again"
+            )
+        state |= part
+    return state
+
+
+def _load(path: Path) -> Mapping[str, Any]:
+    """Load a checkpoint without running its code. Only the zip format can be memory-mapped."""
+    is_zip = _check_pytorch_file(path)
+    _check_torch_version(path)
+    import torch
+
+    try:
+        loaded = torch.load(str(path), map_location="cpu", weights_only=True, mmap=is_zip)
+    except Exception as error:  # noqa: BLE001 - a damaged pickle raises almost any type
+        raise _unloadable(path, error) from None
+    if isinstance(loaded, torch.Tensor):
+        return {"array": loaded}
+    if not isinstance(loaded, dict):
+        raise UpdateError(
+            f"the file {path} holds a {type(loaded).__name__} instead of named tensors: "
+            f"save model.state_dict(), or call {_SAVE_UPDATE}"
+        )
+    return loaded
+
+
+def _check_pytorch_file(path: Path) -> bool:
+    """Return whether a checkpoint has the zip format. Raises UpdateError for other files."""
+    first = _first_bytes(path)
+    if first.startswith(_GIT_LFS):
+        raise UpdateError(f"the file {path} is a Git LFS pointer: fetch it with git lfs pull")
+    if not first.startswith((_ZIP, _PICKLE)):
+        is_ckpt = path.suffix == ".ckpt"
+        raise UpdateError(
+            f"the file {path} is not a PyTorch checkpoint: "
+            + (
+                f"if TensorFlow wrote it, {_TENSORFLOW_FIX}"
+                if is_ckpt
+                else "save it as .safetensors"
+            )
+        )
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+        if any(name.partition("/")[2] == "constants.pkl" for name in archive.namelist()):
+            raise UpdateError(
+                f"the file {path} is a TorchScript program, which is never loaded: "
+                f"load it with torch.jit.load if you trust it, then call {_SAVE_UPDATE}"
+            )
+    return first.startswith(_ZIP)
+
+
+def _check_torch_version(path: Path) -> None:
+    try:
+        import torch
+    except ImportError:
+        problem = "PyTorch is not installed"
+    else:
+        if tuple(map(int, re.findall("[0-9]+", torch.__version__)[:2])) >= _MIN_TORCH:
+            return
+        problem = f"PyTorch {torch.__version__} can run code from a checkpoint that it loads"
+    raise UpdateError(
+        f"the file {path} cannot be converted because {problem}: install 'torch>=2.6', or write a "
+        f".safetensors file in the training script with {_SAVE_UPDATE}"
+    )
+
+
+def _unloadable(path: Path, error: Exception) -> UpdateError:
+    if forbidden := re.search(r"GLOBAL (\S+)", str(error)):
+        return UpdateError(
+            f"the file {path} contains a pickled Python object ({shown(forbidden[1])}), such as a "
+            "whole module, and loading it could run code: save only model.state_dict(), or call "
+            f"{_SAVE_UPDATE}"
+        )
+    return UpdateError(
+        f"the file {path} is truncated, damaged or not from torch.save with its default pickle "
+        f"protocol ({type(error).__name__}): save it again, or call {_SAVE_UPDATE}"
+    )
+
+
+def _first_bytes(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return file.read(32)

@@ -1,0 +1,103 @@
+"""Convert an ``.npz`` archive to safetensors in bounded memory, without pickle."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import tempfile
+import zipfile
+import zlib
+from typing import IO, TYPE_CHECKING, Any
+
+import numpy as np
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.formats.dtypes import IN_FILES
+from gradsharding.formats.serialize import safetensors_layout
+from gradsharding.model_files.writing import TensorToWrite, write_update
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from numpy.typing import NDArray
+
+_CHUNK_BYTES = 4 << 20
+
+
+def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
+    """Write the arrays of an archive under their names, little-endian and in C order.
+
+    Raises:
+        UpdateError: The archive is damaged, or a member is not a numeric array.
+    """
+    try:
+        with zipfile.ZipFile(source) as archive:
+            tensors: dict[str, TensorToWrite] = {}
+            for member in archive.infolist():
+                if member.is_dir() or member.filename.rpartition("/")[2].startswith("._"):
+                    continue
+                tensor = _tensor(archive, member, target.parent)
+                if tensors.setdefault(tensor.name, tensor) is not tensor:
+                    raise ValueError(f"duplicate array {shown(tensor.name)}")
+            if not any(math.prod(tensor.shape) for tensor in tensors.values()):
+                raise UpdateError(f"the file {source} contains no data: save the arrays into it")
+            write_update(target, [tensors[name] for name in sorted(tensors)], num_examples)
+    except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError) as error:
+        raise UpdateError(
+            f"the file {source} is not a valid .npz archive ({shown(str(error))}): "
+            "save it again with numpy.savez, or as .safetensors"
+        ) from None
+
+
+def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) -> TensorToWrite:
+    name = member.filename.removesuffix(".npy")
+    if name == member.filename:
+        raise ValueError(f"{shown(name)} is not an array")
+    with archive.open(member) as file:
+        shape, _, dtype = _read_header(file)
+        size = member.file_size - file.tell()
+    if dtype.hasobject:
+        raise UpdateError(
+            f"array {shown(name)} holds pickled Python objects, which are never loaded: pass each "
+            "numeric array to numpy.savez separately, as in numpy.savez(path, **arrays)"
+        )
+    if dtype.name not in IN_FILES:
+        raise UpdateError(
+            f"array {shown(name)} has the unsupported dtype {shown(str(dtype))}: leave it out or "
+            "convert it; bfloat16 needs gradsharding.numpy.save_update"
+        )
+    if min(shape, default=0) < 0 or size != math.prod(shape) * dtype.itemsize:
+        raise ValueError(f"the size of {shown(name)} does not match its shape")
+    return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(archive, member, scratch))
+
+
+def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Return the shape, whether the order is Fortran's, and the dtype. Raises ValueError."""
+    if np.lib.format.read_magic(file) == (1, 0):
+        return np.lib.format.read_array_header_1_0(file)
+    return np.lib.format.read_array_header_2_0(file)
+
+
+def _chunks(
+    archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path
+) -> Iterator[memoryview]:
+    with archive.open(member) as file:
+        shape, is_fortran, dtype = _read_header(file)
+        if not is_fortran or not math.prod(shape):
+            while block := file.read(_CHUNK_BYTES):
+                yield _bytes_of(np.frombuffer(block, dtype))
+            return
+        # Reordering needs random access, which a compressed member does not offer.
+        with tempfile.TemporaryFile(dir=scratch) as copy:
+            shutil.copyfileobj(file, copy)
+            copy.flush()
+            array = np.memmap(copy, dtype, "r", shape=shape, order="F")
+            step = _CHUNK_BYTES // dtype.itemsize
+            for start in range(0, array.size, step):
+                yield _bytes_of(array.flat[start : start + step])
+
+
+def _bytes_of(flat: NDArray[Any]) -> memoryview:
+    return safetensors_layout(flat).view(np.uint8).data

@@ -1,0 +1,148 @@
+"""Convert ``.npz`` archives, and reject what cannot be converted. Needs no PyTorch."""
+
+import importlib.util
+import io
+import tempfile
+import tracemalloc
+import uuid
+import zipfile
+from datetime import timedelta
+
+import numpy as np
+import pytest
+import safetensors.numpy
+
+from gradsharding.client import UrlAccess, UrlSet, upload
+from gradsharding.client.conversion import converted, converted_key, needs_conversion
+from gradsharding.client.issuing import Issuer, UrlRequest
+from gradsharding.errors import UpdateError
+
+VALUES = np.arange(24).reshape(2, 3, 4)
+ARRAYS = {
+    "plain": VALUES.astype(np.float32),
+    "fortran": np.asfortranarray(VALUES, np.float16),
+    "big": VALUES.astype(">f8"),
+    "big/fortran": np.asfortranarray(VALUES, ">i4"),
+    "scalar": np.array(7),
+    "empty": np.zeros((0, 3), order="F"),
+    "mask": VALUES > 5,
+}
+
+
+@pytest.fixture(autouse=True)
+def scratch(tmp_path, monkeypatch):
+    """Check that every test leaves no temporary file."""
+    folder = tmp_path / "scratch"
+    folder.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    yield
+    assert list(folder.iterdir()) == []
+
+
+def npz(**arrays):
+    file = io.BytesIO()
+    np.savez(file, **arrays)
+    return file.getvalue()
+
+
+def zipped(name, body):
+    file = io.BytesIO()
+    with zipfile.ZipFile(file, "w") as archive:
+        archive.writestr(name, body)
+    return file.getvalue()
+
+
+def test_npz_keeps_values_in_every_layout(tmp_path):
+    results = []
+    for save, order in ((np.savez, 1), (np.savez_compressed, -1)):
+        save(tmp_path / "a.npz", **dict(list(ARRAYS.items())[::order]))
+        with converted(tmp_path / "a.npz", 5) as (path, warnings):
+            results.append(path.read_bytes())
+        assert not warnings
+    assert results[0] == results[1]
+    loaded = safetensors.numpy.load(results[0])
+    assert loaded.keys() == ARRAYS.keys()
+    for name, array in ARRAYS.items():
+        expected = array.astype(array.dtype.newbyteorder("<"))
+        np.testing.assert_array_equal(loaded[name], expected, strict=True)
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_npz_is_converted_in_bounded_memory(tmp_path, order):
+    array = np.arange(6 << 20, dtype=np.float64).reshape(2, -1, order=order)
+    np.savez(tmp_path / "a.npz", w=array)
+    tracemalloc.start()
+    try:
+        with converted(tmp_path / "a.npz", 1) as (path, _):
+            peak = tracemalloc.get_traced_memory()[1]
+            assert np.array_equal(safetensors.numpy.load_file(path)["w"], array)
+    finally:
+        tracemalloc.stop()
+    assert peak < array.nbytes / 2
+
+
+VALID = npz(w=np.ones(100))
+UNUSED_STORE = UrlAccess(UrlSet("a", 0, None, None, (), ()), "none")
+WITHOUT_TORCH = pytest.mark.skipif(bool(importlib.util.find_spec("torch")), reason="has PyTorch")
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "pattern"),
+    [
+        ("a.npz", npz(w=np.array([{}], object)), "'w'.*pickled"),
+        ("a.npz", npz(w=np.ones(2), note=np.array("text")), "'note'.*U4"),
+        ("a.npz", npz(), "no data"),
+        ("a.npz", VALID[:-30], "a.npz is not a valid"),
+        ("a.npz", VALID.replace(b"\xf0\x3f", b"\xf0\x40", 1), "CRC"),
+        ("a.npz", VALID.replace(b"(100,)", b"(900,)"), "a.npz is not a valid"),
+        ("a.npz", zipped("notes.txt", b""), "notes.txt"),
+        ("a.pt", b"", "not a PyTorch checkpoint"),
+        ("a.bin", b"version https://git-lfs.github.com/spec/v1", "git lfs pull"),
+        ("a.pt", zipped("a/constants.pkl", b""), "TorchScript"),
+        ("a.ckpt", bytes(40), "TensorFlow"),
+        ("a.ckpt-7.index", b"", "TensorFlow"),
+        ("a.ckpt.data-00000-of-00001", b"", "TensorFlow"),
+        pytest.param("a.PTH", zipped("a/data.pkl", b""), "torch>=2.6", marks=WITHOUT_TORCH),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_invalid_file_is_rejected(tmp_path, name, body, pattern):
+    (tmp_path / name).write_bytes(body)
+    with pytest.raises(UpdateError, match=pattern):
+        upload(tmp_path / name, UNUSED_STORE, "a.safetensors", num_examples=1)
+
+
+def test_safetensors_under_another_name_is_not_converted(tmp_path):
+    safetensors.numpy.save_file({"w": np.ones(2)}, tmp_path / "a.bin")
+    assert not needs_conversion(tmp_path / "a.bin")
+
+
+def test_converted_key_ends_with_safetensors():
+    keys = ("u/a", "u/a.pt", "u/a.CKPT", "u/a.pth.tar", "u/a.safetensors")
+    assert {converted_key(key) for key in keys} == {"u/a.safetensors"}
+    with pytest.raises(UpdateError, match=r"u/a\.npy"):
+        converted_key("u/a.npy")
+
+
+@pytest.mark.parametrize("has_credentials", [True, False])
+def test_converted_upload_resumes_and_is_idempotent(embedded, tmp_path, has_credentials):
+    bucket, store = embedded
+    prefix, values = f"{uuid.uuid4().hex}/", np.arange(5 << 20, dtype=np.float32)
+    if not has_credentials:
+        request = UrlRequest([(None, store.bucket, prefix)], [], up_to=32 << 20)
+        store = UrlAccess(Issuer(store, timedelta(hours=1)).issue("a", request), store.bucket)
+    np.savez(tmp_path / "a.npz", w=values)
+
+    def send(**options):
+        key = f"{prefix}a.npz"
+        return upload(tmp_path / "a.npz", store, key, num_examples=3, parallel=1, **options)
+
+    def interrupt(*_):
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        send(progress=interrupt)
+    done = send()
+    assert (done.key, done.bytes_sent < done.bytes) == (f"{prefix}a.safetensors", True)
+    assert np.array_equal(safetensors.numpy.load(bucket.get(done.key))["w"], values)
+    assert send().bytes_sent == 0

@@ -1,0 +1,158 @@
+"""Cases for ``test_torch_conversion.py``. Usage: ``python torch_conversion_cases.py DIR ENDPOINT``."""
+
+import json
+import os
+import re
+import sys
+import uuid
+import warnings
+from pathlib import Path
+
+import safetensors.torch
+import torch
+
+from gradsharding.client import Store, upload
+from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.torch import save_update
+
+STORE = Store(
+    sys.argv[2], "conversion", os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
+)
+MODEL = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.BatchNorm1d(4))
+STATE = MODEL.state_dict()
+
+
+def send(path):
+    """Upload twice, and return the stored bytes and the warnings."""
+    key = f"{uuid.uuid4().hex}/{path.name}"
+    with warnings.catch_warnings(record=True) as issued:
+        warnings.simplefilter("always")
+        done = upload(path, STORE, key, num_examples=7)
+    assert [one.message for one in issued if one.category is ModelWarning] == list(done.warnings)
+    assert upload(path, STORE, key, num_examples=7).bytes_sent == 0
+    assert done.key.endswith(f"/{path.name.partition('.')[0]}.safetensors"), done.key
+    return STORE.ask("read", "GET", done.key).body, done.warnings
+
+
+def assert_state(body, state=STATE):
+    torch.testing.assert_close(safetensors.torch.load(body), dict(state), rtol=0, atol=0)
+
+
+def assert_rejected(path, pattern):
+    message = None
+    try:
+        send(path)
+    except UpdateError as error:
+        message = str(error)
+    assert re.search(pattern, message or ""), message
+
+
+def saved(value, path, **options):
+    torch.save(value, path, **options)
+    return path
+
+
+def case_every_suffix_equals_save_update(folder):
+    expected = save_update(STATE, folder / "a.safetensors", num_examples=7).read_bytes()
+    for suffix in (".pt", ".pth", ".bin", ".ckpt", ".pth.tar"):
+        assert send(saved(STATE, folder / f"a{suffix}")) == (expected, ())
+    assert_state(expected)
+
+
+def case_legacy_format(folder):
+    assert_state(send(saved(STATE, folder / "a.pt", _use_new_zipfile_serialization=False))[0])
+
+
+def case_views_and_bfloat16(folder):
+    whole = torch.arange(12.0).reshape(3, 4)
+    state = {"transposed": whole.T, "slice": whole[1, ::2], "narrow": whole.bfloat16()}
+    assert_state(send(saved(state, folder / "a.pt"))[0], state)
+
+
+def case_bare_tensor(folder):
+    assert_state(send(saved(torch.ones(2), folder / "a.pt"))[0], {"array": torch.ones(2)})
+
+
+def case_nested_weights(folder):
+    for name in ("state_dict", "model_state_dict", "model"):
+        nested = {name: STATE, "epoch": 3, "loss": torch.tensor(0.5)}
+        body, (warning,) = send(saved(nested, folder / "a.pt"))
+        assert_state(body)
+        assert (warning.code, "loss" in warning.message) == ("TensorsLeftOut", True)
+        assert "exclude" not in warning.message
+
+
+def case_lightning_checkpoint(folder):
+    nested = {
+        "pytorch-lightning_version": "2.5.0",
+        "state_dict": STATE,
+        "optimizer_states": [{"state": {0: {"exp_avg": torch.ones(4, 3)}}, "param_groups": []}],
+        "callbacks": {"ModelCheckpoint": {"best_model_score": torch.tensor(0.1)}},
+        "hyper_parameters": {"lr": 0.1},
+    }
+    body, (warning,) = send(saved(nested, folder / "last.ckpt"))
+    assert_state(body)
+    assert "optimizer_states" in warning.message
+
+
+def case_adapter_folder_carries_its_config(folder):
+    saved(STATE, folder / "adapter_model.bin")
+    saved(MODEL, folder / "training_args.bin")
+    (folder / "adapter_config.json").write_text('{"peft_type": "LORA", "lora_alpha": 32}')
+    body, found = send(folder)
+    assert_state(body)
+    metadata = json.loads(body[8 : 8 + int.from_bytes(body[:8], "little")])["__metadata__"]
+    assert (json.loads(metadata["gradsharding.config"])["lora_alpha"], found) == (32, ())
+
+
+def case_sharded_folder(folder):
+    files = {name: f"pytorch_model-0000{int(name[0]) + 1}-of-00002.bin" for name in STATE}
+    for file in set(files.values()):
+        saved({name: STATE[name] for name in STATE if files[name] == file}, folder / file)
+    (folder / "pytorch_model.bin.index.json").write_text(json.dumps({"weight_map": files}))
+    body, found = send(folder)
+    assert_state(body)
+    assert found == ()
+    assert_rejected(folder / files["0.bias"], "one of several files")
+    saved({"0.weight": STATE["0.weight"]}, folder / files["0.bias"])
+    assert_rejected(folder, "disagree.*'0.bias'")
+    (folder / files["0.bias"]).unlink()
+    assert_rejected(folder, "00001-of-00002.bin.*missing")
+
+
+def case_pickled_objects_are_not_loaded(folder):
+    class CreatesFolder:
+        def __reduce__(self):
+            return os.mkdir, (str(folder / "created"),)
+
+    assert_rejected(saved(MODEL, folder / "a.pt"), "Sequential.*state_dict")
+    for is_zip in (True, False):
+        path = saved({"w": CreatesFolder()}, folder / "a.pt", _use_new_zipfile_serialization=is_zip)
+        assert_rejected(path, "pickled Python object")
+    assert not (folder / "created").exists()
+
+
+def case_invalid_checkpoints(folder):
+    assert_rejected(saved([torch.ones(2)], folder / "a.pt"), "list")
+    assert_rejected(saved({"teacher": STATE, "student": STATE}, folder / "a.pt"), "teacher")
+    assert_rejected(saved({"epoch": 3}, folder / "a.pt"), "no tensors")
+    path = saved(STATE, folder / "a.pt")
+    path.write_bytes(path.read_bytes()[:-100])
+    assert_rejected(path, "truncated")
+
+
+def case_old_torch_loads_nothing(folder):
+    path, version = saved(STATE, folder / "a.pt"), torch.__version__
+    torch.__version__ = "2.5.1+cu121"
+    assert_rejected(path, r"2\.5\.1.*torch>=2\.6")
+    torch.__version__ = "2.10.0a0"
+    assert_state(send(path)[0])
+    torch.__version__ = version
+
+
+if __name__ == "__main__":
+    cases = {name: case for name, case in globals().items() if name.startswith("case_")}
+    for name, case in cases.items():
+        (Path(sys.argv[1]) / name).mkdir()
+        case(Path(sys.argv[1]) / name)
+    print(json.dumps(list(cases)))
