@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-import platform
+import socket
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import ModelWarning
@@ -29,7 +29,9 @@ def origin_of(source: Path, key: str) -> str | None:
     name = os.path.basename(path)  # noqa: PTH119
     if key.rstrip("/").rpartition("/")[2].partition(".")[0] != name.partition(".")[0]:
         return None
-    return hashlib.sha256(os.fsencode(f"{platform.node()}\0{source.resolve()}")).hexdigest()[:16]
+    return hashlib.sha256(os.fsencode(f"{socket.gethostname()}\0{source.resolve()}")).hexdigest()[
+        :16
+    ]
 
 
 def has_other_origin(stored: Response | None, origin: str | None) -> bool:

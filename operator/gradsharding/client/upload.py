@@ -142,7 +142,8 @@ def upload(
         if config or (is_folder and metadata and not store.can_sign):
             # In the header, the weight needs no signature and does not prevent resuming.
             weight = {NUM_EXAMPLES: str(num_examples)} if metadata else {}
-            unmarked, content = (content, metadata), with_metadata(content, header, config | weight)
+            unmarked = content, metadata
+            content = with_metadata(content, header, config | weight)
             header, metadata = check_update(content, key, num_examples, weighted=weighted)
         inspect(header)
         done = send(
