@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 from yaml.constructor import ConstructorError
+from yaml.scanner import ScannerError
 
 from gradsharding.api.fields import shown
 from gradsharding.errors import ResourceError
@@ -70,8 +71,10 @@ class YamlFile:
             problem = error.problem or error.context or "invalid YAML"
             if re.search(r"\bSecret(List)?\b", self._text) and type(error) is not ConstructorError:
                 problem = _without_text(problem)
-            position = _position(error.problem_mark or error.context_mark)
-            raise ResourceError(f"{self._where}{position}: {problem}") from None
+            mark = error.problem_mark or error.context_mark
+            if mark is not None and isinstance(error, ScannerError):
+                problem = _pasted_character(self._text, mark.index) or problem
+            raise ResourceError(f"{self._where}{_position(mark)}: {problem}") from None
 
 
 def field_of(mapping: object, name: str) -> object:
@@ -96,6 +99,18 @@ def position_of(node: object) -> str:
 
 def _position(mark: Any) -> str:
     return f", line {mark.line + 1}, column {mark.column + 1}" if mark else ""
+
+
+def _pasted_character(text: str, index: int) -> str | None:
+    """Explain a syntax error that an editor or a copied web page caused, or return None."""
+    if text.startswith("\t", index):
+        return "found character TAB: use spaces"
+    if text.startswith("```", index):
+        return "found a Markdown code fence: remove that line"
+    if ":\xa0" in text[:index]:
+        line = text.count("\n", 0, text.index(":\xa0")) + 1
+        return f"a no-break space (U+00A0) follows the colon in line {line}: use a plain space"
+    return None
 
 
 def _without_text(problem: str) -> str:

@@ -28,6 +28,9 @@ class FileSecrets:
     def __contains__(self, name: object) -> bool:
         return name in self._secrets
 
+    def __len__(self) -> int:
+        return len(self._secrets)
+
     def get(self, name: str | None, key: str) -> str | None:
         """Return a value, or None if the Secret or key does not exist. Raises ResourceError."""
         value = self._secrets.get(name or "", {}).get(key)

@@ -88,8 +88,14 @@ def credentials(profile: str | None, spec: RoundSpec | None = None) -> Provider:
         is_missing = error.code == "NoCredentials" and not (
             profile or os.environ.get("AWS_PROFILE")
         )
-        if spec is None or name is None or name not in spec.secrets or not is_missing:
+        if spec is None or not spec.secrets or not is_missing:
             raise
+        if name is None or name not in spec.secrets:
+            raise StoreRefused(
+                f"{error} To use a Secret in the resource file, set store.credentialsSecretName "
+                "to its name.",
+                error.code,
+            ) from None
     access, secret = (spec.secrets.require(name, key) for key in ("accessKey", "secretKey"))
     return static(access, secret, spec.secrets.get(name, "sessionToken"))
 

@@ -115,6 +115,21 @@ def test_syntax_error_does_not_quote_secret(value):
     assert not set("Z@^%") & set(str(raised.value))
 
 
+@pytest.mark.parametrize(
+    ("text", "keyword"),
+    [("kind: Secret\n\ta: b", "TAB"), ("```yaml\n", "Markdown"), ("a:\xa0b\nc: d", "U.00A0")],
+)
+def test_pasted_character_is_named(text, keyword):
+    with pytest.raises(ResourceError, match=keyword):
+        load_round(text, "round.yaml")
+
+
+@pytest.mark.usefixtures("no_credentials")
+def test_unnamed_secret_is_pointed_out():
+    with pytest.raises(StoreRefused, match="credentialsSecretName"):
+        credentials(None, load(secret(), manifest()))
+
+
 @pytest.mark.usefixtures("no_credentials")
 @pytest.mark.parametrize("section", ["data", "stringData"])
 def test_secret_supplies_missing_credentials(section, monkeypatch):
@@ -132,14 +147,8 @@ def test_secret_supplies_missing_credentials(section, monkeypatch):
 
 
 @pytest.mark.usefixtures("no_credentials")
-@pytest.mark.parametrize(
-    "documents",
-    [
-        [secret(), manifest()],
-        [secret(namespace="a"), ROUND | {"metadata": {"name": "test", "namespace": "b"}}],
-    ],
-)
-def test_unrelated_secret_is_not_used(documents):
+def test_secret_of_another_namespace_is_not_used():
+    documents = secret(namespace="a"), ROUND | {"metadata": {"name": "test", "namespace": "b"}}
     with pytest.raises(StoreRefused) as raised:
         credentials(None, load(*documents))
     assert raised.value.code == "NoCredentials"
