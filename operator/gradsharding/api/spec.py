@@ -338,7 +338,9 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        value = getattr(section, row.name) if row.name != "secrets" else None
+        if row.name == "secrets":
+            continue
+        value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name
             document.update(value)
         elif value is not None and (value != () or row.name == "buffers"):  # [] is not unset
