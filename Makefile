@@ -34,7 +34,7 @@ docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .ve
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
 
 torch: .venv/ready .venv-torch/ready  ## Test gradsharding.torch with PyTorch (installs several gigabytes once)
-	$(BIN)/pytest tests/unit/client/test_torch.py $(ARGS)
+	$(BIN)/pytest tests/unit/client/test_torch.py tests/unit/client/test_torch_conversion.py $(ARGS)
 
 jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 	$(BIN)/pytest tests/unit/client/test_jax.py $(ARGS)
