@@ -90,8 +90,9 @@ def _secrets(objects: Sequence[object], namespace: str) -> FileSecrets:
 
 
 def _describe(objects: Sequence[object]) -> str:
-    named = (shown(f"{_text(one, 'kind')}/{_metadata(one, 'name')}") for one in objects[:3])
-    return ", ".join(named) + (", …" if len(objects) > 3 else "")
+    names = (f"{_text(one, 'kind')}/{_metadata(one, 'name')}" for one in objects[:3])
+    more = ", …" if len(objects) > 3 else ""
+    return ", ".join(shown(name.removesuffix("/")) for name in names) + more
 
 
 def _metadata(one: object, name: str) -> str:

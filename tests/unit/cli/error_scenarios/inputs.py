@@ -60,7 +60,7 @@ MANIFESTS = [
              "Wrong path", "Correct it"),
     Scenario("invalid-yaml", file_with("spec: ["), *MANIFEST, "line 1, column 8",
              "Invalid YAML", "Check brackets, quotes and indentation"),
-    Scenario("wrong-kind", file_with("kind: Deployment\napiVersion: apps/v1\n"), *MANIFEST, "apps/v1",
+    Scenario("wrong-kind", file_with("kind: Deployment\napiVersion: apps/v1\n"), *MANIFEST, "Deployment",
              "Another kind of resource", "Pass a round or series"),
     Scenario("unknown-field", round_with(updates_minCuont=3), *MANIFEST, "spec.updates.minCuont",
              "Misspelled field", "Rename it"),
