@@ -24,3 +24,11 @@ def writable_directory(text: str) -> str:
     if not Path(text).is_dir() or not os.access(text, os.W_OK):
         raise ArgumentTypeError(f"{text} is not a writable directory: create it or choose another")
     return text
+
+
+def writable_file(text: str) -> Path:
+    """Validate the path of a result file."""
+    file = Path(text)
+    if file.is_dir() or not file.parent.is_dir() or not os.access(file.parent, os.W_OK):
+        raise ArgumentTypeError(f"expected a file in a writable directory, got {text}")
+    return file

@@ -150,8 +150,9 @@ def paper_models() -> dict[str, Layout]:
 
 
 def uniform(mebibytes: int) -> Layout:
-    """Return a model made of 16 MiB layers."""
-    layers = tuple((f"layer{n}", (2048, 2048)) for n in range(mebibytes // 16))
+    """Return a model made of 16 MiB layers. The last one holds the remainder."""
+    sizes = (min(16, mebibytes - start) for start in range(0, mebibytes, 16))
+    layers = tuple((f"layer{n}", (128 * size, 2048)) for n, size in enumerate(sizes))
     return Layout(f"{mebibytes} MiB", layers)
 
 

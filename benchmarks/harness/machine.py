@@ -26,8 +26,13 @@ def environment() -> dict[str, str]:
                 *(f"{package} {version(package)}" for package in packages),
             ]
         ),
-        "command": " ".join(["python", f"benchmarks/{Path(sys.argv[0]).name}", *sys.argv[1:]]),
+        "command": command(),
     }
+
+
+def command() -> str:
+    """Return this script's command line, as run from the repository root."""
+    return " ".join(["python", f"benchmarks/{Path(sys.argv[0]).name}", *sys.argv[1:]])
 
 
 def machine() -> str:

@@ -23,6 +23,7 @@ PAPER_RESULTS = DIRECTORY / "paper.json"
 GROWTH_RESULTS = DIRECTORY / "growth.json"
 CLUSTER_RESULTS = DIRECTORY / "cluster.json"
 TRAINING_RESULTS = DIRECTORY / "training.json"
+MICRO_RESULTS = DIRECTORY / "micro"
 
 # Values of ``Trial.experiment``.
 SPEED, MEMORY_CAP, COST, SWEEP_SHARDS, EQUAL_SIZE = "speed", "ceiling", "cost", "sweep", "alike"

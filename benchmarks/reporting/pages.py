@@ -12,6 +12,7 @@ from harness.results import (
     COST,
     GROUPED,
     GROWTH_RESULTS,
+    MICRO_RESULTS,
     PAPER_RESULTS,
     RESULTS,
     SPEED,
@@ -76,6 +77,7 @@ def context() -> dict[str, Any]:
         "growth": read_json(GROWTH_RESULTS),
         "cluster": read_json(CLUSTER_RESULTS),
         "training": read_json(TRAINING_RESULTS),
+        "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "method_costs": estimates.method_costs(),
         "paper_model": paper_model.summarize(),
     }

@@ -1,1 +1,1 @@
-"""Benchmarks of single components. They print their results."""
+"""Benchmarks of single components."""

@@ -7,7 +7,10 @@ from typing import NamedTuple
 
 
 class Figure(NamedTuple):
-    """One measured value. ``detail`` describes the setup, and ``target`` is None for a reference value."""
+    """One measured value. ``detail`` describes the setup, and ``target`` is None for a reference value.
+
+    A published figure has the ``key`` by which the template finds it, and the ``numbers`` behind its value.
+    """
 
     what: str
     value: float
@@ -15,6 +18,8 @@ class Figure(NamedTuple):
     target: float | None
     at_most: bool
     detail: str
+    key: str = ""
+    numbers: dict[str, float] | None = None
 
     @property
     def passed(self) -> bool | None:
@@ -41,8 +46,14 @@ def markdown(environment: dict[str, str], figures: list[Figure]) -> str:
 
 def as_json(environment: dict[str, str], figures: list[Figure]) -> str:
     """Format one object with the keys ``surroundings`` and ``figures``."""
-    rows = [{**figure._asdict(), "passed": figure.passed} for figure in figures]
+    printed = ("what", "value", "unit", "target", "at_most", "detail", "passed")
+    rows = [{name: getattr(figure, name) for name in printed} for figure in figures]
     return json.dumps({"surroundings": environment, "figures": rows}, indent=2, ensure_ascii=False)
+
+
+def as_results(figures: list[Figure]) -> dict[str, dict[str, float]]:
+    """Return the figures in their stored format."""
+    return {one.key or one.what: {"value": one.value, **(one.numbers or {})} for one in figures}
 
 
 def _number(value: float, unit: str) -> str:

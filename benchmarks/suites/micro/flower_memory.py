@@ -13,6 +13,7 @@ import os
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from harness.arguments import parser_for, positive
@@ -20,6 +21,7 @@ from harness.backend import ROOT
 
 from gradsharding.formats.serialize import to_safetensors
 from gradsharding.store.embedded import EmbeddedStore
+from suites.micro.recording import add_output_option, record, save
 
 MODES = ("nothing", "plain", "stored", "key")
 LAYERS = 8
@@ -46,20 +48,28 @@ def measure(store: EmbeddedStore, mode: str, mib: int) -> dict[str, int]:
         return dict(json.loads(results.read_text()))
 
 
-def main() -> None:
-    """Print one line per mode."""
-    parser = parser_for(__doc__)
-    parser.add_argument("--mib", type=positive, default=64, help="model size in MiB (default: 64)")
-    parser.add_argument("--repeats", type=positive, default=3, help="repetitions (default: 3)")
-    given = parser.parse_args()
+def run(mib: int, repeats: int, modes: tuple[str, ...] = MODES) -> dict[str, Any]:
+    """Print one line per mode, and return the run with each mode's peaks in MiB."""
+    peaks = {}
     with (
         tempfile.TemporaryDirectory() as folder,
         EmbeddedStore.start(Path(folder)) as store,
     ):
         bucket = store.create_bucket("flower-memory")
-        layers = {str(i): np.ones((given.mib << 18) // LAYERS, np.float32) for i in range(LAYERS)}
+        layers = {str(i): np.ones((mib << 18) // LAYERS, np.float32) for i in range(LAYERS)}
         bucket.put("initial.safetensors", to_safetensors(layers, 1))
-        for mode in MODES:
-            runs = [measure(store, mode, given.mib) for _ in range(given.repeats)]
-            peaks = [round(run["server"] / 2**20) for run in runs]
-            print(f"{mode:8} peak MiB: {peaks}", flush=True)
+        for mode in modes:
+            runs = [measure(store, mode, mib) for _ in range(repeats)]
+            peaks[mode] = [round(one["server"] / 2**20) for one in runs]
+            print(f"{mode:8} peak MiB: {peaks[mode]}", flush=True)
+    return record(peaks, mib=mib, repeats=repeats)
+
+
+def main() -> None:
+    """Measure every mode and save the results."""
+    parser = parser_for(__doc__)
+    parser.add_argument("--mib", type=positive, default=64, help="model size in MiB (default: 64)")
+    parser.add_argument("--repeats", type=positive, default=3, help="repetitions (default: 3)")
+    add_output_option(parser)
+    options = parser.parse_args()
+    save("flower_server", run(options.mib, options.repeats), options.output)

@@ -19,6 +19,7 @@ from harness.arguments import parser_for, positive
 from gradsharding.rounds import header_worker
 from gradsharding.rounds.collect import Collector
 from gradsharding.store import ObjectInfo
+from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -89,6 +90,7 @@ def main() -> None:
     parser.add_argument(
         "--hostile", action="store_true", help="add a 16 MiB header that takes seconds to reject"
     )
+    add_output_option(parser)
     options = parser.parse_args()
     updates = Updates(options.clients, options.tensors, options.layouts, options.hostile)
     collector = Collector(updates, "", "NumExamples")  # type: ignore[arg-type]
@@ -126,4 +128,15 @@ def main() -> None:
     )
     started = cpu_seconds()
     collector.collect()
-    print(f"second collection: CPU {cpu_seconds() - started:.3f} s")
+    second = cpu_seconds() - started
+    print(f"second collection: CPU {second:.3f} s")
+    results = {
+        "cpu_seconds": cpu,
+        "seconds": wall,
+        "latency_ms": {"median": median, "p99": p99, "longest": longest},
+        "second_cpu_seconds": second,
+    }
+    workload = {
+        name: getattr(options, name) for name in ("clients", "tensors", "layouts", "hostile")
+    }
+    save("headers", record(results, **workload), options.output)

@@ -15,7 +15,7 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from baselines.catalog import SHARDS
 from harness import layouts, measured_store
@@ -25,8 +25,12 @@ from harness.machine import environment
 from harness.updates import URL_LIFETIME, Workload, read_flat
 from reporting.formatting import spread
 
+from suites.micro.recording import add_output_option, record, save
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from gradsharding.store.s3 import S3Bucket
 
 
 class Timing(NamedTuple):
@@ -60,6 +64,39 @@ def row(layout: str, what: str, found: Sequence[Timing], single: Sequence[Timing
     return f"| {layout} | {what} | {seconds} | {joining:.2f} | {ratio:.2f} |"
 
 
+def run(
+    bucket: S3Bucket, models: Sequence[layouts.Layout], shards: int, turns: int
+) -> dict[str, Any]:
+    """Print one row per model and mode, and return the run with their seconds."""
+    results: dict[str, dict[str, dict[str, float]]] = {}
+    for layout in models:
+        work = Workload(layout, 1, layout.name)
+        work.upload_whole(bucket)
+        work.upload_shards(bucket, shards)
+        whole, pieces = (
+            [bucket.presign_get(key, None, URL_LIFETIME) for key in keys]
+            for keys in (work.whole_keys(), [key for (key,) in work.shard_keys(shards)])
+        )
+        modes = {
+            "one object": (whole, 1),
+            f"{shards} objects, sequentially": (pieces, 1),
+            f"{shards} objects, concurrently": (pieces, shards),
+        }
+        timings = [{name: join(*mode) for name, mode in modes.items()} for _ in range(turns)]
+        single = [turn["one object"] for turn in timings]
+        about = f"{layout.name}, {layout.mebibytes} MiB"
+        for name in modes:
+            found = [turn[name] for turn in timings]
+            print(row(about, name, found, single), flush=True)
+            seconds = [one.seconds for one in found]
+            results.setdefault(about, {})[name] = {
+                "median": statistics.median(seconds),
+                "min": min(seconds),
+                "max": max(seconds),
+            }
+    return record(results, shards=shards, turns=turns)
+
+
 def main() -> int:
     """Print one row per model and mode."""
     parser = parser_for(__doc__)
@@ -67,6 +104,7 @@ def main() -> int:
         "--shards", type=positive, default=SHARDS, help=f"number of shards (default: {SHARDS})"
     )
     parser.add_argument("--turns", type=positive, default=5, help="repetitions (default: 5)")
+    add_output_option(parser)
     options = parser.parse_args()
     print("\n".join(f"* {key}: {value}" for key, value in environment().items()))
     print("\n| model | download | total seconds | joining seconds | ÷ one object |")
@@ -76,27 +114,6 @@ def main() -> int:
         measured_store.running(Path(folder)) as store,
     ):
         bucket = store.server.create_bucket(BUCKET)
-        for layout in (layouts.resnet18(), layouts.vgg16()):
-            work = Workload(layout, 1, layout.name)
-            work.upload_whole(bucket)
-            work.upload_shards(bucket, options.shards)
-            whole, pieces = (
-                [bucket.presign_get(key, None, URL_LIFETIME) for key in keys]
-                for keys in (
-                    work.whole_keys(),
-                    [key for (key,) in work.shard_keys(options.shards)],
-                )
-            )
-            modes = {
-                "one object": (whole, 1),
-                f"{options.shards} objects, sequentially": (pieces, 1),
-                f"{options.shards} objects, concurrently": (pieces, options.shards),
-            }
-            turns = [
-                {name: join(*mode) for name, mode in modes.items()} for _ in range(options.turns)
-            ]
-            single = [turn["one object"] for turn in turns]
-            for name in modes:
-                about = f"{layout.name}, {layout.mebibytes} MiB"
-                print(row(about, name, [turn[name] for turn in turns], single), flush=True)
+        measured = run(bucket, (layouts.resnet18(), layouts.vgg16()), options.shards, options.turns)
+    save("join", measured, options.output)
     return 0

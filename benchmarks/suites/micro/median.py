@@ -26,6 +26,8 @@ from harness.backend import interpreters, local_backend, total_peak_bytes
 from harness.machine import environment
 from harness.updates import Workload, download
 
+from suites.micro.recording import add_output_option, record, save
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -67,6 +69,7 @@ def main() -> int:
     parser.add_argument(
         "--folder", type=writable_directory, metavar="DIR", help="data directory of the store"
     )
+    add_output_option(parser)
     options = parser.parse_args()
     if "flower" not in interpreters():
         raise SystemExit("Flower is not installed. Run `make flower` first.")
@@ -77,7 +80,7 @@ def main() -> int:
         ("Flower 1.42", Server(FLOWER), options.flower_mib or memory * 3 // 4),
     )
     about = environment()
-    rows = []
+    rows, results = [], []
     with (
         tempfile.TemporaryDirectory(prefix="gradsharding-", dir=options.folder) as folder,
         local_backend(Path(folder)) as backend,
@@ -88,14 +91,20 @@ def main() -> int:
             load, started = os.getloadavg()[0], time.monotonic()
             outcome = system.run(backend, work, memory_mib)
             seconds = time.monotonic() - started - outcome.uncounted_seconds
-            differs = "" if outcome.oom else f"{error(work, download(bucket, outcome.outputs)):.1e}"
-            end = "out of memory" if outcome.oom else f"{seconds:.1f}"
-            held = "" if outcome.oom else f"{total_peak_bytes(outcome.calls) / 1e6:,.0f}"
-            rows.append(f"| {name} | {memory_mib:,} | {end} | {held} | {differs} | {load:.1f} |")
+            result = {"system": name, "cap_mib": memory_mib, "oom": outcome.oom, "load": load}
+            cells = "out of memory |  | "
+            if not outcome.oom:
+                differs = error(work, download(bucket, outcome.outputs))
+                held = total_peak_bytes(outcome.calls) / 1e6
+                result |= {"seconds": seconds, "total_mb": held, "error": differs}
+                cells = f"{seconds:.1f} | {held:,.0f} | {differs:.1e}"
+            results.append(result)
+            rows.append(f"| {name} | {memory_mib:,} | {cells} | {load:.1f} |")
             sys.stderr.write(rows[-1] + "\n")
     print("\n".join(f"* {key}: {value}" for key, value in about.items()))
     print(f"\n{options.clients} updates of {options.mib} MiB\n")
     print("| | cap, MiB | seconds | total MB | largest error | load before |")
     print("|---|---|---|---|---|---|")
     print("\n".join(rows))
+    save("median", record(results, clients=options.clients, mib=options.mib), options.output)
     return 0

@@ -23,6 +23,7 @@ from gradsharding_reducer.methods.base import AggregationMethod, FoldMemory, Seg
 from gradsharding_reducer.methods.clipping import Clipped
 from gradsharding_reducer.methods.measurements import MEASUREMENTS, Measurement
 from gradsharding_reducer.task import Noise
+from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -123,11 +124,13 @@ def main() -> None:
     )
     parser.add_argument("--repeats", type=positive, default=7, help="repetitions (default: 7)")
     parser.add_argument("--only", action="append", metavar="NAME", help="method to run; repeatable")
+    add_output_option(parser)
     options = parser.parse_args()
     found = contenders(options.sources)
     if unknown := set(options.only or ()) - set(found):
         parser.error(f"unknown method {', '.join(sorted(unknown))}; choose from {', '.join(found)}")
     mean = METHODS["FedAvg"]
+    results: dict[str, dict[str, dict[str, float]]] = {}
     print(
         f"| method | dtype ({options.sources} updates) | throughput ÷ FedAvg | range | MB/s | target | |"
     )
@@ -146,9 +149,12 @@ def main() -> None:
                 statistics.median(ratios),
                 statistics.median(measured for measured, _ in pairs),
             )
+            results.setdefault(name, {})[dtype] = {"ratio": ratio, "mb_per_second": speed / 1e6}
             target = TARGETS.get(name) if (dtype, options.sources) == ("F32", 20) else None
             verdict = "" if target is None else "PASS" if ratio >= target else "FAIL"
             print(
                 f"| `{name}` | {dtype} | {ratio:.2f} | {ratios[0]:.2f} … {ratios[-1]:.2f} | {speed / 1e6:.0f} | "
                 f"{'' if target is None else f'≥ {target:.2g}'} | {verdict} |"
             )
+    run = record(results, sources=options.sources, repeats=options.repeats, only=options.only)
+    save("methods", run, options.output)

@@ -25,6 +25,7 @@ from gradsharding.cli.ui.preview import preview
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.sdk.noise import VARIABLE
 from gradsharding_reducer.methods import METHODS
+from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from gradsharding.store.embedded import EmbeddedStore
@@ -124,8 +125,10 @@ def main() -> int:
     parser.add_argument(
         "--folder", type=writable_directory, metavar="DIR", help="data directory of the store"
     )
+    add_output_option(parser)
     options = parser.parse_args()
     work, uploaded, missed = Workload(layouts.uniform(options.mib), options.clients), "", 0
+    results = {}
     os.environ.setdefault(VARIABLE, "sixteen and more characters")
     print(f"{options.clients} updates of {options.mib} MiB, functions of {options.cap} MiB\n")
     print(
@@ -143,6 +146,10 @@ def main() -> int:
                 bucket, uploaded = store.server.create_bucket(BUCKET), dtype
                 work.upload_updates(bucket, dtype=dtype)
             found = peak(store.server, bucket, work, name, options.cap)
+            results[name] = {
+                "predicted_mb": found.predicted / 1e6,
+                "measured_mb": found.measured / 1e6,
+            }
             passed = abs(found.error) <= TOLERANCE
             missed += not passed
             print(
@@ -150,4 +157,6 @@ def main() -> int:
                 f"| ≤ {TOLERANCE:.0%} | {'PASS' if passed else 'FAIL'} |",
                 flush=True,
             )
+    workload = {name: getattr(options, name) for name in ("clients", "mib", "cap", "only")}
+    save("peaks", record(results, **workload), options.output)
     return min(missed, 1)

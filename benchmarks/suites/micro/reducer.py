@@ -26,7 +26,8 @@ from harness.reducer_runs import MIB, OUTPUT_HEADER, Invocation, ReducerRunner, 
 from gradsharding.planning import memory
 from gradsharding.planning.memory import Sizing
 from gradsharding.planning.sizes import choose
-from suites.micro.figures import Figure, as_json, markdown
+from suites.micro.figures import Figure, as_json, as_results, markdown
+from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -39,6 +40,8 @@ CLIENTS = 20
 DEEP = Sizing(part_bytes=8 * MIB, range_bytes=8 * MIB, prefetch=16)
 """One block per part, so that a part uploads while the whole next part is read."""
 CAP_MIB = 128
+PUBLISHED = ("rate", "paper", "tls")
+TLS_SECONDS = "{http:.2f} s → {https:.2f} s"
 
 
 class Scale(NamedTuple):
@@ -91,6 +94,12 @@ def rate(bench: Bench) -> Iterator[Figure]:
         0.85,
         False,
         f"{setup}; {mb(our.rate for our in ours)}, folding and writing included, against {mb(raw)}; {stages(ours)}",
+        "small_rate",
+        {
+            "updates": len(many),
+            "reducer": median_mb(our.rate for our in ours),
+            "reference": median_mb(raw),
+        },
     )
     yield Figure(
         "CPU seconds per GB read",
@@ -99,6 +108,7 @@ def rate(bench: Bench) -> Iterator[Figure]:
         0.55,
         True,
         f"{setup}; user and system time, interpreter start included",
+        "small_cpu",
     )
     setup = f"{len(objects)} x 128 MiB: one byte is written for {len(objects)} read"
     yield Figure(
@@ -108,6 +118,8 @@ def rate(bench: Bench) -> Iterator[Figure]:
         0.75,
         False,
         f"{setup}; {mb(our.rate for our in whole)}; {stages(whole)}",
+        "large_rate",
+        {"updates": len(objects), "reducer": median_mb(our.rate for our in whole)},
     )
     yield Figure(
         "with more output: CPU seconds per GB read",
@@ -116,6 +128,7 @@ def rate(bench: Bench) -> Iterator[Figure]:
         0.55,
         True,
         setup,
+        "large_cpu",
     )
 
 
@@ -212,6 +225,12 @@ def paper(bench: Bench) -> Iterator[Figure]:
         2,
         False,
         f"{setup}, K=4; {mb(our.rate for our in ours)} against {mb(their.rate for their in theirs)}",
+        "paper_rate",
+        {
+            "updates": len(updates),
+            "reducer": median_mb(our.rate for our in ours),
+            "reference": median_mb(their.rate for their in theirs),
+        },
     )
     yield Figure(
         "memory ÷ the paper's baseline",
@@ -220,6 +239,8 @@ def paper(bench: Bench) -> Iterator[Figure]:
         0.25,
         True,
         f"{setup}; {ours[0].rss_bytes / 1e6:.0f} MB against {theirs[0].rss_bytes / 1e6:.0f} MB",
+        "paper_memory",
+        {"reducer": ours[0].rss_bytes / 1e6, "reference": theirs[0].rss_bytes / 1e6},
     )
 
 
@@ -282,7 +303,9 @@ def tls(bench: Bench) -> Iterator[Figure]:
         "x",
         1.5,
         True,
-        f"{setup}; {medians(ours)}, from {min(ratios):.2f} to {max(ratios):.2f}",
+        f"{setup}; {TLS_SECONDS.format(**medians(ours))}, from {min(ratios):.2f} to {max(ratios):.2f}",
+        "tls",
+        {"updates": len(updates), **medians(ours)},
     )
     if raw:
         yield Figure(
@@ -291,14 +314,16 @@ def tls(bench: Bench) -> Iterator[Figure]:
             "x",
             None,
             True,
-            f"the same ranges, discarded; {medians(clients)}",
+            f"the same ranges, discarded; {TLS_SECONDS.format(**medians(clients))}",
+            "tls_reference",
+            medians(clients),
         )
 
 
-def medians(pairs: list[tuple[float, float]]) -> str:
-    """Format the median CPU seconds per GB for HTTP and HTTPS."""
+def medians(pairs: list[tuple[float, float]]) -> dict[str, float]:
+    """Return the median CPU seconds per GB for HTTP and HTTPS."""
     plain, over_tls = (statistics.median(column) for column in zip(*pairs, strict=True))
-    return f"{plain:.2f} s → {over_tls:.2f} s"
+    return {"http": plain, "https": over_tls}
 
 
 FIGURES: dict[str, Callable[[Bench], Iterator[Figure]]] = {
@@ -324,9 +349,14 @@ def repetitions(name: str, repeats: int) -> Iterator[int]:
         yield turn
 
 
+def median_mb(rates: Iterable[float]) -> float:
+    """Return the median in MB/s of rates given in bytes per second."""
+    return statistics.median(rates) / 1e6
+
+
 def mb(rates: Iterable[float]) -> str:
     """Format the median of rates given in bytes per second."""
-    return f"{statistics.median(rates) / 1e6:.0f} MB/s"
+    return f"{median_mb(rates):.0f} MB/s"
 
 
 def stages(invocations: list[Invocation]) -> str:
@@ -383,6 +413,7 @@ def main() -> int:
         type=Path,
         help="data directory of the store (default: a temporary one)",
     )
+    add_output_option(parser)
     options = parser.parse_args()
     scale = QUICK if options.quick else FULL
     location = environment()
@@ -400,4 +431,7 @@ def main() -> int:
             native, scale, options.connection * 1e6, options.only or FIGURES, Path(folder)
         )
     print((as_json if options.json else markdown)(location, figures))
+    covered = [name for name in PUBLISHED if name in (options.only or FIGURES)]
+    run = record(as_results(figures), quick=options.quick, published_parts=covered)
+    save("reducer", run, options.output)
     return int(any(figure.passed is False for figure in figures))

@@ -1,12 +1,16 @@
 """Make the benchmark packages importable, and share one store between the tests that need it."""
 
+import json
+import runpy
 import sys
 from pathlib import Path
 
 import pytest
 
+BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
+
 # Appended, so that launchers such as ``methods.py`` cannot shadow other modules.
-sys.path.append(str(Path(__file__).parents[3] / "benchmarks"))
+sys.path.append(str(BENCHMARKS))
 
 
 @pytest.fixture(scope="module")
@@ -27,3 +31,50 @@ def backend(tmp_path_factory):
         pytest.skip("no permission to create memory cgroups")
     with local_backend(tmp_path_factory.mktemp("benchmarks")) as running:
         yield running
+
+
+@pytest.fixture
+def launch(monkeypatch, capsys):
+    """Return a function that runs a launcher and returns its exit status and output."""
+
+    def run(script, *arguments):
+        monkeypatch.setattr("sys.argv", [f"{script}.py", *arguments])
+        with pytest.raises(SystemExit) as exited:
+            runpy.run_path(str(BENCHMARKS / f"{script}.py"), run_name="__main__")
+        return exited.value.code or 0, "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.fixture
+def render_run():
+    """Return a function that renders one run of a component benchmark, and checks that no figure is missing."""
+    from reporting import formatting, pages
+
+    def render(name, run):
+        text = pages.render(f"micro/{name}.md", micro={name: [json.loads(json.dumps(run))]})
+        assert formatting.MISSING not in text
+        assert run["surroundings"]["machine"] in text
+        return text
+
+    return render
+
+
+@pytest.fixture
+def smoke(launch, render_run, tmp_path):
+    """Return a function that runs a component benchmark, and returns its output, results and rendered section."""
+
+    def run(name, *arguments, statuses=(0,)):
+        file = tmp_path / "run.json"
+        status, output = launch(name, *arguments, f"--output={file}")
+        assert status in statuses, output
+        (stored,) = json.loads(file.read_text())
+        assert (
+            stored["options"].keys()
+            == json.loads((BENCHMARKS / f"results/micro/{name}.json").read_text())[0][
+                "options"
+            ].keys()
+        )
+        return output, stored["results"], render_run(name, stored)
+
+    return run

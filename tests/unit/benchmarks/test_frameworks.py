@@ -5,13 +5,18 @@ from baselines.systems import Server
 from harness import layouts
 from harness.backend import ROOT
 from harness.updates import Workload, download
+from suites.micro import flower_memory
 
 pytestmark = [pytest.mark.server, pytest.mark.slow, pytest.mark.xdist_group("benchmarks")]
 
 
-def installed(name):
+def needs(name):
     is_ready = (ROOT / f".venv-{name}/ready").exists()
-    return pytest.param(name, marks=pytest.mark.skipif(not is_ready, reason=f"run make {name}"))
+    return pytest.mark.skipif(not is_ready, reason=f"run make {name}")
+
+
+def installed(name):
+    return pytest.param(name, marks=needs(name))
 
 
 @pytest.mark.parametrize("name", [installed("flower"), installed("nvflare")])
@@ -24,3 +29,19 @@ def test_a_round_of(backend, name):
     assert not outcome.oom
     assert (traffic.gets, traffic.puts) == (work.clients, 1)
     assert work.error(download(backend.bucket(), outcome.outputs)) < 1e-6
+
+
+@needs("flower")
+@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+def test_median_run_renders(smoke):
+    _, results, text = smoke("median", "--clients=3", "--mib=1", "--flower-mib=1024")
+    assert [row["error"] < 1e-6 for row in results] == [True, True]
+    assert all(f"| {row['seconds']:.1f} | {row['total_mb']:,.0f} |" in text for row in results)
+
+
+@pytest.mark.soak
+@needs("flower")
+def test_flower_server_run_renders(render_run):
+    run = flower_memory.run(1, 1, modes=("plain",))
+    (peak,) = run["results"]["plain"]
+    assert f"| Flower's `FedAvg` | {peak:,} |" in render_run("flower_server", run)

@@ -2,7 +2,6 @@
 
 import ast
 import graphlib
-import runpy
 from functools import cache
 
 import pytest
@@ -56,19 +55,6 @@ def test_readme_lists_every_launcher():
     assert [name for name in LAUNCHERS if f"`{name}.py" not in readme] == []
 
 
-@pytest.fixture
-def launch(monkeypatch, capsys):
-    """Return a function that runs a launcher and returns its exit status and output."""
-
-    def run(script, *arguments):
-        monkeypatch.setattr("sys.argv", [f"{script}.py", *arguments])
-        with pytest.raises(SystemExit) as exited:
-            runpy.run_path(str(BENCHMARKS / f"{script}.py"), run_name="__main__")
-        return exited.value.code or 0, "".join(capsys.readouterr())
-
-    return run
-
-
 @pytest.mark.parametrize("script", LAUNCHERS)
 def test_launcher_prints_help(launch, script):
     status, output = launch(script, "--help")
@@ -87,6 +73,8 @@ def test_launcher_prints_help(launch, script):
             (name, "--repeats", "-7")
             for name in ("bench_paper", "growth", "methods", "flower_server")
         ),
+        ("join", "--output", "/no/where/join.json"),
+        ("reducer", "--output", "/"),
     ],
 )
 def test_invalid_option_is_rejected(launch, script, option, value):
@@ -94,9 +82,3 @@ def test_invalid_option_is_rejected(launch, script, option, value):
     assert status == 2
     assert option in output.splitlines()[-1]
     assert value in output.splitlines()[-1]
-
-
-def test_headers_benchmark_accepts_all_updates(launch):
-    status, output = launch("headers", "--clients=3", "--tensors=2")
-    assert status == 0
-    assert "3 accepted" in output

@@ -6,8 +6,9 @@ import sys
 import numpy as np
 import pytest
 from harness import layouts, quota
+from harness.results import read_json, write_json
 from harness.updates import URL_LIFETIME, Workload
-from suites.micro import join, median, methods, peaks
+from suites.micro import join, median, methods, peaks, recording
 from support.memory_store import MemoryStore
 from support.round_kit import spec
 
@@ -46,8 +47,9 @@ def test_median_error_is_relative_to_all_clients():
         median.error(work, [exact[:-2]])
 
 
-def test_uniform_layout_has_requested_size():
-    assert layouts.uniform(512).size == 512 << 20
+@pytest.mark.parametrize("mib", [1, 20, 512])
+def test_uniform_layout_has_requested_size(mib):
+    assert layouts.uniform(mib).size == mib << 20
 
 
 @pytest.mark.parametrize("sources", [2, 20])
@@ -84,3 +86,37 @@ def test_sweep_keeps_cgroups_of_live_processes(tmp_path):
     exited.mkdir()
     quota.sweep(tmp_path)
     assert list(tmp_path.iterdir()) == [live]
+
+
+def test_run_replaces_only_the_run_with_its_options(tmp_path):
+    file = tmp_path / "peaks.json"
+    stored = [recording.record("old", clients=clients) for clients in (20, 200)]
+    write_json(file, stored)
+    assert not recording.replace_run(file, recording.record("new", clients=2))
+    assert read_json(file) == stored
+    assert recording.replace_run(file, recording.record("new", clients=200))
+    assert [run["results"] for run in read_json(file)] == ["old", "new"]
+
+
+def test_headers_run_renders(smoke):
+    output, results, text = smoke("headers", "--clients=3", "--tensors=2")
+    assert "3 accepted" in output
+    assert f"2 tensors takes {results['cpu_seconds']:.1f} CPU seconds" in text
+
+
+def test_methods_run_renders(smoke):
+    _, results, text = smoke(
+        "methods", "--sources=2", "--repeats=1", "--only=Norms", "--only=ModularSum"
+    )
+    norms = results["Norms"]["F32"]
+    assert f"norms | {norms['mb_per_second']:,.0f} | {norms['ratio']:.2f} |" in text
+    assert f"| {results['ModularSum']['U64']['ratio']:.2f} |\n" in text
+
+
+def test_join_run_renders(render_run):
+    with MemoryStore() as store:
+        run = join.run(store.bucket("join"), [layouts.small()], 2, 3)
+    (row,) = run["results"].values()
+    text = render_run("join", run)
+    assert "| One object | 2 objects, sequentially | 2 objects, concurrently |" in text
+    assert "| {median:.2f} ({min:.2f} to {max:.2f}) |".format(**row["one object"]) in text

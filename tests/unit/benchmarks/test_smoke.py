@@ -19,7 +19,7 @@ from harness.updates import URL_LIFETIME, Workload, download
 from reporting.pages import render_training
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
-from suites.micro import peaks, reducer
+from suites.micro import figures, peaks, recording, reducer
 from suites.scaling import rounds
 from suites.training import main as training
 from suites.training.federation import Setting
@@ -191,3 +191,24 @@ def test_peaks_suite(backend):
     work.upload_updates(backend.bucket(), dtype="U32")
     peak = peaks.peak(backend.store.server, backend.bucket(), work, "ModularSum", 256)
     assert all(10_000_000 < size < 256 * MIB for size in peak)
+
+
+@pytest.mark.slow
+def test_reducer_run_renders(backend, native, render_run):
+    work, tls = (
+        ReducerRunner.on(backend.store.access(backend.bucket_name, endpoint))
+        for endpoint in (None, f"https://127.0.0.1:{backend.store.https_port}")
+    )
+    bench = reducer.Bench(work, native, reducer.Scale(1, 1, 1, (), 0), tls, 0)
+    found = [figure for name in reducer.PUBLISHED for figure in reducer.FIGURES[name](bench)]
+    text = render_run("reducer", recording.record(figures.as_results(found)))
+    assert "| Throughput, 8 × 16 MiB |" in text  # noqa: RUF001
+    assert [one.key for one in found if f"{one.value:.2f}" not in text] in ([], ["tls_reference"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+def test_peaks_run_renders(smoke):
+    # Status 1 reports a missed prediction, whose tolerance is meant for large rounds.
+    _, results, text = smoke("peaks", "--clients=4", "--mib=16", "--only=FedAvg", statuses=(0, 1))
+    assert "| FedAvg | {predicted_mb:.0f} | {measured_mb:.0f} |".format(**results["FedAvg"]) in text

@@ -1,0 +1,59 @@
+"""Store the results of the component benchmarks.
+
+``results/micro/NAME.json`` holds the published runs of ``NAME.py``. Each has ``surroundings`` (the command and the
+machine), ``options`` (the workload) and ``results``. ``reporting/templates/micro/NAME.md.j2`` renders them.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+from harness.arguments import writable_file
+from harness.machine import command, machine
+from harness.results import DIRECTORY, MICRO_RESULTS, read_json, write_json
+from reporting.pages import write_pages
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser
+    from collections.abc import Mapping
+    from pathlib import Path
+
+
+def add_output_option(parser: ArgumentParser) -> None:
+    """Add ``--output``, whose value is passed to ``save``."""
+    parser.add_argument(
+        "--output",
+        type=writable_file,
+        metavar="FILE",
+        help="write the JSON result to FILE, and leave the published results unchanged",
+    )
+
+
+def record(results: Any, **options: Any) -> dict[str, Any]:
+    """Return a run in its stored format. ``options`` are the settings that define the workload."""
+    surroundings = {"command": command(), "machine": machine()}
+    return {"surroundings": surroundings, "options": options, "results": results}
+
+
+def replace_run(file: Path, run: Mapping[str, Any]) -> bool:
+    """Replace the stored run that has the same options. Returns False if there is none."""
+    stored = read_json(file)
+    if all(old["options"] != run["options"] for old in stored):
+        return False
+    write_json(file, [run if old["options"] == run["options"] else old for old in stored])
+    return True
+
+
+def save(name: str, run: Mapping[str, Any], output: Path | None) -> None:
+    """Write a run to ``output``, or publish it and render the pages.
+
+    A partial run or another workload cannot replace published figures, and goes to ``results/begun/``.
+    """
+    file = MICRO_RESULTS / f"{name}.json"
+    if output is None and replace_run(file, run):
+        write_pages()
+    else:
+        file = output or DIRECTORY / "begun" / file.name
+        write_json(file, [run])
+    print(f"Wrote {file}", file=sys.stderr)
