@@ -11,6 +11,7 @@ from gradsharding.errors import ModelWarning
 from gradsharding.formats import shown
 from gradsharding.formats.content import floating_only, wrong_content
 from gradsharding.formats.model_config import encoded
+from gradsharding.formats.tensor_roles import quantized
 from gradsharding.planning.vote import ConfigTie
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collected import Rejection, Update
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.formats import TensorEntry
+
+_MAX_BALLOTS = 8
+"""Bounds the cost of a config vote. Fields that are still disputed afterwards count as ties."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +82,9 @@ def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], 
     shorter: dict[int, tuple[tuple[TensorEntry, ...], str]] = {}
     for identity, tensors in marked.items():
         floating = floating_only(tensors)
-        if unmarked[_kinds(floating)] > unmarked[_kinds(tensors)]:
+        is_outnumbered = unmarked[_kinds(floating)] > unmarked[_kinds(tensors)]
+        # Without their codes, scales would be averaged with the differences in unmarked deltas.
+        if is_outnumbered and not quantized(_kinds(tensors)):
             names = sorted({one.name for one in tensors} - {one.name for one in floating})
             more = f" and {len(names) - 1} more" if len(names) > 1 else ""
             shorter[identity] = floating, shown(names[0]) + more
@@ -125,16 +131,45 @@ def content_warnings(
 
 
 def holds_deltas(updates: Sequence[Update], rules: ContentRules) -> bool:
-    """Check whether the marks show that the aggregate of these updates is a delta."""
-    return not rules.has_base and any(update.content == DELTAS for update in updates)
+    """Check whether the marks show that the aggregate of these updates is a delta.
+
+    Loaders reject a wrongly marked output, so a minority cannot overrule ``updates.content``.
+    """
+    marked = sum(update.content == DELTAS for update in updates)
+    needed = 1 if rules.content == DELTAS else len(updates) // 2 + 1
+    return not rules.has_base and marked >= needed
 
 
 def reject_other_configs(updates: Sequence[Update]) -> tuple[list[Rejection], ConfigTie | None]:
     """Vote on each config field among the updates that have it.
 
-    Minorities are rejected first, so that they cannot cause a tie in another field. In a tie, all
-    updates that have the field are rejected. Returns the rejections and the first tie.
+    Minorities are rejected first and the rest vote again, so that a rejected update cannot cause a
+    tie in another field. In a tie, all updates that have the field are rejected. Returns the
+    rejections and the first tie.
     """
+    rejected: dict[str, Rejection] = {}
+    for _ in range(_MAX_BALLOTS):
+        outvoted = _minorities([one for one in updates if one.key not in rejected])
+        if not outvoted:
+            break
+        rejected |= outvoted
+    tie = None
+    for name, groups in _disputed([one for one in updates if one.key not in rejected]).items():
+        keys = {value: [one.key for one in group] for value, group in groups.items()}
+        tie = tie or ConfigTie(name, keys)
+        total = sum(map(len, groups.values()))
+        for value, group in groups.items():
+            clause = (
+                f"no value of config field {shown(name)} has a majority: it is {value} in "
+                f"{len(group)} of {total} updates; have all clients train with the same config"
+            )
+            for one in group:
+                rejected.setdefault(one.key, Rejection(one.key, one.etag, clause))
+    return list(rejected.values()), tie
+
+
+def _minorities(updates: Sequence[Update]) -> dict[str, Rejection]:
+    """Reject the updates that differ from a strict majority in some field, by key."""
     rejected: dict[str, Rejection] = {}
     for name, groups in _disputed(updates).items():
         total = sum(map(len, groups.values()))
@@ -149,19 +184,7 @@ def reject_other_configs(updates: Sequence[Update]) -> tuple[list[Rejection], Co
                     "the other clients"
                 )
                 rejected.setdefault(one.key, Rejection(one.key, one.etag, clause))
-    tie = None
-    for name, groups in _disputed([one for one in updates if one.key not in rejected]).items():
-        keys = {value: [one.key for one in group] for value, group in groups.items()}
-        tie = tie or ConfigTie(name, keys)
-        total = sum(map(len, groups.values()))
-        for value, group in groups.items():
-            clause = (
-                f"no value of config field {shown(name)} has a majority: it is {value} in "
-                f"{len(group)} of {total} updates; have all clients train with the same config"
-            )
-            for one in group:
-                rejected.setdefault(one.key, Rejection(one.key, one.etag, clause))
-    return list(rejected.values()), tie
+    return rejected
 
 
 def _disputed(updates: Sequence[Update]) -> dict[str, dict[str, list[Update]]]:

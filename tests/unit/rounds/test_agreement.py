@@ -81,6 +81,16 @@ def test_mean_of_deltas_keeps_mark(bucket, platform, mark):
     assert output_mark(bucket) == mark
 
 
+@pytest.mark.parametrize(
+    ("marked", "content", "mark"),
+    [(1, "Weights", None), (2, "Weights", "Deltas"), (1, "Deltas", "Deltas")],
+)
+def test_minority_cannot_mark_output(bucket, platform, marked, content, mark):
+    put_all(bucket, *(weights(1, "Deltas" if number < marked else None) for number in range(3)))
+    aggregate(bucket, platform, updates_content=content)
+    assert output_mark(bucket) == mark
+
+
 def test_marks_in_long_header(bucket):
     many = {f"layer{number}": ONES for number in range(1500)}
     put_all(bucket, weights(0, "Weights", {CONFIG: '{"r":1}'}, **many))
@@ -99,6 +109,13 @@ def test_deltas_with_and_without_integers(bucket, platform):
 def test_integers_stay_if_most_updates_have_them(bucket):
     both = {"w": ONES, "steps": np.array([7])}
     put_all(bucket, weights(1), weights(0, "Deltas", **both), weights(0, **both))
+    assert list(reasons(collect(bucket))) == ["0.safetensors"]
+
+
+def test_quantized_codes_are_never_dropped(bucket):
+    """The unmarked delta holds a difference of scales, and the marked ones hold their values."""
+    marked = weights(0, "Deltas", w=ONES, scales=ONES, qweight=np.ones(2, "i4"))
+    put_all(bucket, weights(0, w=ONES, scales=0 * ONES), marked, marked)
     assert list(reasons(collect(bucket))) == ["0.safetensors"]
 
 
@@ -180,6 +197,13 @@ def test_config_tie_spares_updates_without_config(bucket):
 def test_outvoted_update_causes_no_tie(bucket):
     put_all(bucket, adapter(1, 1), adapter(1, 1, scaling=1), adapter(1, 4, scaling=2))
     assert list(reasons(collect(bucket))) == ["2.safetensors"]
+
+
+def test_outvoted_update_breaks_tie(bucket):
+    put_all(bucket, adapter(1, 1), adapter(1, 1), adapter(1, 4), adapter(1, 4, use_rslora=True))
+    found = collect(bucket)
+    assert accepted(found) == ["0.safetensors", "1.safetensors"]
+    assert "'lora_alpha' is 4 instead of 1" in reasons(found)["2.safetensors"]
 
 
 def test_config_is_read_once_per_version():
