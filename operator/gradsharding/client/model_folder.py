@@ -132,11 +132,13 @@ def _weights_below(subfolder: Path) -> list[str]:
 
 def _choose(folder: Path, names: Sequence[str]) -> str | None:
     """Return the name of the model's file or index, preferring safetensors and standard names."""
-    models = [
-        present[0]
+    rows = [
+        [name for name in names if name.removesuffix(".index.json") in row]
         for row in _LIBRARY_FILES
-        if (present := [name for name in names if name.removesuffix(".index.json") in row])
     ]
+    # A pickle next to a safetensors file of another library is only named as left out.
+    safe = [[name for name in row if ".safetensors" in name] for row in rows]
+    models = [row[0] for row in (safe if any(safe) else rows) if row]
     if len(models) > 1:
         raise UpdateError(
             f"the folder {folder} holds several models ({_listed(models)}): "
