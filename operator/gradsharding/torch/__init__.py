@@ -74,7 +74,7 @@ def save_update(
 
     Raises:
         UpdateError: A tensor cannot be aggregated, none is selected, it is unclear which entries
-            of a mapping are the weights, or ``as_delta`` or ``content`` mismatches.
+            of a mapping are the weights, or ``as_delta``, ``like`` or ``content`` mismatches.
     """
     is_delta = as_delta is not None
     if is_delta and like is not None:

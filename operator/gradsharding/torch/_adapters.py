@@ -76,7 +76,10 @@ def _active(model: Any) -> str | None:
     names = list(model.peft_config)
     if len(names) > 1:
         active = getattr(model, "active_adapters", names)
-        names = list(active() if callable(active) else active)
+        try:
+            names = list(active() if callable(active) else active)
+        except ValueError:  # transformers does not know the adapters of an enclosing PeftModel
+            return None
     return str(names[0]) if len(names) == 1 else None
 
 

@@ -19,7 +19,7 @@ class LibraryModel(NamedTuple):
     @property
     def has_adapter(self) -> bool:
         """Whether PEFT manages adapters in the model."""
-        return bool(getattr(self.model, "peft_config", None))
+        return _is_adapter_configs(getattr(self.model, "peft_config", None))
 
     @property
     def is_transformers(self) -> bool:
@@ -34,7 +34,7 @@ def library_model(state: State) -> LibraryModel | None:
         if not any(outer == "" or path.startswith(f"{outer}.") for outer in found) and (
             _inherits(module, "transformers", "PreTrainedModel")
             or _inherits(module, "peft", "PeftModel")
-            or "peft_config" in vars(module)
+            or _is_adapter_configs(vars(module).get("peft_config"))
         ):
             found[path] = module
     if len(found) != 1:
@@ -44,6 +44,12 @@ def library_model(state: State) -> LibraryModel | None:
     while parts and not any(name.startswith("".join(parts)) for name in state.tensors):
         del parts[0]  # a wrapper that the tensors' names have lost
     return LibraryModel(module, "".join(parts))
+
+
+def _is_adapter_configs(value: Any) -> bool:
+    """Check for PEFT's configs by adapter name. A user's module may keep its own ``peft_config``."""
+    configs = value.values() if isinstance(value, dict) else ()
+    return any(_inherits(config, "peft", "PeftConfigMixin") for config in configs)
 
 
 def _inherits(module: Any, library: str, name: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.formats.model_config import CONFIG, encoded
 from gradsharding.model_files.deltas import plan_delta
@@ -51,6 +52,11 @@ def tensors_to_write(
     file = {} if located is None else unwrapped(mapped(located), state)
     shapes = {name: tuple(one.shape) for name, one in file.items()} or remembered(state.module)
     naming = naming_of(state, shapes) if shapes else Naming()
+    if like is not None and not (as_delta or naming.aliases or naming.conversions):
+        raise UpdateError(
+            f"{like} has none of the model's tensors: set like to a file of this model. For a "
+            "file that transformers or PEFT wrote, pass the module instead of its state dict"
+        )
     ordered = naming.to_file(state, is_chosen)
     tensors = without_ties(dict(sorted(ordered.items())), ordered, shapes)
     if naming.is_adapter and state.module is not None:

@@ -193,6 +193,33 @@ def case_adapter_mismatches_are_reported(folder):
     rejected("'prompt_embeddings'.*set_peft", load_aggregate, model, folder / "prompt")
 
 
+def case_own_peft_config_attribute_is_ignored(folder):
+    for config in (lora(), {"r": 2}, "lora.yaml"):
+        trainer, plain = torch.nn.Module(), gpt2()
+        trainer.model = peft.get_peft_model(gpt2(), lora(lora_alpha=3))
+        trainer.peft_config = plain.peft_config = config
+        file = save_update(trainer, folder / "u.safetensors", num_examples=1)
+        assert marked_meaning(metadata(file))["lora_alpha"] == 3
+        assert marked_meaning(metadata(save_update(plain, file, num_examples=1))) is None
+
+
+def case_model_inside_several_adapters_is_saved(folder):
+    model = peft.get_peft_model(gpt2(), lora())
+    model.add_adapter("other", lora())
+    file = save_update(model.get_base_model(), folder / "u.safetensors", num_examples=1)
+    assert load_file(file).keys() == dict(model.get_base_model().named_parameters()).keys()
+
+
+def case_like_without_common_tensors_is_rejected(folder):
+    model, path = peft.get_peft_model(gpt2(), lora()), folder / "u.safetensors"
+    model.save_pretrained(folder / "adapter")
+    for source in (model.state_dict(), torch.nn.Linear(2, 2)):
+        rejected(
+            "adapter.*like", save_update, source, path, num_examples=1, like=folder / "adapter"
+        )
+    assert not path.exists()
+
+
 def case_opacus_model_has_plain_names(folder):
     source, plain = torch.nn.Linear(3, 2), torch.nn.Linear(3, 2)
     model = opacus.GradSampleModule(plain)
