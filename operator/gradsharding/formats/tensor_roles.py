@@ -125,6 +125,12 @@ def quantized(tensors: Iterable[tuple[str, str, Sequence[int]]]) -> frozenset[st
     return frozenset(found & names)
 
 
+def is_scale(name: str) -> bool:
+    """Check whether a tensor of a quantized layer is a factor that is applied to its codes."""
+    leaf = _path(name)[-1]
+    return leaf in _MODULE_SCALES or leaf.endswith(("_scale", "_scales"))
+
+
 def _quantized_leaves(leaves: Mapping[str, str]) -> Iterator[str]:
     """Yield a module's quantized values, and the leaves that may hold their state."""
     if "W_q" in leaves and "nbits" in leaves:  # HQQ stores each setting as a tensor

@@ -16,7 +16,15 @@ from gradsharding.formats import TensorEntry, UpdateHeader, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
 from gradsharding.formats.num_examples import NUM_EXAMPLES
-from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run, canonical_json, has_state
+from gradsharding_reducer.task import (
+    DTYPES,
+    WEIGHTS,
+    ContractError,
+    Extent,
+    Run,
+    canonical_json,
+    has_state,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -72,9 +80,17 @@ class TensorLayout:
         others = (tensor.name for tensor in self.tensors if not selection.takes(tensor.name))
         return TensorLayout(self.tensors, frozenset(others))
 
-    def with_roles(self, buffers: Sequence[str] | None = None) -> TensorLayout:
-        """Mark statistics and quantized tensors. ``buffers`` is ``spec.aggregation.buffers``."""
+    def with_roles(self, buffers: Sequence[str] | None, content: str) -> TensorLayout:
+        """Mark statistics and quantized tensors, given the spec's ``buffers`` and ``content``."""
         packed = tensor_roles.quantized(tensor[:3] for tensor in self.tensors) - self.copied
+        # Scales of codes that are copied from the base can be trained. Deltas are ambiguous,
+        # because they hold scales as plain values if their file also has the codes.
+        if content == WEIGHTS and all(
+            tensor_roles.is_scale(tensor.name) and has_state(tensor.dtype)
+            for tensor in self.combined
+            if tensor.name in packed
+        ):
+            packed = frozenset()
         named = tensor_roles.statistics((tensor.name for tensor in self.tensors), buffers)
         floats = {tensor.name for tensor in self.combined if has_state(tensor.dtype)}
         return replace(self, statistics=(named & floats) - packed, quantized=packed)

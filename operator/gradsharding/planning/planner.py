@@ -52,7 +52,7 @@ def first_plan(
     """Plan revision 1. Raises RoundFailed if the round exceeds the functions' limits."""
     # Masked values differ by design, whatever their tensors are called.
     if not METHODS[spec.aggregation.method].needs_everyone:
-        layout = layout.with_roles(spec.aggregation.buffers)
+        layout = layout.with_roles(spec.aggregation.buffers, spec.updates.content)
     return _sized(
         Plan(
             round=uid,

@@ -91,6 +91,15 @@ def test_base_overrules_majority(bucket):
     assert bits(load(bucket, "out"), QUANTIZED) == bits(base, QUANTIZED)
 
 
+def test_scales_of_copied_codes_are_trained(bucket):
+    scales = [{"c.scales": np.full(33, value, np.float16)} for value in (1, 2, 6)]
+    base, _ = fill(bucket, [model(0) | one for one in scales])
+    step = {"serverLearningRate": 1.0, "serverMomentum": 0.0, "nesterov": False}
+    found = aggregate(bucket, "out", "FedAvgM", step, updates_tensors={"include": ["*.scales"]})
+    assert (found["c.scales"] == 3).all()
+    assert bits(found, ["c.qweight"]) == bits(base, ["c.qweight"])
+
+
 def test_selection_with_base_chooses_among_matching_updates(bucket):
     base, _ = fill(bucket, models(7, *((client, "e.weight", 3) for client in range(4))))
     found = aggregate(bucket, "out", "MultiKrum", CLIPPING)
