@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 CONFIG = "gradsharding.config"
 """Metadata key of the encoded meaning, in a safetensors header or an index's ``metadata``."""
 
-CONFIG_FILES = ("adapter_config.json", "config.json")
+_GENERIC_NAME = "config.json"
+"""Other programs use this name too. A file that no model loader could parse is one of theirs."""
+
+CONFIG_FILES = ("adapter_config.json", _GENERIC_NAME)
 """The files of a model folder that determine its meaning."""
 
 MAX_CONFIG_BYTES = 8 << 20
@@ -89,7 +92,7 @@ def meaning_of(files: Mapping[str, bytes]) -> dict[str, Any]:
         The values by field name, which is empty if the files have no such field.
 
     Raises:
-        UpdateError: A file is too large or is not a JSON object.
+        UpdateError: A file is too large, or an adapter's config is not a JSON object.
     """
     meaning: dict[str, Any] = {}
     for name, fields in zip(CONFIG_FILES, (_adapter_fields, _model_fields), strict=True):
@@ -154,8 +157,12 @@ def _document(name: str, text: bytes) -> dict[str, Any]:
     try:
         document = json.loads(text)
     except ValueError as error:
+        if name == _GENERIC_NAME:
+            return {}
         raise UpdateError(f"{name} is not valid JSON ({error}): fix or remove it") from None
     if not isinstance(document, dict):
+        if name == _GENERIC_NAME:
+            return {}
         raise UpdateError(f"{name} is not a JSON object: fix or remove it")
     return document
 

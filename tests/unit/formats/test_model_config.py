@@ -104,8 +104,13 @@ def test_config_saved_on_windows(encoding):
     ids=len,
 )
 def test_invalid_config_is_rejected(text):
-    with pytest.raises(UpdateError, match=r"config\.json"):
-        meaning_of({"config.json": text})
+    with pytest.raises(UpdateError, match=r"adapter_config\.json"):
+        meaning_of({"adapter_config.json": text})
+
+
+@pytest.mark.parametrize("text", [b"", b"[]", b'{"epochs": 3} // a comment'], ids=len)
+def test_config_of_another_program_is_ignored(text):
+    assert meaning_of({"config.json": text}) == {}
 
 
 @pytest.mark.parametrize("text", ["", "[]", "[" * 10_000, encoded(LABELS)], ids=len)
