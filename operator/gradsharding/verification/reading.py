@@ -108,10 +108,13 @@ def update_reader(
     participant: Participant,
     layout: TensorLayout,
     selection: Selection | None = None,
+    *,
+    omits_integers: bool = False,
 ) -> Callable[[Run], bytes]:
     """Return a block reader for the version of an update that the round read.
 
-    The tensors that ``selection`` keeps must match the layout.
+    The tensors that ``selection`` keeps must match the layout. ``omits_integers`` means that the
+    round left out the integer tensors that only some of its deltas contain.
     """
     sizes = []
     for one in participant.objects:
@@ -124,11 +127,8 @@ def update_reader(
         header = joined([reader.header(n, size, MAX_HEADER) for n, size in enumerate(sizes)])
         if selection is not None:
             header = replace(header, tensors=selection.of(header.tensors))
-        floating = floating_only(header.tensors)
-        if len(floating) == len(layout.combined):
-            # A round leaves out integer tensors that only some deltas contain. The mark of a delta
-            # cannot be required here, because it may be in an index, which is not pinned.
-            header = replace(header, tensors=floating)
+        if omits_integers:
+            header = replace(header, tensors=floating_only(header.tensors))
         found = extents(layout, header)
     except ObjectGone as error:
         raise update_gone(participant, error.status == 404) from None

@@ -18,8 +18,9 @@ import numpy as np
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.layout import TensorLayout
-from gradsharding.reason import Reason
+from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.keys import MANIFEST_SUFFIX
+from gradsharding.rounds.warnings import warnings_in
 from gradsharding.verification import reference
 from gradsharding.verification.added_noise import noise_of
 from gradsharding.verification.manifest import (
@@ -136,7 +137,10 @@ def verify(
         layout = layout.taking(selection)
     roles = roles_of(document, key, layout)
     model = Output("", layout, read_model)
-    clients = [update_reader(updates, one, layout, selection) for one in participants]
+    omits = any(one.code == WarningCode.TENSORS_LEFT_OUT for one in warnings_in(document))
+    clients = [
+        update_reader(updates, one, layout, selection, omits_integers=omits) for one in participants
+    ]
     before, before_bytes, written, server = list[Read](), 0, [model], None
     base_state = base_state_of(document, key) if "base" in document else None
     max_norm = max_norm_of(document, key)
@@ -169,7 +173,9 @@ def verify(
         if found is not None:
             return Verified(len(participants), counter.bytes_read, info, found)
     if method.chooses:
-        candidates = [update_reader(updates, one, layout, selection) for one in measured]
+        candidates = [
+            update_reader(updates, one, layout, selection, omits_integers=omits) for one in measured
+        ]
         check_choice(
             document, key, [*map(counter.reader, candidates)], roles.measured, 4 * block_elements
         )
