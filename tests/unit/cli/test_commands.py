@@ -154,7 +154,7 @@ def test_invalid_manifest_is_rejected(command, round_file, name, with_json):
 
 
 def test_unreadable_manifest_is_rejected(command, tmp_path):
-    (tmp_path / "binary").write_bytes(b"\xff\xfe")
+    (tmp_path / "binary").write_bytes(b"\x80\xff")
     for name, keyword in (
         ("none", "No such file"),
         ("", "Is a directory"),
