@@ -209,7 +209,7 @@ def _files_left_out(not_copied: Iterable[str], missing: list[str]) -> tuple[Mode
             f"config files of the model were not downloaded: {listed(missing)}. They were deleted, "
             "or these credentials or URLs do not cover them: get them from the model's owner"
         )
-    return (ModelWarning(WarningCode.FILES_LEFT_OUT, "; ".join(messages)),) if messages else ()
+    return (ModelWarning(WarningCode.CONFIG_LEFT_OUT, "; ".join(messages)),) if messages else ()
 
 
 def _create_parents(folder: Path, name: str) -> None:
@@ -343,7 +343,7 @@ def _manifest(store: Access, key: str) -> dict[str, Any] | None:
         not_copied = [
             str(row["message"])
             for row in document.get("warnings", ())
-            if row["code"] == WarningCode.FILES_LEFT_OUT
+            if row["code"] == WarningCode.CONFIG_LEFT_OUT
         ]
         left_out = {
             str(row["key"]): str(row["reason"])

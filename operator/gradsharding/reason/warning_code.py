@@ -18,5 +18,6 @@ class WarningCode(StrEnum):
     MODEL_MISMATCH = "ModelMismatch"
     TENSORS_LEFT_OUT = "TensorsLeftOut"
     FILES_LEFT_OUT = "FilesLeftOut"
+    CONFIG_LEFT_OUT = "ConfigLeftOut"
     PARTIAL_LOAD = "PartialLoad"
     NAME_COLLISION = "NameCollision"

@@ -78,7 +78,7 @@ def copy_config(bucket: Bucket, spec: RoundSpec) -> tuple[list[str], tuple[Model
             "no config files were copied, because the folder spec.output.configFrom was emptied "
             "or cannot be listed: copy them next to the output before loading it"
         )
-        return [], (ModelWarning(WarningCode.FILES_LEFT_OUT, message),)
+        return [], (ModelWarning(WarningCode.CONFIG_LEFT_OUT, message),)
     copied, target = [], _folder_of(spec.output.key)
     for name in names:
         if _ensure_copied(bucket, target + name, f"{spec.output.config_from}{name}"):
@@ -170,7 +170,7 @@ def _warnings(left_out: Mapping[str, Sequence[str]]) -> tuple[ModelWarning, ...]
         f"files of spec.output.configFrom were not copied: {files}. If the model's loader needs "
         "them, add them to the downloaded folder"
     )
-    return (ModelWarning(WarningCode.FILES_LEFT_OUT, message),)
+    return (ModelWarning(WarningCode.CONFIG_LEFT_OUT, message),)
 
 
 def _folder_of(key: str) -> str:

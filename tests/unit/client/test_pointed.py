@@ -92,10 +92,10 @@ def test_folder_receives_only_safe_config_paths(bucket, tmp_path):
 
 
 def test_missing_config_files_are_named(bucket, tmp_path):
-    of_round = [{"code": "FilesLeftOut", "message": "'modeling.py'"}]
+    of_round = [{"code": "ConfigLeftOut", "message": "'modeling.py'"}]
     with pytest.warns(ModelWarning, match=r"'modeling\.py'.*'a/config\.json'"):
         done = get_folder(bucket, tmp_path, ["a/config.json"], [], warnings=of_round)
-    assert [warning.code for warning in done.warnings] == ["FilesLeftOut"]
+    assert [warning.code for warning in done.warnings] == ["ConfigLeftOut"]
 
 
 def test_file_in_place_of_subfolder_is_reported(bucket, tmp_path):

@@ -72,7 +72,7 @@ def test_other_entry_points_are_accepted(bucket, name):
 
 def left_out(bucket):
     (warning,) = document(bucket)["warnings"]
-    assert warning["code"] == "FilesLeftOut"
+    assert warning["code"] == "ConfigLeftOut"
     return warning["message"]
 
 
