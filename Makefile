@@ -7,7 +7,7 @@ INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bench bench-paper test quick soak docs torch jax flower nvflare lint format lock images kind e2e e2e-kind clean
+.PHONY: help demo bench bench-paper test quick soak docs torch models jax flower nvflare lint format lock images kind e2e e2e-kind clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -35,6 +35,9 @@ docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .ve
 
 torch: .venv/ready .venv-torch/ready  ## Test gradsharding.torch with PyTorch (installs several gigabytes once)
 	$(BIN)/pytest tests/unit/client/test_torch.py tests/unit/client/test_torch_conversion.py $(ARGS)
+
+models: .venv/ready .venv-torch/ready  ## Train, aggregate and run real models (downloads about 500 MB from the Hugging Face Hub once)
+	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/models $(ARGS)
 
 jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 	$(BIN)/pytest tests/unit/client/test_jax.py $(ARGS)
