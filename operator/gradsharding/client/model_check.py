@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gradsharding.api.pointer import Validation
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, safetensors
-from gradsharding.formats.content import marked_content, wrong_content
+from gradsharding.formats.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.differences import difference, unrelated
 from gradsharding.formats.num_examples import NUM_EXAMPLES_OBJECT_METADATA, read_num_examples
 from gradsharding.formats.selection import TensorPatterns, check_selected
@@ -110,7 +110,7 @@ def _validate(
         names = {tensor.name for tensor in model.tensors}
         if reason := unrelated([tensor.name for tensor in tensors], names):
             raise UpdateError(reason)
-    if reason := wrong_content(content, pointer.content):
+    if not _follows_deltas(rules, model) and (reason := wrong_content(content, pointer.content)):
         raise UpdateError(reason)
     if model is not None and rules.has_base and (differs := _difference(update, model, patterns)):
         raise UpdateError(f"compared with the base, {differs}")
@@ -119,13 +119,14 @@ def _validate(
 def _warnings(
     update: UpdateHeader, pointer: Pointer, model: UpdateHeader | None
 ) -> Iterator[ModelWarning]:
-    if reason := wrong_content(marked_content(update.metadata), pointer.content):
+    rules = pointer.validation or Validation()
+    reason = wrong_content(marked_content(update.metadata), pointer.content)
+    if reason and not _follows_deltas(rules, model):
         yield ModelWarning(
             WarningCode.MIXED_CONTENT, f"round {pointer.round} may reject the update: {reason}"
         )
     if model is None:
         return
-    rules = pointer.validation or Validation()
     patterns = TensorPatterns(rules.include, rules.exclude)
     if differs := _difference(update, model, patterns):
         yield ModelWarning(
@@ -144,6 +145,11 @@ def _warnings(
             f"compared with the model of round {pointer.round}, {differs}. The round rejects the "
             "update unless most clients agree with it: train with the model's config",
         )
+
+
+def _follows_deltas(rules: Validation, model: UpdateHeader | None) -> bool:
+    """Check whether the series outputs means of deltas, so that the updates decide the content."""
+    return not rules.has_base and model is not None and is_marked_deltas(model.metadata)
 
 
 def _difference(update: UpdateHeader, model: UpdateHeader, patterns: TensorPatterns) -> str | None:

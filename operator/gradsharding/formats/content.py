@@ -17,6 +17,11 @@ CONTENT = "gradsharding.content"
 """Metadata key of the mark. Writers set it only if they are certain."""
 
 
+def is_marked_deltas(metadata: Mapping[str, str]) -> bool:
+    """Check whether a file is marked as deltas. An invalid mark counts as none."""
+    return metadata.get(CONTENT) == DELTAS
+
+
 def marked_content(metadata: Mapping[str, str]) -> str | None:
     """Return ``Weights``, ``Deltas``, or None for an unmarked file. Raises UpdateError."""
     content = metadata.get(CONTENT)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from gradsharding.api.aggregation import EXPLICIT
@@ -97,6 +97,8 @@ def match_updates(
         return tuple(rejected[key] for key in sorted(rejected))
 
     updates = without(expected.reject_unrelated(updates))
+    if updates and expected.holds_deltas:
+        content = replace(content, has_model=False)
     updates = without(reject_other_content(updates, content))
     if not updates:
         return Collected(len(checked), None, (), rejections())

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import format_of, npy, safetensors, shown
+from gradsharding.formats.content import is_marked_deltas
 from gradsharding.formats.differences import unrelated
 from gradsharding.formats.model_config import CONFIG_FILES, difference
 from gradsharding.planning.participant import UpdateObject
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from gradsharding.api.spec import RoundSpec
+    from gradsharding.formats import UpdateHeader
     from gradsharding.planning.layout import TensorLayout
     from gradsharding.rounds.collected import Update
     from gradsharding.store import Bucket
@@ -102,20 +104,28 @@ class ExpectedModel:
             if names
         )
 
+    @property
+    def holds_deltas(self) -> bool:
+        """Whether the model is marked as deltas, as in a series whose clients add each output."""
+        return self._header is not None and is_marked_deltas(self._header.metadata)
+
     @cached_property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
         """The model's shapes by tensor name. Empty if it is unknown."""
+        return {} if self._header is None else {one.name: one.shape for one in self._header.tensors}
+
+    @cached_property
+    def _header(self) -> UpdateHeader | None:
         if self._key is None or format_of(self._key) is not safetensors:
-            return {}
+            return None
         try:
             info = self._bucket.stat(self._key)
             if info is None:
-                return {}
+                return None
             reader = UpdateReader(self._bucket, [UpdateObject(info.key, info.etag)])
-            header = reader.header(0, info.size, MAX_HEADER)
+            return reader.header(0, info.size, MAX_HEADER)
         except (ObjectGone, StoreRefused, UpdateError):
-            return {}
-        return {tensor.name: tensor.shape for tensor in header.tensors}
+            return None
 
     @cached_property
     def _meaning(self) -> dict[str, Any]:

@@ -99,6 +99,13 @@ def test_rejection_has_the_reason_of_the_round(
     assert str(raised.value).partition(": ")[2] in verdict(bucket, spec)
 
 
+def test_deltas_may_follow_a_mean_of_deltas(bucket, saved):
+    bucket.put(MODEL, safetensors.numpy.save({"w": W, "b": B}, DELTAS))
+    spec = start(bucket, "FedAvg")
+    assert Federation(urls=urls(bucket)).upload(saved({"w": W, "b": B}, DELTAS)).warnings == ()
+    assert (bucket.stat(KEY) is not None, verdict(bucket, spec)) == (True, "")
+
+
 def test_unselected_tensors_are_not_compared(bucket, saved):
     spec = start(bucket, "FedAdam", tensors={"exclude": ["b", "extra"]})
     assert Federation(urls=urls(bucket)).upload(saved({"w": W, "extra": B})).warnings == ()

@@ -177,7 +177,7 @@ def test_config_is_carried_in_the_index(embedded, prefix, tmp_path):
 
 @pytest.mark.parametrize("files", [single(0, ADAPTER), checkpoint(tensors(0))], ids=["one", "many"])
 def test_upload_stored_without_config_is_not_repeated(embedded, prefix, tmp_path, files):
-    """Release a93e1ec stored the files unchanged, as happens for a folder without a config."""
+    """Release 0.1.0 stored the files unchanged, as happens for a folder without a config."""
     _, store = embedded
     first = upload(write(tmp_path, files), store, f"{prefix}a", num_examples=10)
     again = upload(write(tmp_path, LORA), store, f"{prefix}a", num_examples=10)

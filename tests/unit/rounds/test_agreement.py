@@ -119,6 +119,13 @@ def test_quantized_codes_are_never_dropped(bucket):
     assert list(reasons(collect(bucket))) == ["0.safetensors"]
 
 
+def test_mean_of_deltas_may_follow_another(bucket, platform):
+    bucket.put(MODEL["key"], weights(2, "Deltas"))
+    put_all(bucket, weights(1, "Deltas"), weights(3, "Deltas"), weights(11, "Weights"))
+    assert aggregate(bucket, platform, updates_model=MODEL) == 2
+    assert output_mark(bucket) == "Deltas"
+
+
 def test_model_rejects_unrelated_majority_and_deltas(bucket, platform):
     bucket.put(MODEL["key"], weights(10))
     loss = weights(0, loss=ONES)
