@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from e2e.conftest import environment
+from support import role_kit
+from support.e2e.waiting import wait_for
 from support.round_kit import median, trimmed_mean
 from support.soak_cases import soak_except
 
@@ -117,6 +119,35 @@ def test_server_optimizer_carries_state_between_rounds(namespace, federation, me
         for row in (*document["state"], document["output"]):
             assert federation.bucket.list_uploads(row["key"]) == []
         before = {"base": {"key": output}, "state": {"prefix": f"state/{number}/"}}
+
+
+@pytest.mark.usefixtures("operator")
+def test_status_reports_rejections_and_warnings(namespace, federation):
+    """The model has BatchNorm statistics, quantized weights and an F16 parameter."""
+    base = role_kit.model(100) | {"b.running_var": np.full(301, 0.05, np.float32)}
+    federation.bucket.put("base.safetensors", safetensors.numpy.save(base))
+    federation.put("updates/a.safetensors", role_kit.model(0), 10)
+    federation.bucket.put("updates/b.safetensors", safetensors.numpy.save(role_kit.model(1)))
+    namespace.apply(
+        federation.manifest(
+            "real",
+            updates_minCount=2,
+            updates_maxCount=2,
+            aggregation={"method": "FedAdam", "base": {"key": "base.safetensors"}},
+            output_statePrefix="state/",
+            function_shards=1,
+            function_memoryMiB=192,
+        )
+    )
+    wait_for("the cause of the rejection", lambda: "num_examples" in namespace.condition("real")[2])
+    federation.put("updates/b.safetensors", role_kit.model(1), 10)
+    namespace.success_of("real")
+    warnings = namespace.round("real")["status"]["warnings"]
+    assert [one["code"] for one in warnings] == ["LowPrecisionBase"]
+    assert warnings == federation.document()["warnings"]
+    found = safetensors.numpy.load(federation.bucket.get("model.safetensors"))
+    assert (found["b.running_var"] == np.float32(0.02)).all()
+    assert role_kit.bits(found, role_kit.QUANTIZED) == role_kit.bits(base, role_kit.QUANTIZED)
 
 
 @pytest.mark.usefixtures("operator")
