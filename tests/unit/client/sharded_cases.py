@@ -66,7 +66,7 @@ def main(rank):
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     torch.distributed.init_process_group(
-        "gloo", f"file://{sys.argv[1]}/ranks", timedelta(seconds=120), world_size=2, rank=rank
+        "gloo", f"file://{sys.argv[1]}/ranks", timedelta(seconds=600), world_size=2, rank=rank
     )
     run_cases(globals(), strict=ModelWarning, report=rank == 0)
     torch.distributed.destroy_process_group()

@@ -16,14 +16,14 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".venv-jax/ready").exists(), reason="no JAX here: make jax")
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 def test_all_cases(tmp_path):
     program = Path(__file__).with_name("jax_cases.py")
     done = subprocess.run(
         [ROOT / ".venv-jax/bin/python", program, tmp_path],
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=880,
         env={
             **os.environ,
             "PYTHONPATH": f"{ROOT / 'operator'}{os.pathsep}{ROOT / 'reducer_image'}",

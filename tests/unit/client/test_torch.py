@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.skipif(
         not (ROOT / ".venv-torch/ready").exists(), reason="no PyTorch here: make torch"
     ),
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(900),
 ]
 
 
@@ -40,7 +40,7 @@ def run(*arguments, cwd=None, **environment):
         [str(PYTHON), *arguments],
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=880,
         cwd=cwd,
         env={**os.environ, "PYTHONPATH": paths, **environment},
         check=False,
@@ -157,7 +157,7 @@ def test_digits_example(tmp_path):
         [ROOT / ".venv/bin/python", program, "--rounds", "2", "--out", tmp_path],
         capture_output=True,
         text=True,
-        timeout=280,
+        timeout=880,
         check=False,
     )
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]

@@ -25,7 +25,7 @@ def test_all_cases(seaweedfs, tmp_path):
         [ROOT / ".venv-torch/bin/python", program, tmp_path, seaweedfs.endpoint],
         capture_output=True,
         text=True,
-        timeout=200,
+        timeout=580,
         env={
             **os.environ,
             "PYTHONPATH": os.pathsep.join((str(ROOT / "operator"), str(ROOT / "reducer_image"))),

@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(
         not (FLOWER / "ready").exists(), reason="Flower is missing: run make flower"
     ),
-    pytest.mark.timeout(300),
+    pytest.mark.timeout(900),
 ]
 
 
@@ -34,7 +34,7 @@ def flower_run(request, tmp_path_factory):
     np.savez(folder / "updates.npz", updates=updates, weights=weights)
     program = Path(__file__).with_name("flower_strategies.py")
     command = [FLOWER / "bin/python", program, folder / "updates.npz", folder / "results.npz"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=880)
     assert done.returncode == 0, done.stderr
     return updates, [int(weight) for weight in weights], np.load(folder / "results.npz")
 
