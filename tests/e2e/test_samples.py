@@ -28,7 +28,7 @@ SAMPLES = ROOT / "crds/samples"
 
 def changed(folder, changes):
     """Copy the samples and replace each text everywhere, asserting that it occurs."""
-    shutil.copytree(SAMPLES, folder)
+    shutil.copytree(SAMPLES, folder, ignore=shutil.ignore_patterns("__pycache__"))
     for old, new in changes.items():
         files = [path for path in folder.rglob("*.*") if old in path.read_text()]
         assert files, f"{old!r} is not in the samples"
