@@ -43,7 +43,7 @@ _CHECKPOINT = re.compile(r"checkpoint-([0-9]+)")
 _NUMBERED = re.compile(r"(.*)-[0-9]+-of-([0-9]+)(\..*)")
 _SAFETENSORS_INDEX = re.compile(r"\.safetensors\.index(\.[\w-]+)?\.json$")
 _MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Z]")
-"""How sentence-transformers names the folder of a module, such as ``2_Dense``."""
+"""The folder name of a sentence-transformers module, such as ``2_Dense``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ INDEX_NAME = "model.safetensors.index.json"
 """The index name of transformers, and the one that ``upload`` writes."""
 
 _STEMS = ("model", "diffusion_pytorch_model", "adapter_model", "pytorch_model", "consolidated")
-"""How transformers, diffusers, PEFT and Mistral's tools name a model's weights."""
+"""The names that transformers, diffusers, PEFT and Mistral's tools give a model's weights."""
 
 INDEX_NAMES = tuple(f"{stem}.safetensors.index.json" for stem in _STEMS)
 """The index names that make a folder an update, in order of preference. ``is_index`` also accepts

@@ -66,7 +66,7 @@ class Seen:
 
     @property
     def activity(self) -> str:
-        """What a running round is doing. Accepted updates do not change this text."""
+        """The activity of a running round. Accepted updates do not change this text."""
         if not self.collects:
             return f"AggregationRound {self.name} is aggregating updates"
         message = f"AggregationRound {self.name} is collecting updates"
