@@ -1,0 +1,88 @@
+"""Load the native kernels, which compute the same bits as the numpy folds with less CPU time.
+
+The library is optional. If it is missing, was built for another machine or from other sources, or
+needs instructions that this CPU lacks, the numpy folds run. Each family of kernels has a binding
+module in this package. The C sources and their build script are in ``reducer_image/kernels/``.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import zlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import ctypes
+
+VARIABLE = "GRADSHARDING_KERNELS"
+NUMPY = "numpy"
+INSTRUCTION_SETS = {"x86_64": "avx2", "aarch64": "neon"}
+DIRECTORY = Path(__file__).parent
+# Exists only in a checkout, where the sources can change after the library was built.
+SOURCES = DIRECTORY.parent.parent / "kernels"
+
+
+def library() -> ctypes.CDLL | None:
+    """Return the native library, or None if the numpy folds must run.
+
+    Raises:
+        ValueError: ``GRADSHARDING_KERNELS`` is invalid.
+    """
+    return None if numpy_requested() else _default_library()
+
+
+def name() -> str:
+    """Return which kernels run in this process: ``avx2``, ``neon`` or ``numpy``.
+
+    Raises:
+        ValueError: ``GRADSHARDING_KERNELS`` is invalid.
+    """
+    return NUMPY if library() is None else INSTRUCTION_SETS[os.uname().machine]
+
+
+def numpy_requested() -> bool:
+    """Return whether ``GRADSHARDING_KERNELS`` selects the numpy folds.
+
+    Raises:
+        ValueError: The variable is set to something other than ``auto`` or ``numpy``.
+    """
+    value = os.environ.get(VARIABLE) or "auto"
+    if value not in ("auto", NUMPY):
+        raise ValueError(f"{VARIABLE} is {value[:40]!r}. Set it to auto or numpy, or unset it.")
+    return value == NUMPY
+
+
+def file_name(architecture: str) -> str:
+    """Return the name of the library for ``x86_64`` or ``aarch64``."""
+    return f"libkernels-{architecture}.so"
+
+
+def source_checksum(sources: Path) -> int:
+    """Return the checksum of the C files and the build script in a directory."""
+    checksum = 0
+    for path in sorted([*sources.glob("*.[ch]"), sources / "build.py"]):
+        checksum = zlib.crc32(path.read_bytes(), checksum)
+    return checksum
+
+
+def load(path: Path, sources: Path = SOURCES) -> ctypes.CDLL | None:
+    """Load a library if this CPU can run it and it matches ``sources``, where those exist."""
+    try:
+        import ctypes
+
+        loaded = ctypes.CDLL(str(path))
+        loaded.gs_source_checksum.restype = ctypes.c_uint32
+        # A stale library may take other arguments than the bindings pass.
+        if (sources / "cpu.c").exists() and loaded.gs_source_checksum() != source_checksum(sources):
+            return None
+        return loaded if loaded.gs_cpu_supported() else None
+    except (ImportError, OSError, AttributeError):
+        return None
+
+
+@functools.cache
+def _default_library() -> ctypes.CDLL | None:
+    return load(DIRECTORY / file_name(os.uname().machine)) if sys.platform == "linux" else None
