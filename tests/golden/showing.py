@@ -10,6 +10,8 @@ VOLATILE = frozenset(
         "started", "finished", "reduce_started", "committed", "decided", "seconds",
         # memory usage
         "peak_rss_bytes", "max_reducer_rss_bytes",
+        # the CPU
+        "kernels", "attempt_kernels",
         # versions
         "reducer", "gradsharding", "python",
     }

@@ -146,7 +146,7 @@ class Scenario:
 
         def reducers():
             records = map(json.loads, stored("/shards/").values())
-            return {record["shard"]: record["reducer"] for record in records}
+            return {record["shard"]: record["reducer"].partition("+")[0] for record in records}
 
         wait_for(
             "the records of the unfinished shards are held",

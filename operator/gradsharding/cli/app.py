@@ -35,6 +35,7 @@ from gradsharding.cli.ui.outages import showing_outages
 from gradsharding.cli.wiring import Wiring
 from gradsharding.errors import GradsShardingError
 from gradsharding.reason import Reason
+from gradsharding_reducer import kernels
 
 app = Commands(
     name="gradsharding",
@@ -99,6 +100,10 @@ def _root(
     if context.invoked_subcommand is None:
         sys.stdout.write(context.get_help())
         return exits.INVALID
+    try:
+        kernels.numpy_requested()
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
     return exits.DONE
 
 

@@ -16,7 +16,7 @@ from gradsharding.planning.metrics import mean_metrics
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.collected import Collected
-from gradsharding.rounds.outcome import VERSION, Attempt
+from gradsharding.rounds.outcome import VERSION, Attempt, kernels_of
 from gradsharding.rounds.progress import Progress
 from gradsharding.rounds.warnings import warnings_field, warnings_of
 from gradsharding.store import ObjectInfo
@@ -206,6 +206,7 @@ def manifest(
         "attempts": [asdict(a) for a in attempts],
         "bytes_read": sum(a.bytes_read for a in attempts),
         "max_reducer_rss_bytes": max((a.peak_rss_bytes for a in attempts), default=0),
+        "kernels": kernels_of(map(asdict, attempts)),
         "reduce_started": started,
         "committed": committed,
     }

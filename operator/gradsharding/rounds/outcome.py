@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
 
 from gradsharding.planning.participant import ExcludedUpdate
 from gradsharding.reason import NO_REASON, AnyReason, read_reason
-from gradsharding_reducer.task import ContractError, ReduceResult, canonical_json
+from gradsharding_reducer.task import ContractError, Outcome, ReduceResult, canonical_json
 
 VERSION = 1
 
@@ -54,6 +54,8 @@ class Attempt:
     """Billed duration; 0 if the platform does not bill by time or did not report it."""
     gets: int = 0
     """Number of GET requests for inputs; 0 if the reducer's release did not count them."""
+    kernels: str = ""
+    """The reducer's kernels; empty if it returned no result or an earlier release stored this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,9 @@ class Decision:
         ``participation`` comes from ``participation_of``, and makes a Failed outcome as detailed
         as a manifest.
         """
+        # Earlier releases reject unknown fields in an attempt, but ignore them at the top level.
+        attempts = [asdict(a) for a in self.attempts]
+        kernels = [attempt.pop("kernels") for attempt in attempts]
         document = {
             **participation,
             "version": VERSION,
@@ -84,7 +89,8 @@ class Decision:
             "drop": [list(row) for row in self.drop],
             "reason": str(self.reason),
             "message": self.message,
-            "attempts": [asdict(a) for a in self.attempts],
+            "attempts": attempts,
+            **({"attempt_kernels": kernels} if any(kernels) else {}),
             "decided": self.decided,
             **({} if self.measured is None else {"measured": list(self.measured)}),
         }
@@ -107,7 +113,7 @@ class Decision:
                 tuple(ExcludedUpdate(*row) for row in document["drop"]),
                 read_reason(document["reason"]),
                 document["message"],
-                tuple(Attempt(**a) for a in document["attempts"]),
+                tuple(Attempt(**a) for a in stored_attempts(document)),
                 document["decided"],
                 None if measured is None else tuple(map(float, measured)),
             )
@@ -117,6 +123,24 @@ class Decision:
             raise ContractError(
                 f"the stored outcome cannot be read: {type(error).__name__}"
             ) from None
+
+
+def stored_attempts(document: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the attempts of a stored manifest or outcome, each with its kernels if known."""
+    attempts: list[Mapping[str, Any]] = document["attempts"]
+    if "attempt_kernels" not in document:
+        return attempts
+    pairs = zip(attempts, document["attempt_kernels"], strict=True)
+    return [{**attempt, "kernels": kernels} for attempt, kernels in pairs]
+
+
+def kernels_of(attempts: Iterable[Mapping[str, Any]]) -> str | None:
+    """Name the kernels of the attempts that returned a result, or return None if none did.
+
+    Different kernels are sorted and joined by commas. Releases that record none ran numpy.
+    """
+    names = {a.get("kernels") or "numpy" for a in attempts if a["outcome"] in tuple(Outcome)}
+    return ",".join(sorted(names)) or None
 
 
 def attempt_of(
@@ -149,6 +173,7 @@ def attempt_of(
         request_id=result.runtime.request_id,
         memory_cap=result.runtime.memory_cap,
         billed_ms=result.runtime.billed_ms,
+        kernels=result.kernels,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from gradsharding.rounds.outcome import kernels_of, stored_attempts
 from gradsharding.rounds.step import Finished
 from gradsharding.rounds.warnings import warnings_field, warnings_in
 from gradsharding_reducer.task import Outcome
@@ -19,7 +20,7 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
     Sizes are in bytes. ``seconds`` is the duration of this run.
     """
     document = finished.document
-    attempts = document.get("attempts", [])
+    attempts = stored_attempts(document) if "attempts" in document else []
     plan = document.get("plan") or {}
     shards = plan.get("shards", [])
     output = document.get("output") or {}
@@ -56,6 +57,7 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
         "bytes_read": sum(a["bytes_read"] for a in attempts),
         "seconds": round(seconds, 3),
         "max_reducer_rss_bytes": max((a["peak_rss_bytes"] for a in attempts), default=0),
+        "kernels": kernels_of(attempts),
         "plan": {
             "revision": plan.get("revision"),
             "parts": plan.get("parts"),

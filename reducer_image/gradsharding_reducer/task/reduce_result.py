@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from gradsharding_reducer.document import VERSION, Reader, canonical_json
 from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
+from gradsharding_reducer.kernels import NUMPY
 from gradsharding_reducer.task.fields import UrlKind
 
 
@@ -108,6 +109,9 @@ class ReduceResult:
         reducer: The reducer's version.
         runtime: Details added by the platform.
         variants: The sources that differ from the first in runs that must be identical.
+        kernels: The reducer's kernels: ``avx2``, ``neon`` or ``numpy``. Older releases reject
+            unknown fields, so JSON has it as a suffix of the version, as in ``0.2.0+avx2``. There
+            is no suffix for ``numpy``, which is also what those releases ran.
     """
 
     round: str
@@ -130,6 +134,7 @@ class ReduceResult:
     reducer: str = ""
     runtime: Runtime = field(default_factory=Runtime)
     variants: tuple[Variant, ...] = ()
+    kernels: str = NUMPY
 
     def to_json(self) -> bytes:
         """Serialize to canonical JSON: sorted keys, no spaces, ASCII only."""
@@ -139,6 +144,8 @@ class ReduceResult:
                 del part["sums"]
         if not self.variants:
             del document["variants"]
+        if document.pop("kernels") != NUMPY:
+            document["reducer"] += f"+{self.kernels}"
         return canonical_json(document)
 
     @staticmethod
@@ -200,6 +207,7 @@ def _result(reader: Reader) -> ReduceResult:
         runtime_reader.integer("billed_ms", 0),
     )
     runtime_reader.end()
+    version, _, kernels = reader.string("reducer").partition("+")
     result = ReduceResult(
         round=reader.string("round"),
         revision=reader.integer("revision", 1),
@@ -218,9 +226,10 @@ def _result(reader: Reader) -> ReduceResult:
         finished=reader.number("finished"),
         seconds=reader.mapping("seconds", (int, float)),
         peak_rss_bytes=reader.integer("peak_rss_bytes", 0),
-        reducer=reader.string("reducer"),
+        reducer=version,
         runtime=runtime,
         variants=tuple(variants),
+        kernels=kernels or NUMPY,
     )
     reader.end()
     return result
