@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer import elements
+from gradsharding_reducer.methods.base import add_all, takes_groups
 from gradsharding_reducer.task import DELTAS, DTYPES, METHODS, Treatment, has_state
 from gradsharding_reducer.tiles import TILE
 
@@ -45,6 +46,7 @@ class BypassFold:
         self, task: ReduceTask, fold: Fold, memory: FoldMemory, findings: Findings
     ) -> None:
         self._task, self._fold, self._findings = task, fold, findings
+        self.takes_groups = takes_groups(fold)
         self._unstepped: ServerFold | None = None
         if task.server is not None and Treatment.UNSTEPPED in task.treatments:
             # The folds share their memory: they use different elements of the accumulator, and
@@ -96,13 +98,17 @@ class BypassFold:
         cast("MeasuringFromBase", self._fold).start_from(base)
 
     def add(self, source: int, data: Bytes) -> None:
-        self._fold.add(source, data)
+        self.add_group(source, [data])
+
+    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+        add_all(self._fold, first, rows)
         if self._unstepped is not None:
-            self._unstepped.add(source, data)
-        if source == 0:
-            self._first = data
-        else:
-            self._compare(source, data)
+            add_all(self._unstepped, first, rows)
+        for source, data in enumerate(rows, first):
+            if source == 0:
+                self._first = data
+            else:
+                self._compare(source, data)
 
     def before(
         self, deltas: bool, base: Bytes, vectors: Sequence[Bytes], results: Sequence[Bytes]

@@ -1,4 +1,4 @@
-"""Widen, round and validate the elements of each dtype with numpy. No I/O.
+"""Widen, round and validate the elements of each dtype. No I/O.
 
 Every operation works on a *tile* of at most TILE elements, which fits the L2 cache, and writes to
 memory supplied by the caller. Elements read from a store need not be aligned.
@@ -14,6 +14,7 @@ import numpy as np
 from gradsharding_reducer import dtypes
 from gradsharding_reducer.dtypes import Dtype, Kind
 from gradsharding_reducer.findings import BadKind
+from gradsharding_reducer.kernels import mean as mean_kernels
 from gradsharding_reducer.tiles import SCRATCH_BYTES, TILE
 
 if TYPE_CHECKING:
@@ -69,6 +70,17 @@ class Elements:
 
 
 class _Half(Elements):
+    def narrow(self, wide: Doubles, out: NDArray[Any], scratch: Scratch) -> None:
+        """Use the native kernel up to the first non-finite value: numpy is slow at this."""
+        native, done = mean_kernels.load(), 0
+        if native is not None and wide.flags.c_contiguous and out.flags.c_contiguous:
+            done = native.divide(self.dtype.name, wide, 1.0, out)
+        if done < len(wide):
+            self._narrow(wide[done:], out[done:], scratch)
+
+    def _narrow(self, wide: Doubles, out: NDArray[Any], scratch: Scratch) -> None:
+        super().narrow(wide, out, scratch)
+
     def first_bad(self, x: NDArray[Any], scratch: Scratch) -> int | None:
         mask = self.exponent
         exponents = np.bitwise_and(x.view(np.uint16), mask, out=scratch.half[: len(x)])
@@ -82,7 +94,7 @@ class _BFloat(_Half):
         np.left_shift(wide, 16, out=wide)
         np.copyto(out, wide.view(np.float32))
 
-    def narrow(self, wide: Doubles, out: NDArray[Any], scratch: Scratch) -> None:
+    def _narrow(self, wide: Doubles, out: NDArray[Any], scratch: Scratch) -> None:
         """Round on the bits: drop 45 of 52 fraction bits, rebias the exponent from 1023 to 127."""
         step = TILE // 2  # the second scratch array holds half a tile of 64 bits
         for start in range(0, len(wide), step):

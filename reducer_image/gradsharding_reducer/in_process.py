@@ -14,7 +14,7 @@ from gradsharding_reducer.blocks import ExtentIndex, blocks
 from gradsharding_reducer.buffers import Buffers
 from gradsharding_reducer.bypass import BypassFold
 from gradsharding_reducer.findings import Findings
-from gradsharding_reducer.methods.base import Shape
+from gradsharding_reducer.methods.base import Shape, add_all, takes_groups
 from gradsharding_reducer.task import Outcome, PartResult, ReduceResult
 from gradsharding_reducer.tiles import MEASURED_ELEMENTS
 
@@ -52,9 +52,7 @@ def reduce_in_process(
     fold = method.fold(weights, task.method.parameters, buffers.fold, findings)
     if task.treatments:
         fold = BypassFold(task, fold, buffers.fold, findings)
-    # Quantized weights are compared with those of the first source, which must then stay intact.
-    others = 1 if task.treatments else 0
-    slots = buffers.slots if gathers else [buffers.slots[0], *[buffers.slots[others]] * (count - 1)]
+    groups = _groups(count, buffers.slots, gathers, bool(task.treatments), takes_groups(fold))
     indices = [ExtentIndex(source.extents) for source in task.sources]
     parts = []
     for part in task.parts:
@@ -64,11 +62,12 @@ def reduce_in_process(
                 continue
             length = block.end - block.start
             fold.begin(block.start, block.segments)
-            for number, (source, slot) in enumerate(zip(task.sources, slots, strict=True)):
-                for piece in indices[number].reads(block.start, block.end):
-                    view = slot[piece.at : piece.at + piece.length]
-                    read(source.objects[piece.object].url, piece.offset, view)
-                fold.add(number, np.frombuffer(slot, np.uint8, length))
+            for first, slots in groups:
+                for number, slot in enumerate(slots, first):
+                    for piece in indices[number].reads(block.start, block.end):
+                        view = slot[piece.at : piece.at + piece.length]
+                        read(task.sources[number].objects[piece.object].url, piece.offset, view)
+                add_all(fold, first, [np.frombuffer(slot, np.uint8, length) for slot in slots])
             result = buffers.bodies[0][: 0 if task.measure else length]
             fold.finish(result)
             if not task.measure:
@@ -88,3 +87,16 @@ def reduce_in_process(
         faults=() if bad else tuple(fault for _, fault in sorted(findings.faults.items())),
         variants=tuple(variant for _, variant in sorted(findings.variants.items())),
     )
+
+
+def _groups(
+    count: int, slots: list[memoryview], gathers: bool, keeps_first: bool, is_grouped: bool
+) -> list[tuple[int, list[memoryview]]]:
+    """Return the first source of each pass, and the slots that its sources are read into."""
+    if gathers:
+        return [(source, [slot]) for source, slot in enumerate(slots)]
+    if keeps_first:
+        # Quantized weights are compared with those of the first source, which must stay intact.
+        return [(source, [slots[min(source, 1)]]) for source in range(count)]
+    size = len(slots) if is_grouped else 1
+    return [(first, slots[: min(size, count - first)]) for first in range(0, count, size)]

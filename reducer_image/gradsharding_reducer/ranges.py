@@ -124,6 +124,10 @@ class Ring:
         self._free.clear()
         self._ready.clear()
 
+    def is_ready(self) -> bool:
+        """Check whether ``take`` would return without waiting."""
+        return self._next_taken in self._ready
+
     def take(self) -> memoryview:
         """Wait for the next job in order and return its slot. Hand it back with ``release``."""
         with self._changed:

@@ -15,16 +15,14 @@ from gradsharding_reducer.buffers import Buffers
 from gradsharding_reducer.bypass import BypassFold
 from gradsharding_reducer.cancellation import Cancellation
 from gradsharding_reducer.failures import Refused
+from gradsharding_reducer.feeding import Feeder
 from gradsharding_reducer.findings import Findings
-from gradsharding_reducer.methods.base import Shape
 from gradsharding_reducer.ranges import Ring
 from gradsharding_reducer.s3_client import Channel, RetryPolicy
 from gradsharding_reducer.sources import Sources
 from gradsharding_reducer.task import (
-    BASE,
     DELTAS,
     STATE,
-    UPDATE,
     Outcome,
     PartResult,
     ReduceResult,
@@ -43,7 +41,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.allowed_origins import AllowedOrigins
     from gradsharding_reducer.blocks import Block
     from gradsharding_reducer.elements import Bytes
-    from gradsharding_reducer.methods.base import MeasuringFold, MeasuringFromBase, ServerFold
+    from gradsharding_reducer.methods.base import MeasuringFold, ServerFold
 
 _NO_OUTPUT = np.empty(0, np.uint8)
 """The output buffer of a block that produces no output."""
@@ -126,6 +124,7 @@ class _Invocation:
         if task.server is not None:
             self._outputs += task.server.outputs
         self._index = StateIndex(task.runs)
+        self._reads_state = any(source.role == STATE for source in task.read)
         self._parts: list[PartResult] = []
         self._slowest = 0.0
         """Seconds per byte of the slowest part so far, up to the start of its upload."""
@@ -179,8 +178,7 @@ class _Invocation:
             for part in task.parts
         ]
         all_blocks = [block for part_blocks in plan for block in part_blocks]
-        reads_state = any(source.role == STATE for source in sources)
-        vectors = [self._state_range(block) for block in all_blocks] if reads_state else []
+        vectors = [self._state_range(block) for block in all_blocks] if self._reads_state else []
         jobs = len(all_blocks) * len(sources)
         # Allocate all of the invocation's buffers at once, no larger than this task needs.
         self._buffers = Buffers(
@@ -204,6 +202,8 @@ class _Invocation:
         fills = self._sources.fills(all_blocks, vectors)
         is_paced = False
         with Ring(fills, jobs, self._buffers.slots, self._stop) as ring:
+            slots = len(self._buffers.slots)
+            feeder = Feeder(task, self._fold, ring, slots, self._seconds, self._count)
             for number, part_blocks in enumerate(plan):
                 started = time.monotonic()
                 size = self._size(number)
@@ -214,7 +214,7 @@ class _Invocation:
                     if number and started > self._deadline - task.budget_seconds / 2:
                         return Outcome.PARTIAL
                     is_paced = True
-                if not self._fold_part(number, part_blocks, ring):
+                if not self._fold_part(number, part_blocks, ring, feeder):
                     return Outcome.PARTIAL
                 self._slowest = max(self._slowest, (time.monotonic() - started) / max(size, 1))
         return Outcome.BAD_VALUES if self._findings else Outcome.DONE
@@ -231,7 +231,7 @@ class _Invocation:
         needed = (self._slowest * to_fold + self._uploader.slowest * to_upload) * PART_TIME_MARGIN
         return time.monotonic() + needed <= self._deadline
 
-    def _fold_part(self, number: int, part_blocks: list[Block], ring: Ring) -> bool:
+    def _fold_part(self, number: int, part_blocks: list[Block], ring: Ring, feeder: Feeder) -> bool:
         """Fold one part of every output and start its upload.
 
         Returns False if the previous upload took so long that the budget does not cover this part.
@@ -249,8 +249,11 @@ class _Invocation:
                     self._channel.get_header(output.header, body.data[:header])
         size = sum(map(len, bodies))
         for block in part_blocks:
-            read = self._hold_base if block.is_copied else self._add_sources
-            held = read(block, ring)
+            if block.is_copied:
+                held = feeder.hold_base(block)
+            else:
+                start, end = self._state_range(block) if self._reads_state else (0, 0)
+                held = feeder.add_sources(block, end - start)
             if self._settle() and not self._in_time(part.end - block.end, size):
                 return False
             model, *vectors = self._output_slices(number, block, bodies)
@@ -328,52 +331,6 @@ class _Invocation:
         self._parts.extend(done)
         self._bytes_written += sum(part.bytes for part in done)
         return bool(done)
-
-    def _add_sources(self, block: Block, ring: Ring) -> list[memoryview]:
-        """Pass each update's block to the fold, and return the slots needed until ``finish``.
-
-        These are the slots of the base and the state and, for a gathering method, of the updates.
-        A first update that the others are compared with takes the place of one prefetched range.
-        """
-        held: list[memoryview] = []
-        self._fold.begin(block.start, block.segments)
-        keeps_first = isinstance(self._fold, BypassFold) and self._fold.keeps_first
-        for number in self._task.order:
-            source = self._task.read[number]
-            with self._stage("read"):
-                slot = ring.take()
-            length = block.end - block.start
-            if source.role == BASE and self._task.measure:
-                with self._stage("fold"):
-                    cast("MeasuringFromBase", self._fold).start_from(
-                        np.frombuffer(slot, np.uint8, length)
-                    )
-            if source.role == UPDATE:
-                with self._stage("fold"):
-                    self._fold.add(number, np.frombuffer(slot, np.uint8, length))
-            elif source.role == STATE:
-                start, end = self._state_range(block)
-                length = end - start
-            is_compared = keeps_first and number == 0
-            if source.role != UPDATE or self._method.shape is Shape.GATHER or is_compared:
-                held.append(slot)
-            else:
-                ring.release(slot)
-            self._count(length)
-        return held
-
-    def _hold_base(self, block: Block, ring: Ring) -> list[memoryview]:
-        """Return the base's slot for a copied block, releasing the other sources' empty slots."""
-        held: list[memoryview] = []
-        for source in self._task.read:
-            with self._stage("read"):
-                slot = ring.take()
-            if source.role == BASE:
-                held.append(slot)
-            else:
-                ring.release(slot)
-        self._count(block.end - block.start)
-        return held
 
     def _count(self, length: int) -> None:
         """Count bytes read and report progress."""

@@ -1,4 +1,4 @@
-/* Vector types and the exact conversion of stored floats to float64, for AVX2 and NEON.
+/* Vector types, and conversions between stored floats and float64, for AVX2 and NEON.
  *
  * Nothing here requires alignment. Pass `dtype` as a constant (see FOR_DTYPE), so that each loop is
  * compiled for one dtype.
@@ -91,6 +91,55 @@ INLINE double widen_one(int dtype, const uint8_t *data, size_t i) {
     else if (dtype == F32) __builtin_memcpy(padded, data + 4 * i, 4);
     else __builtin_memcpy(padded, data + 2 * i, 2);
     return widen(dtype, padded, 0)[0];
+}
+
+INLINE f32x4 to_f32(f64x4 x) {
+#if defined(__x86_64__)
+    return (f32x4)_mm256_cvtpd_ps((__m256d)x);
+#else
+    return __builtin_convertvector(x, f32x4);
+#endif
+}
+
+/* Return the F16 or BF16 values nearest to `x`, which must not be NaN. Ties go to even. */
+INLINE uint64_t to_16_bits(int dtype, f64x4 x) {
+    /* Keep 12 fraction bits, and set the last if any dropped bit was set ("round to odd"). That
+     * decides every tie as `x` does. It is exact in float32 unless the result is 0 or infinite. */
+    const uint64_t dropped = ((uint64_t)1 << 40) - 1;
+    u64x4 bits = (u64x4)x;
+    f32x4 odd = to_f32((f64x4)((bits | ((bits & dropped) + dropped)) & ~dropped));
+    u32x4 upper = ((u32x4)odd + 0x7FFF + (((u32x4)odd >> 16) & 1)) >> 16;
+#if defined(__x86_64__)
+    return (uint64_t)_mm_cvtsi128_si64(dtype == F16
+                                           ? _mm_cvtps_ph((__m128)odd, _MM_FROUND_TO_NEAREST_INT)
+                                           : _mm_packus_epi32((__m128i)upper, (__m128i)upper));
+#else
+    uint16x4_t halves = dtype == F16 ? vreinterpret_u16_f16(vcvt_f16_f32((float32x4_t)odd))
+                                     : vmovn_u32((uint32x4_t)upper);
+    return vget_lane_u64(vreinterpret_u64_u16(halves), 0);
+#endif
+}
+
+/* Round `x`, which must not be NaN, once to nearest even, into elements i to i + 3. */
+INLINE void narrow(int dtype, uint8_t *data, size_t i, f64x4 x) {
+    if (dtype == F64) {
+        __builtin_memcpy(data + 8 * i, &x, sizeof x);
+    } else if (dtype == F32) {
+        f32x4 rounded = to_f32(x);
+        __builtin_memcpy(data + 4 * i, &rounded, sizeof rounded);
+    } else {
+        uint64_t rounded = to_16_bits(dtype, x);
+        __builtin_memcpy(data + 2 * i, &rounded, sizeof rounded);
+    }
+}
+
+/* Round `x` as `narrow` does, into element i. */
+INLINE void narrow_one(int dtype, uint8_t *data, size_t i, double x) {
+    uint8_t padded[LANES * 8];
+    narrow(dtype, padded, 0, splat(x));
+    if (dtype == F64) __builtin_memcpy(data + 8 * i, padded, 8);
+    else if (dtype == F32) __builtin_memcpy(data + 4 * i, padded, 4);
+    else __builtin_memcpy(data + 2 * i, padded, 2);
 }
 
 /* Return a mask of the lanes that are NaN or infinite. Masks can be joined with `|`. */

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +24,9 @@ Value = int | float | str | bool
 
 STATE_DTYPE = "F32"
 """The dtype of optimizer state, regardless of the model's dtypes."""
+
+MAX_GROUP = 8
+"""The most updates per pass of a ``GroupFold``. Larger groups are hardly faster."""
 
 
 class Shape(Enum):
@@ -136,6 +139,31 @@ class Fold(Protocol):
 
     def finish(self, out: Bytes) -> None:
         """Write the block's result to ``out``, which is as long as each source's data."""
+
+
+class GroupFold(Fold, Protocol):
+    """A streaming fold that is faster when it receives several sources at once."""
+
+    @property
+    def takes_groups(self) -> bool:
+        """Whether groups are worth the buffers that they occupy."""
+
+    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+        """Process the consecutive sources from index ``first`` on, exactly as ``add`` would."""
+
+
+def takes_groups(fold: Fold) -> bool:
+    """Check whether this is a ``GroupFold`` that benefits from groups."""
+    return getattr(fold, "takes_groups", False)
+
+
+def add_all(fold: Fold, first: int, rows: Sequence[Bytes]) -> None:
+    """Pass the consecutive sources from index ``first`` on to any fold."""
+    if takes_groups(fold):
+        cast("GroupFold", fold).add_group(first, rows)
+    else:
+        for source, data in enumerate(rows, first):
+            fold.add(source, data)
 
 
 class ServerFold(Fold, Protocol):

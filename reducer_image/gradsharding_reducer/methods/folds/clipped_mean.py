@@ -61,6 +61,9 @@ class ClippedMeanFold(MeanFold):
     ) -> None:
         self._deltas, self._base = deltas, base
 
+    def _rounds_mean(self) -> bool:
+        return self._deltas or not self._rest
+
     def _round(
         self,
         piece: Piece,
@@ -69,7 +72,7 @@ class ClippedMeanFold(MeanFold):
         y: NDArray[Any],
         infinities: Infinities | None,
     ) -> None:
-        if self._rest and not self._deltas and piece.kind.dtype.is_float:
+        if not self._rounds_mean() and piece.kind.dtype.is_float:
             kind = piece.kind
             own = self._base[piece.where].view(kind.numpy)[start : start + len(y)]
             base = self._scratch.wide[: len(y)]

@@ -16,6 +16,9 @@ It is a bad value if any source has a finite number or the opposite infinity the
 NaN there is bad itself and does not affect the others. Whether an infinity is valid thus depends on
 the other sources, but not on tiles, blocks or shards. ``shared_infinity.py`` tracks this, at no
 cost until the first non-finite value.
+
+The native kernels compute the same sums for several sources per pass. They stop at a sum that is not
+finite, and numpy completes that tile, so findings and marks have only one implementation.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from gradsharding_reducer import elements, shared_infinity
 from gradsharding_reducer.dtypes import Kind
 from gradsharding_reducer.elements import Elements, Scratch
 from gradsharding_reducer.findings import FaultKind
+from gradsharding_reducer.kernels import mean as mean_kernels
 from gradsharding_reducer.tiles import TILE
 
 if TYPE_CHECKING:
@@ -87,6 +91,8 @@ class MeanFold:
         self._pieces: list[Piece] = []
         self._marked: set[int] = set()
         """The accumulator indices of the tiles that contain ``shared_infinity`` marks."""
+        self._native = mean_kernels.load()
+        self.takes_groups = self._native is not None
 
     def add_noise(self, noise: Gaussian) -> None:
         """Add this noise to every float of the mean, before it is rounded."""
@@ -105,13 +111,25 @@ class MeanFold:
         self._marked.clear()
 
     def add(self, source: int, data: Bytes) -> None:
+        self.add_group(source, [data])
+
+    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+        adder = None
+        if self._native is not None:
+            weights = self._scaled[first : first + len(rows)]
+            adder = self._native.adder(rows, weights, self._accumulator, first == 0)
         with np.errstate(all="ignore"):
-            for kind, where, element, offset in self._pieces:
-                x = data[where].view(kind.numpy)
-                if kind.dtype.kind is Kind.BOOL:
-                    self._compare(kind, x, source, element, offset)
-                else:
-                    self._accumulate(kind, x, source, element, offset)
+            for piece in self._pieces:
+                kind, where, element, offset = piece
+                if adder is not None and kind.dtype.name in mean_kernels.CODES:
+                    self._accumulate_natively(adder, piece, first, rows)
+                    continue
+                for source, data in enumerate(rows, first):
+                    x = data[where].view(kind.numpy)
+                    if kind.dtype.kind is Kind.BOOL:
+                        self._compare(kind, x, source, element, offset)
+                    else:
+                        self._accumulate(piece, x, source, 0)
 
     def finish(self, out: Bytes) -> None:
         with np.errstate(all="ignore"):
@@ -122,20 +140,36 @@ class MeanFold:
                 else:
                     self._divide(piece, results)
 
-    def _accumulate(
-        self, kind: Elements, values: NDArray[Any], source: int, element: int, offset: int
+    def _accumulate_natively(
+        self, adder: mean_kernels.Adder, piece: Piece, first: int, rows: Sequence[Bytes]
     ) -> None:
-        """Widen, multiply, add. Three simple passes over a tile are faster than one mixed-type
-        ufunc, which buffers its casts."""
+        """Add a piece of all rows, leaving the rest of a tile to numpy where the kernel stops."""
+        kind, where, element, _ = piece
+        count, at = (where.stop - where.start) // kind.width, 0
+        while at < count:
+            offset = where.start + at * kind.width
+            at += adder.add(kind.dtype.name, offset, element + at, count - at)
+            if at < count:
+                end = min(count, at - at % self._tile + self._tile)
+                for source, data in enumerate(rows, first):
+                    self._accumulate(piece, data[where].view(kind.numpy)[:end], source, at)
+                at = end
+
+    def _accumulate(self, piece: Piece, values: NDArray[Any], source: int, done: int) -> None:
+        """Widen, multiply and add a piece's values, except for the first ``done``.
+
+        Three simple passes over a tile are faster than one mixed-type ufunc, which buffers its casts.
+        """
+        kind, _, element, offset = piece
         first, infinity = source == 0, kind.dtype.infinity
         weight = self._scaled[source] if kind.dtype.is_float else float(self._weights[source])
-        bad: int | None = None
-        for start in range(0, len(values), self._tile):
-            x = values[start : start + self._tile]
+        for tile in range(done - done % self._tile, len(values), self._tile):
+            start = max(tile, done)
+            x = values[start : tile + self._tile]
             acc = self._accumulator[element + start : element + start + len(x)]
             found = kind.first_bad(x, self._scratch)
             verdict = None
-            if infinity is not None and (found is not None or element + start in self._marked):
+            if infinity is not None and (found is not None or element + tile in self._marked):
                 verdict = shared_infinity.check_source(x.view(kind.bits), infinity, acc, first)
                 found = verdict.bad
             product = acc if first else self._scratch.wide[: len(x)]
@@ -146,13 +180,13 @@ class MeanFold:
                 np.add(acc, product, out=acc)
             if verdict is not None:
                 shared_infinity.mark(acc, verdict)
-                self._marked.add(element + start)
+                self._marked.add(element + tile)
                 if verdict.earlier is not None:
                     at = offset + (start + verdict.earlier) * kind.width
                     self._findings.add_bad(range(source), at, kind.bad_kind)
-            if bad is None and found is not None:
-                bad = start + found
-                self._findings.add_bad((source,), offset + bad * kind.width, kind.bad_kind)
+            if found is not None:
+                at = offset + (start + found) * kind.width
+                self._findings.add_bad((source,), at, kind.bad_kind)
 
     def _compare(self, kind: Elements, x: Bytes, source: int, element: int, offset: int) -> None:
         """Require every source's booleans to equal those of the first source."""
@@ -174,10 +208,14 @@ class MeanFold:
                     )
 
     def _divide(self, piece: Piece, results: NDArray[Any]) -> None:
-        kind, element = piece.kind, piece.element
+        kind, element, name = piece.kind, piece.element, piece.kind.dtype.name
+        is_plain = self._noise is None and self._rounds_mean() and name in mean_kernels.CODES
+        native = self._native if is_plain else None
         for start in range(0, len(results), self._tile):
             y = results[start : start + self._tile]
             mean = self._accumulator[element + start : element + start + len(y)]
+            if native is not None and native.divide(name, mean, self._total, y) == len(y):
+                continue
             infinities = shared_infinity.take(mean) if element + start in self._marked else None
             np.divide(mean, self._total, out=mean)
             if self._noise is not None and kind.dtype.is_float:
@@ -185,6 +223,10 @@ class MeanFold:
             self._round(piece, start, mean, y, infinities)
             if infinities is not None and kind.dtype.infinity is not None:
                 infinities.put(y.view(kind.bits), kind.dtype.infinity)
+
+    def _rounds_mean(self) -> bool:
+        """Check whether ``_round`` only rounds finite floats, which a kernel can then do instead."""
+        return True
 
     def _round(
         self,

@@ -169,6 +169,9 @@ class ServerStepFold(MeanFold):
     ) -> None:
         self._deltas, self._base, self._old, self._new = deltas, base, vectors, results
 
+    def _rounds_mean(self) -> bool:
+        return False
+
     def _round(
         self,
         piece: Piece,

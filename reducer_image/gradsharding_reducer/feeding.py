@@ -1,0 +1,122 @@
+"""Pass the ring's slots to a fold, block by block, and decide how long each slot is held.
+
+A ``GroupFold`` reads and writes its accumulator once per group of updates, so larger groups cost
+less CPU time. But a slot that waits for its group cannot be read into. A group therefore waits only
+while every reader still has a slot, and grows further only by slots that are already filled. Groups
+need no memory of their own, and their sizes do not affect the result.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from gradsharding_reducer.bypass import BypassFold
+from gradsharding_reducer.methods.base import MAX_GROUP, Shape, add_all, takes_groups
+from gradsharding_reducer.task import BASE, UPDATE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from gradsharding_reducer.blocks import Block
+    from gradsharding_reducer.methods.base import Fold, MeasuringFromBase
+    from gradsharding_reducer.ranges import Ring
+    from gradsharding_reducer.task import ReduceTask
+
+
+class Feeder:
+    """Takes each block's slots from the ring, in the task's reading order."""
+
+    def __init__(
+        self,
+        task: ReduceTask,
+        fold: Fold,
+        ring: Ring,
+        slots: int,
+        seconds: dict[str, float],
+        count: Callable[[int], None],
+    ) -> None:
+        """``slots`` is the ring's size, and ``count`` receives the length of each range.
+
+        The time spent is added to ``seconds["read"]`` and ``seconds["fold"]``.
+        """
+        self._fold, self._ring, self._seconds, self._count = fold, ring, seconds, count
+        self._inputs = [(number, task.read[number].role) for number in task.order]
+        self._last_update = len(task.sources) - 1
+        self._measures = task.measure is not None
+        self._gathers = task.work.shape is Shape.GATHER
+        self._groups = takes_groups(fold)
+        # A measurement holds the base while it reads the updates.
+        self._slots = slots - (self._measures and task.server is not None)
+        self._tuning = task.tuning
+
+    def add_sources(self, block: Block, state_bytes: int) -> list[memoryview]:
+        """Pass each update's block to the fold, and return the slots needed until ``finish``.
+
+        These are the slots of the base and the state and, for a gathering method, of the updates.
+        A first update that the others are compared with takes the place of one prefetched range.
+        """
+        fold, length = self._fold, block.end - block.start
+        fold.begin(block.start, block.segments)
+        keeps_first = isinstance(fold, BypassFold) and fold.keeps_first
+        least, most = self._group_sizes(self._slots - keeps_first)
+        held: list[memoryview] = []
+        group: list[memoryview] = []
+        for number, role in self._inputs:
+            slot = self._take()
+            if role == UPDATE:
+                group.append(slot)
+                is_complete = len(group) >= (most if self._ring.is_ready() else least)
+                if is_complete or number == self._last_update:
+                    first = number + 1 - len(group)
+                    self._add(first, group, length)
+                    for source, added in enumerate(group, first):
+                        if self._gathers or (keeps_first and source == 0):
+                            held.append(added)
+                        else:
+                            self._ring.release(added)
+                    group = []
+            else:
+                held.append(slot)
+                if role == BASE and self._measures:
+                    started = time.perf_counter()
+                    base = np.frombuffer(slot, np.uint8, length)
+                    cast("MeasuringFromBase", fold).start_from(base)
+                    self._seconds["fold"] += time.perf_counter() - started
+            self._count(length if role in (UPDATE, BASE) else state_bytes)
+        return held
+
+    def hold_base(self, block: Block) -> list[memoryview]:
+        """Return the base's slot for a copied block, releasing the other sources' empty slots."""
+        held: list[memoryview] = []
+        for _, role in self._inputs:
+            slot = self._take()
+            if role == BASE:
+                held.append(slot)
+            else:
+                self._ring.release(slot)
+        self._count(block.end - block.start)
+        return held
+
+    def _group_sizes(self, slots: int) -> tuple[int, int]:
+        """Return the size that a group waits for and its maximum, given the slots for updates."""
+        if not self._groups:
+            return 1, 1
+        # The readers fill the other half of the ring while a group is folded. Open streams fill
+        # their socket buffers instead.
+        most = max(1, min(MAX_GROUP, slots if self._tuning.is_streamed else (slots + 1) // 2))
+        return max(1, min(most, slots - self._tuning.prefetch + 1)), most
+
+    def _take(self) -> memoryview:
+        started = time.perf_counter()
+        try:
+            return self._ring.take()
+        finally:
+            self._seconds["read"] += time.perf_counter() - started
+
+    def _add(self, first: int, group: list[memoryview], length: int) -> None:
+        started = time.perf_counter()
+        add_all(self._fold, first, [np.frombuffer(slot, np.uint8, length) for slot in group])
+        self._seconds["fold"] += time.perf_counter() - started
