@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from gradsharding_reducer import __version__, peak_rss
+from gradsharding_reducer import __version__, kernels, peak_rss
 from gradsharding_reducer.blocks import blocks
 from gradsharding_reducer.buffers import Buffers
 from gradsharding_reducer.bypass import BypassFold
@@ -369,5 +369,6 @@ class _Invocation:
             seconds={name: round(seconds, 6) for name, seconds in self._seconds.items()},
             peak_rss_bytes=peak_rss.read(),
             reducer=__version__,
+            kernels=kernels.name(),
             variants=tuple(variant for _, variant in sorted(self._findings.variants.items())),
         )
