@@ -4,32 +4,42 @@ BIN := .venv/bin
 ARGS ?=
 # Most locked modules are never imported, so Python compiles each on first use and caches the result.
 INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+KERNELS := reducer_image/gradsharding_reducer/kernels/libkernels-x86_64.so
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bench bench-paper test quick soak docs torch models jax flower nvflare lint format lock images kind e2e e2e-kind fuzz chaos upgrade-test clean
+.PHONY: help demo bench bench-paper test quick soak kernels kernels-sanitize kernels-arm64 docs torch models jax flower nvflare lint format lock images kind e2e e2e-kind fuzz chaos upgrade-test clean
 
 help:  ## List the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
 
-demo: .venv/ready  ## Run a small federation on this machine (ARGS=--quick: a shorter one)
+demo: .venv/ready $(KERNELS)  ## Run a small federation on this machine (ARGS=--quick: a shorter one)
 	$(BIN)/gradsharding demo $(ARGS)
 
-bench: .venv/ready .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about half an hour on two cores (ARGS=--quick: three minutes)
+bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about half an hour on two cores (ARGS=--quick: three minutes)
 	$(BIN)/python benchmarks/side_by_side.py $(ARGS)
 
-bench-paper: .venv/ready .venv-flower/ready .venv-nvflare/ready  ## Run the paper's full matrix: takes hours, resumable (ARGS=--plan: estimate only)
+bench-paper: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Run the paper's full matrix: takes hours, resumable (ARGS=--plan: estimate only)
 	$(BIN)/python benchmarks/bench_paper.py $(ARGS)
 
-test: .venv/ready  ## Run the tests that need no cluster
+test: .venv/ready $(KERNELS)  ## Run the tests that need no cluster
 	$(BIN)/pytest -n 4 --dist loadgroup $(ARGS)
 
-quick: .venv/ready  ## Run the fast tests that need no server
+quick: .venv/ready $(KERNELS)  ## Run the fast tests that need no server
 	$(BIN)/pytest -n 4 --dist loadgroup -m "not slow and not soak and not cluster and not server" $(ARGS)
 
-soak: .venv/ready  ## Run the long and exhaustive tests that `make test` leaves out
+soak: .venv/ready $(KERNELS)  ## Run the long and exhaustive tests that `make test` leaves out
 	$(BIN)/pytest -n 4 --dist loadgroup -m "soak and not cluster" $(ARGS)
 	$(MAKE) models ARGS='-m soak'
+
+kernels: .venv/ready  ## Compile the native kernels for x86-64 and arm64 (other targets do so when needed)
+	$(BIN)/python reducer_image/kernels/build.py --arch all
+
+kernels-sanitize: .venv/ready  ## Test the kernels under ASan and UBSan (needs gcc)
+	scripts/test_kernels.sh sanitize $(ARGS)
+
+kernels-arm64: .venv/ready  ## Test the arm64 kernels in an emulator (needs qemu-user and micromamba)
+	scripts/test_kernels.sh arm64 $(ARGS)
 
 docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .venv-docs/bin/mkdocs serve)
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
@@ -37,16 +47,16 @@ docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .ve
 torch: .venv/ready .venv-torch/ready  ## Test gradsharding.torch with PyTorch (installs several gigabytes once)
 	$(BIN)/pytest tests/unit/client/test_torch.py tests/unit/client/test_torch_conversion.py $(ARGS)
 
-models: .venv/ready .venv-torch/ready  ## Train, aggregate and run real models (downloads about 500 MB from the Hugging Face Hub once)
+models: .venv/ready $(KERNELS) .venv-torch/ready  ## Train, aggregate and run real models (downloads about 500 MB from the Hugging Face Hub once)
 	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/models $(ARGS)
 
 jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 	$(BIN)/pytest tests/unit/client/test_jax.py $(ARGS)
 
-flower: .venv/ready .venv-flower/ready  ## Test gradsharding.flower, and compare our methods with Flower's
+flower: .venv/ready $(KERNELS) .venv-flower/ready  ## Test gradsharding.flower, and compare our methods with Flower's
 	$(BIN)/pytest tests/unit/verification/test_against_flower.py tests/unit/flower 'tests/unit/benchmarks/test_frameworks.py::test_a_round_of[flower]' $(ARGS)
 
-nvflare: .venv/ready .venv-nvflare/ready  ## Test gradsharding.nvflare in NVFlare's simulator
+nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready  ## Test gradsharding.nvflare in NVFlare's simulator
 	$(BIN)/pytest tests/unit/nvflare 'tests/unit/benchmarks/test_frameworks.py::test_a_round_of[nvflare]' $(ARGS)
 
 lint: .venv/ready  ## Run ruff, mypy, the import contracts and shellcheck
@@ -68,12 +78,13 @@ lock: .venv/ready  ## Upgrade the locked dependencies
 	for name in flower nvflare torch jax docs fuzz client; do \
 	  $(BIN)/uv pip compile requirements/$$name.in --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/$$name.lock || exit 1; \
 	done
+	$(BIN)/uv pip compile requirements/kernels.in --constraint requirements/dev.lock --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/kernels.lock
 	$(BIN)/uv pip compile pyproject.toml --extra operator --extra lambda --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/operator.lock
 
 images:  ## Build and push both images: make images REGISTRY=host/path [TAG=...] (needs Docker)
 	scripts/images.sh $(REGISTRY) $(TAG)
 
-e2e: .venv/ready  ## Run the end-to-end tests on the test cluster in KUBECONFIG (another one: E2E_CONTEXT=NAME)
+e2e: .venv/ready $(KERNELS)  ## Run the end-to-end tests on the test cluster in KUBECONFIG (another one: E2E_CONTEXT=NAME)
 	$(BIN)/pytest -m cluster tests/crd tests/e2e $(ARGS)
 
 kind:  ## Create a kind cluster with Knative, MinIO and the chart (needs Docker, kind, helm)
@@ -92,7 +103,11 @@ upgrade-test: .venv/ready  ## Upgrade from the last release in the middle of a r
 	$(BIN)/python tests/upgrade/run.py $(ARGS)
 
 clean:  ## Remove environments, caches and generated output
-	rm -rf .venv .venv-flower .venv-nvflare .venv-torch .venv-jax .venv-docs .venv-fuzz site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output
+	rm -rf .venv .venv-flower .venv-nvflare .venv-torch .venv-jax .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output
+
+# The directory is a prerequisite because removing a file changes it. Without kernels the demo still runs, and their tests fail.
+$(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reducer_image/kernels/build.py .venv/ready
+	@$(BIN)/python reducer_image/kernels/build.py --arch all || echo "Continuing without the native kernels."
 
 # Frameworks and the documentation tools get separate environments, because their pins conflict with ours.
 .venv-%/ready: requirements/%.lock

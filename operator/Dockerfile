@@ -5,12 +5,22 @@ ARG PYTHON=3.11-slim-bookworm
 # Any image with Python 3.11 or newer as `python`, pip and a shell, that runs as root.
 ARG BASE_IMAGE=python:${PYTHON}
 
+# Cross-compile on the build machine, which is faster than emulation. The loader selects a library at run time.
+FROM --platform=$BUILDPLATFORM ${BASE_IMAGE} AS kernels
+COPY requirements/kernels.lock /requirements.lock
+RUN pip install --no-cache-dir --require-hashes --no-deps --only-binary=:all: --target /tools -r /requirements.lock
+COPY reducer_image/gradsharding_reducer /src/gradsharding_reducer
+COPY reducer_image/kernels /src/kernels
+RUN PYTHONPATH=/tools python /src/kernels/build.py --arch all --output /kernels
+
 FROM ${BASE_IMAGE} AS packages
 COPY requirements/operator.lock /requirements.lock
 # Wheels only: no package code runs during installation, and no architecture needs a compiler.
 RUN pip install --no-cache-dir --require-hashes --no-deps --only-binary=:all: --target /app -r /requirements.lock
 COPY operator/gradsharding /app/gradsharding
 COPY reducer_image/gradsharding_reducer /app/gradsharding_reducer
+# For local reducers, and for the zip that `gradsharding lambda deploy` builds.
+COPY --from=kernels /kernels /app/gradsharding_reducer/kernels
 COPY requirements/reducer.lock /app/gradsharding/platforms/aws_lambda/reducer.lock
 # Precompile, because the runtime user cannot write bytecode.
 # chmod lets any UID read the files, regardless of the checkout's umask.

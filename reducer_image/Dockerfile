@@ -1,11 +1,19 @@
 # syntax=docker/dockerfile:1
-# The reducer image: Python, numpy and the reducer package. Build from the repository root:
+# The reducer image: Python, numpy and the reducer with its kernels. Build from the repository root:
 #   docker build -f reducer_image/Dockerfile --target knative .
 #   docker build -f reducer_image/Dockerfile --target aws-lambda --provenance=false .
 ARG PYTHON=3.11-slim-bookworm
 # Any image with Python 3.11 or newer as `python`, pip and a shell, that runs as root.
 ARG BASE_IMAGE=python:${PYTHON}
 ARG LAMBDA_PYTHON=3.14
+
+# Cross-compile on the build machine, which is faster than emulation. The loader selects a library at run time.
+FROM --platform=$BUILDPLATFORM ${BASE_IMAGE} AS kernels
+COPY requirements/kernels.lock /requirements.lock
+RUN pip install --no-cache-dir --require-hashes --no-deps --only-binary=:all: --target /tools -r /requirements.lock
+COPY reducer_image/gradsharding_reducer /src/gradsharding_reducer
+COPY reducer_image/kernels /src/kernels
+RUN PYTHONPATH=/tools python /src/kernels/build.py --arch all --output /kernels
 
 FROM public.ecr.aws/lambda/python:${LAMBDA_PYTHON} AS aws-lambda
 ARG VERSION=dev
@@ -19,7 +27,10 @@ COPY requirements/reducer.lock /tmp/requirements.lock
 RUN pip install --no-cache-dir --require-hashes --no-deps --only-binary=:all: --target "${LAMBDA_TASK_ROOT}" -r /tmp/requirements.lock \
  && rm /tmp/requirements.lock
 COPY reducer_image/gradsharding_reducer ${LAMBDA_TASK_ROOT}/gradsharding_reducer
-RUN chmod -R a+rX "${LAMBDA_TASK_ROOT}/gradsharding_reducer"
+COPY --from=kernels /kernels ${LAMBDA_TASK_ROOT}/gradsharding_reducer/kernels
+# A function cannot write bytecode. Unchecked hashes stay valid whatever times the files get.
+RUN python -m compileall -q -f --invalidation-mode unchecked-hash "${LAMBDA_TASK_ROOT}" \
+ && chmod -R a+rX "${LAMBDA_TASK_ROOT}"
 COPY LICENSE /licenses/LICENSE
 # Run unprivileged outside Lambda too. Lambda itself ignores USER and uses its own user.
 USER 65532:65532
@@ -30,6 +41,7 @@ COPY requirements/reducer.lock /requirements.lock
 # Wheels only: no package code runs during installation, and no architecture needs a compiler.
 RUN pip install --no-cache-dir --require-hashes --no-deps --only-binary=:all: --target /app -r /requirements.lock
 COPY reducer_image/gradsharding_reducer /app/gradsharding_reducer
+COPY --from=kernels /kernels /app/gradsharding_reducer/kernels
 # The container's user cannot write bytecode, so every cold start would recompile without this.
 # chmod lets any UID read the files, regardless of the checkout's umask.
 RUN python -m compileall -q /app && chmod -R a+rX /app

@@ -7,6 +7,7 @@ import argparse
 import re
 import shutil
 import sys
+import zipfile
 from pathlib import Path
 
 PACKAGE = "reducer_image/gradsharding_reducer/__init__.py"
@@ -25,6 +26,9 @@ IMAGES = {
 }
 """The pattern of each image's empty repository in values.yaml. Editing the text keeps its comments."""
 
+ELF_MACHINES = {"x86_64": 62, "aarch64": 183}
+"""The ``e_machine`` field in the ELF header of each kernel library."""
+
 
 class ReleaseError(Exception):
     """The checkout or an argument is not valid for a release."""
@@ -42,6 +46,18 @@ def check_tag(root: Path, tag: str) -> None:
             problems.append(f"\n  {file}: {name} is {found[1] if found else 'missing'}")
     if problems:
         raise ReleaseError(f"tag {tag} needs {tag[1:]} in these files:{''.join(problems)}")
+
+
+def check_wheel(wheel: Path) -> None:
+    """Raise ReleaseError unless the wheel contains the kernels of both architectures."""
+    with zipfile.ZipFile(wheel) as archive:
+        for architecture, machine in ELF_MACHINES.items():
+            name = f"gradsharding_reducer/kernels/libkernels-{architecture}.so"
+            body = archive.read(name) if name in archive.namelist() else b""
+            if body[:4] != b"\x7fELF" or int.from_bytes(body[18:20], "little") != machine:
+                raise ReleaseError(
+                    f"{wheel} has no kernels for {architecture}: run `make kernels` to see why"
+                )
 
 
 def copy_chart(root: Path, registry: str, destination: Path) -> None:
@@ -76,6 +92,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Prepare a release. Run in the repository root.")
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("check", help="validate a tag against the versions").add_argument("tag")
+    wheel = commands.add_parser("wheel", help="check that a wheel contains the kernels")
+    wheel.add_argument("path", type=Path)
     chart = commands.add_parser("chart", help="copy the chart with default image repositories")
     chart.add_argument("registry")
     chart.add_argument("destination", type=Path)
@@ -84,11 +102,13 @@ def main() -> int:
     try:
         if arguments.command == "check":
             check_tag(root, arguments.tag)
+        elif arguments.command == "wheel":
+            check_wheel(arguments.path)
         elif arguments.command == "chart":
             copy_chart(root, arguments.registry, arguments.destination)
         else:
             make_links_absolute(root / "README.md", arguments.url)
-    except (ReleaseError, OSError) as error:
+    except (ReleaseError, OSError, zipfile.BadZipFile) as error:
         sys.stderr.write(f"error: {error}\n")
         return 1
     return 0

@@ -50,6 +50,24 @@ jobs:
         run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin
       - run: make test
 
+  kernels:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Install the arm64 emulator
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq qemu-user
+      - run: make kernels-sanitize
+      - run: make kernels-arm64
+
   package:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -65,6 +83,8 @@ jobs:
         run: python scripts/release.py readme "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_SHA"
       - name: Build the sdist, and the wheel from it, with the locked build backend
         run: .venv/bin/uv build --no-build-isolation --python .venv/bin/python
+      - name: Fail if the wheel lacks the kernels, which its build only warns about
+        run: python scripts/release.py wheel dist/*.whl
       - uses: actions/upload-artifact@v7
         with:
           name: dist

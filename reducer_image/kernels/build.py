@@ -45,7 +45,7 @@ def build(architecture: str, output: Path = PACKAGE, *, sanitize: bool = False) 
         BuildError: No compiler is available, or it failed.
     """
     compiler = _host_compiler(architecture) if sanitize else _compiler(architecture)
-    flags = [*FLAGS, f"-DGS_SOURCE_CHECKSUM={LOADER['source_checksum'](SOURCES)}u"]
+    flags = [*FLAGS, f'-DGS_SOURCE_STAMP="{LOADER["source_stamp"](SOURCES)}"']
     flags += SANITIZER_FLAGS if sanitize else ["-g0"]
     link_flags = SANITIZER_FLAGS if sanitize else ["-nostdlib", "-s"]
     library: Path = output / LOADER["file_name"](architecture)

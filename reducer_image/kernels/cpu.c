@@ -2,10 +2,9 @@
  *
  * This is the only file compiled without AVX2, so it runs on any CPU of its architecture.
  */
-#include <stdint.h>
 
-/* Return the checksum of the sources, which build.py defines. */
-uint32_t gs_source_checksum(void) { return GS_SOURCE_CHECKSUM; }
+/* Identifies the sources. It is text, so that it can be found in a library for another CPU too. */
+const char gs_source_stamp[] = GS_SOURCE_STAMP;
 
 #if defined(__x86_64__)
 #include <cpuid.h>

@@ -124,3 +124,8 @@ def test_client_lock_has_the_versions_of_the_dev_lock():
     )
     assert client
     assert client <= dev, "run: make lock"
+
+
+def test_images_use_the_compiler_of_the_dev_lock():
+    (pin,) = re.findall(r"(?m)^ziglang==\S+", (ROOT / "requirements/kernels.lock").read_text())
+    assert f"\n{pin} " in (ROOT / "requirements/dev.lock").read_text()

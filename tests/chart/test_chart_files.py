@@ -75,13 +75,14 @@ def test_operator_lock_has_only_runtime_dependencies():
 @pytest.mark.parametrize("path", DOCKERFILES.values(), ids=DOCKERFILES)
 def test_dockerfiles(path):
     stages = re.split(r"(?m)^(?=FROM )", path.read_text())[1:]
-    final = [stage for stage in stages if " AS packages" not in stage.splitlines()[0]]
+    final = [stage for stage in stages if not re.match(r".* AS (packages|kernels)\n", stage)]
     for stage in stages:
         for command in re.findall(r"(?m)^RUN pip install (.*)$", stage):
             assert "--require-hashes" in command
             assert "--only-binary=:all:" in command
     for stage in final:
         assert "USER 65532:65532" in stage
+        assert re.search("COPY --from=(kernels|packages) ", stage)
         assert stage.count("org.opencontainers.image.") >= 5
         assert "apt-get" not in stage
         assert (
@@ -93,7 +94,7 @@ def test_dockerfiles(path):
 
 
 def test_reducer_dockerfile_stages():
-    stages = re.findall(r"(?m)^FROM \S+ AS (\S+)$", DOCKERFILES["reducer"].read_text())
+    stages = re.findall(r"(?m)^FROM .+ AS (\S+)$", DOCKERFILES["reducer"].read_text())
     assert {"knative", "aws-lambda"} < set(stages)
     assert stages[-1] == "knative"
 

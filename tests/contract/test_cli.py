@@ -19,6 +19,7 @@ from support.round_kit import mean
 from gradsharding.cli import main
 from gradsharding.store.credentials import static
 from gradsharding.store.s3 import S3Bucket
+from gradsharding_reducer import kernels
 
 MAIN = """
 import signal, sys
@@ -139,6 +140,7 @@ def test_round_end_to_end(desk):
     assert "'half'" in excluded["reason"]
     assert first["shards"] == {"total": 2, "succeeded": 2, "retried": 0}
     assert 30e6 < first["max_reducer_rss_bytes"] <= 128 << 20
+    assert first["kernels"] == kernels.name()
     output = safetensors.numpy.load(desk.bucket.get("model.safetensors"))
     for name, expected in mean(desk.updates).items():
         assert output[name].tobytes() == expected.tobytes(), name

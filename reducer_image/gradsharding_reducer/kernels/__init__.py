@@ -60,24 +60,32 @@ def file_name(architecture: str) -> str:
     return f"libkernels-{architecture}.so"
 
 
-def source_checksum(sources: Path) -> int:
-    """Return the checksum of the C files and the build script in a directory."""
+def source_stamp(sources: Path) -> str:
+    """Return the text that identifies a library built from a directory's C files and script."""
     checksum = 0
     for path in sorted([*sources.glob("*.[ch]"), sources / "build.py"]):
         checksum = zlib.crc32(path.read_bytes(), checksum)
-    return checksum
+    return f"gradsharding-kernels-{checksum:08x}"
+
+
+def is_current(path: Path, sources: Path = SOURCES) -> bool:
+    """Check that a library exists and, in a checkout, that it was built from these sources.
+
+    A stale library may take other arguments than the bindings pass.
+    """
+    if not path.is_file():
+        return False
+    return not (sources / "cpu.c").exists() or source_stamp(sources).encode() in path.read_bytes()
 
 
 def load(path: Path, sources: Path = SOURCES) -> ctypes.CDLL | None:
-    """Load a library if this CPU can run it and it matches ``sources``, where those exist."""
+    """Load a library, or return None unless it is current and this CPU can run it."""
     try:
         import ctypes
 
-        loaded = ctypes.CDLL(str(path))
-        loaded.gs_source_checksum.restype = ctypes.c_uint32
-        # A stale library may take other arguments than the bindings pass.
-        if (sources / "cpu.c").exists() and loaded.gs_source_checksum() != source_checksum(sources):
+        if not is_current(path, sources):
             return None
+        loaded = ctypes.CDLL(str(path))
         return loaded if loaded.gs_cpu_supported() else None
     except (ImportError, OSError, AttributeError):
         return None

@@ -77,7 +77,7 @@ content_tag() (
   cd "$1"
   while read -r file; do files+=("$file"); done < <(
     sed -n 's/^COPY \([^-][^ ]*\) .*/\1/p' "$2" | while read -r file; do
-      find "$file" -name __pycache__ -prune -o -type f -print
+      find "$file" -name __pycache__ -prune -o -type f ! -name 'libkernels-*.so' -print
     done | LC_ALL=C sort
   )
   { echo "$3"; cat "$2"; [ ${#files[@]} = 0 ] || sha256 "${files[@]}"; } | sha256 | cut -c 1-12

@@ -31,7 +31,7 @@ def put_updates(bucket, count=3):
 
 RESULT = {
     "": {"succeeded", "reason", "message", "output", "updates", "shards", "bytes_read", "seconds",
-         "max_reducer_rss_bytes", "plan"},
+         "max_reducer_rss_bytes", "kernels", "plan"},
     "output": {"bucket", "key", "bytes", "etag"},
     "updates": {"found", "accepted", "participants", "rejected", "excluded", "surplus"},
     "shards": {"total", "succeeded", "retried"},

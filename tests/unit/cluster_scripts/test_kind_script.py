@@ -10,12 +10,14 @@ SCRIPT = "tests/e2e/kind/kind.sh"
 KIND = "kind-gradsharding-test"
 SOURCES = (
     "LICENSE",
+    "requirements/kernels.lock",
     "requirements/operator.lock",
     "requirements/reducer.lock",
     "operator/Dockerfile",
     "operator/gradsharding/__init__.py",
     "reducer_image/Dockerfile",
     "reducer_image/gradsharding_reducer/__init__.py",
+    "reducer_image/kernels/cpu.c",
 )
 
 
@@ -120,6 +122,8 @@ def test_timeout_prints_pending_pods(machine, run, step, wait):
         ("requirements/operator.lock", ["operator"]),
         ("reducer_image/gradsharding_reducer/new.py", ["operator", "reducer"]),
         ("operator/gradsharding/__pycache__/new.pyc", []),
+        ("reducer_image/kernels/cpu.c", ["operator", "reducer"]),
+        ("reducer_image/gradsharding_reducer/libkernels-x86_64.so", []),
         ("README.md", []),
     ],
 )

@@ -1,7 +1,7 @@
 """``gradsharding lambda``: package, deploy and remove the reducer's AWS Lambda function."""
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -9,6 +9,9 @@ from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import Json
 from gradsharding.cli.ui.commands import Commands
 from gradsharding.cli.wiring import Wiring
+
+if TYPE_CHECKING:
+    from gradsharding.platforms.aws_lambda.package import Package
 
 app = Commands(
     name="lambda",
@@ -55,6 +58,24 @@ Profile = Annotated[
 PythonOption = Annotated[Python, typer.Option(help="Python version of the Lambda runtime.")]
 
 
+def _warn_without_kernels(built: "Package") -> None:
+    from gradsharding.cli.ui.terminal import print_error
+
+    if built.kernels == "numpy":
+        print_error(
+            "warning",
+            f"this installation has no current native kernels for {built.target.arch}, so the function "
+            "will need more CPU time for the same results. Install the released wheel, or run in a "
+            "checkout: pip install ziglang && python reducer_image/kernels/build.py --arch all",
+        )
+
+
+def _describe_bytecode(built: "Package") -> str:
+    if built.has_bytecode:
+        return "included"
+    return f"not included; put a working {built.target.runtime} on PATH for faster cold starts"
+
+
 @app.command(epilog=PACKAGE_EPILOG)
 def package(
     context: typer.Context,
@@ -74,6 +95,7 @@ def package(
 
         wiring: Wiring = context.obj
         built = wiring.build(out, Target(python, arch))
+        _warn_without_kernels(built)
     if as_json:
         print_json(
             {
@@ -85,6 +107,8 @@ def package(
                 "runtime": built.target.runtime,
                 "arch": arch,
                 "requirements": list(built.pins),
+                "kernels": built.kernels,
+                "bytecode": built.has_bytecode,
             }
         )
     else:
@@ -92,6 +116,8 @@ def package(
             [
                 ("package", f"{built.path}, {format_bytes(built.size)}"),
                 ("target", f"{built.target.runtime} on {arch}, with {', '.join(built.pins)}"),
+                ("kernels", built.kernels),
+                ("bytecode", _describe_bytecode(built)),
                 ("code sha256", built.code_sha256),
             ]
         )
@@ -178,6 +204,8 @@ def deploy(
         print_message(f"building the package for {target.runtime} on {target.arch}")
         with tempfile.TemporaryDirectory(prefix="gradsharding-lambda-") as directory:
             built = wiring.build(Path(directory), target)
+            _warn_without_kernels(built)
+            print_message(f"kernels: {built.kernels}; bytecode: {_describe_bytecode(built)}")
             print_message(f"{'updating' if current else 'creating'} {function}")
             done = functions.deploy(config, built)
     if as_json:
@@ -192,6 +220,8 @@ def deploy(
                 "function": function,
                 "arn": done.arn,
                 "code_sha256": built.code_sha256,
+                "kernels": built.kernels,
+                "bytecode": built.has_bytecode,
                 "changes": [
                     {"setting": change.setting, "before": change.before, "after": change.after}
                     for change in done.changes

@@ -1,4 +1,4 @@
-"""Build the Lambda deployment package: a reproducible zip of the reducer and numpy.
+"""Build the Lambda deployment package: a reproducible zip of the reducer, its kernels and numpy.
 
 numpy comes from the wheels that the reducer's lock file pins by hash, selected for the function's
 Python version and architecture rather than this machine's. See
@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING, Any
 from packaging.requirements import Requirement
 
 from gradsharding.errors import DeployFailed
+from gradsharding.platforms.aws_lambda.bytecode import compile_entries
 from gradsharding.reason import Reason
+from gradsharding_reducer import kernels
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -100,10 +102,18 @@ class Package:
     target: Target
     pins: tuple[str, ...]
     """The bundled requirements, such as ``numpy==2.5.5``."""
+    kernels: str = "numpy"
+    """``avx2`` or ``neon``, or ``numpy`` if this installation has no library for the target."""
+    has_bytecode: bool = False
 
 
 def build(
-    directory: Path, target: Target, *, limit: int = LIMIT, fetch: Fetch | None = None
+    directory: Path,
+    target: Target,
+    *,
+    limit: int = LIMIT,
+    fetch: Fetch | None = None,
+    kernel_directory: Path = kernels.DIRECTORY,
 ) -> Package:
     """Build ``gradsharding-reducer-<runtime>-<arch>.zip``.
 
@@ -113,6 +123,7 @@ def build(
         limit: The zip must be smaller than this many bytes.
         fetch: Places the pinned wheels in a directory. Defaults to ``download``, which fetches
             about 16 MB unless pip has them cached.
+        kernel_directory: The directory of the compiled kernels.
 
     Raises:
         DeployFailed: ``WheelsUnavailable``, ``PackageTooLarge`` or ``DirectoryUnusable``.
@@ -121,10 +132,12 @@ def build(
     path = directory / f"gradsharding-reducer-{target.runtime}-{target.arch}.zip"
     with tempfile.TemporaryDirectory(prefix="gradsharding-package-") as wheels:
         (fetch or download)(pins, target, Path(wheels))
-        entries = reducer_files() | dict(wheel_files(sorted(Path(wheels).glob("*.whl"))))
+        entries = dict(wheel_files(sorted(Path(wheels).glob("*.whl"))))
+    entries |= reducer_files(target.arch, kernel_directory)
+    bytecode = compile_entries(entries, target.python)
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        write_zip(path, entries)
+        write_zip(path, entries | bytecode)
         body = path.read_bytes()
     except OSError as error:
         raise DeployFailed(
@@ -136,7 +149,9 @@ def build(
             f"{path} is {len(body)} bytes; a direct upload to Lambda must be under {limit} bytes",
         )
     digest = base64.b64encode(hashlib.sha256(body).digest()).decode()
-    return Package(path, len(body), digest, target, tuple(sorted(pins)))
+    is_native = _library_entry(target.arch) in entries
+    name = kernels.INSTRUCTION_SETS[ARCHITECTURES[target.arch]] if is_native else kernels.NUMPY
+    return Package(path, len(body), digest, target, tuple(sorted(pins)), name, bool(bytecode))
 
 
 def lock_file() -> Path:
@@ -209,16 +224,26 @@ def wheel_files(wheels: Iterable[Path]) -> Iterable[tuple[str, bytes]]:
                     yield info.filename, archive.read(info)
 
 
-def reducer_files() -> dict[str, bytes]:
-    """Return the reducer's source files by archive name."""
+def reducer_files(
+    arch: str = "x86_64", kernel_directory: Path = kernels.DIRECTORY
+) -> dict[str, bytes]:
+    """Return the reducer's source files and, if built, its kernels for ``arch``, by archive name."""
     spec = importlib.util.find_spec("gradsharding_reducer")
     assert spec is not None
     assert spec.origin is not None
     folder = Path(spec.origin).parent
-    return {
+    files = {
         f"{folder.name}/{file.relative_to(folder).as_posix()}": file.read_bytes()
         for file in folder.rglob("*.py")
     }
+    library = kernel_directory / kernels.file_name(ARCHITECTURES[arch])
+    if kernels.is_current(library):
+        files[_library_entry(arch)] = library.read_bytes()
+    return files
+
+
+def _library_entry(arch: str) -> str:
+    return f"gradsharding_reducer/kernels/{kernels.file_name(ARCHITECTURES[arch])}"
 
 
 def write_zip(path: Path, entries: Mapping[str, bytes]) -> None:

@@ -68,7 +68,8 @@ def test_zip_is_independent_of_entry_order_and_time(tmp_path):
 @BUILT_ONCE
 def test_package_contains_only_reducer_and_numpy(package_here):
     with zipfile.ZipFile(package_here.path) as archive:
-        names = archive.namelist()
+        bytecode = [name for name in archive.namelist() if name.endswith(".pyc")]
+        names = [name for name in archive.namelist() if name not in bytecode]
         assert {
             archive.read(name) for name in names if name.startswith("gradsharding_reducer/")
         } == set(reducer_files().values())
@@ -81,6 +82,7 @@ def test_package_contains_only_reducer_and_numpy(package_here):
         if "/tests/" in n or "__pycache__" in n or n.endswith((".pyi", ".h", ".a", ".pyc"))
     ]
     assert [n for n in names if "LICENSE" in n]
+    assert len(bytecode) == sum(name.endswith(".py") for name in names)
     assert package_here.size < LIMIT
 
 
@@ -96,6 +98,7 @@ import numpy.fft, numpy.linalg, numpy.ma, numpy.polynomial, numpy.random, numpy.
 assert numpy.linalg.inv(numpy.eye(3)).trace() == 3
 foreign = [m.__file__ for m in list(sys.modules.values()) if "site-packages" in (getattr(m, "__file__", None) or "")]
 assert not foreign, foreign
+assert gradsharding_reducer.kernels.name() != "numpy"
 assert numpy.__file__.startswith(sys.argv[1])
 """
     done = subprocess.run(
