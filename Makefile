@@ -16,7 +16,7 @@ help:  ## List the targets
 demo: .venv/ready $(KERNELS)  ## Run a small federation on this machine (ARGS=--quick: a shorter one)
 	$(BIN)/gradsharding demo $(ARGS)
 
-bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about half an hour on two cores (ARGS=--quick: three minutes)
+bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about 20 minutes on two cores (ARGS=--quick: three minutes)
 	$(BIN)/python benchmarks/side_by_side.py $(ARGS)
 
 bench-paper: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Run the paper's full matrix: takes hours, resumable (ARGS=--plan: estimate only)

@@ -96,10 +96,11 @@ def fit(trials: Sequence[Trial]) -> dict[str, Coefficients] | None:
 
 
 def measured(trials: Sequence[Trial]) -> list[Trial]:
-    """Return the cost trial with the median billed time for each modeled system and workload."""
+    """Return the cost trial with the median billed time for each modeled system and F32 workload."""
     groups: dict[tuple[str, str], list[Trial]] = {}
     for trial in trials:
-        if trial.experiment == COST and trial.system in SYSTEMS and not trial.oom:
+        is_modeled = trial.system in SYSTEMS and not trial.work.startswith("BF16")
+        if trial.experiment == COST and is_modeled and not trial.oom:
             groups.setdefault((trial.system, trial.work), []).append(trial)
     return [sorted(rows, key=billed_seconds)[len(rows) // 2] for rows in groups.values()]
 

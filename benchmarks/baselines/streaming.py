@@ -23,6 +23,7 @@ def add_object(
     bucket: str,
     source: Mapping[str, Any],
     total: Callable[[int], np.ndarray],
+    is_bf16: bool = False,
 ) -> int:
     """Add an object times its weight to ``total(elements)``, and return the bytes read."""
     response = client.get_object(Bucket=bucket, Key=source["key"])
@@ -31,7 +32,7 @@ def add_object(
     left, at, buffer = size - HEADER, 0, memoryview(bytearray(_BLOCK))
     if len(body.read(HEADER)) != HEADER:
         raise OSError(f"{source['key']} ended in its header")
-    into = total(left // 4)
+    into = total(left // (2 if is_bf16 else 4))
     while left:
         block = buffer[: min(left, _BLOCK)]
         filled = 0
@@ -40,7 +41,7 @@ def add_object(
             if not got:
                 raise OSError(f"{source['key']} ended {left - filled} bytes early")
             filled += got
-        values = np.frombuffer(block, "<f4")
+        values = _widen_bf16(block) if is_bf16 else np.frombuffer(block, "<f4")
         np.multiply(values, np.float32(source["weight"]), out=values)
         target = into[at : at + values.size]
         np.add(target, values, out=target)
@@ -48,9 +49,21 @@ def add_object(
     return size
 
 
-def npy_header(elements: int) -> bytes:
-    """Return the header of a flat float32 ``.npy`` file."""
-    text = f"{{'descr': '<f4', 'fortran_order': False, 'shape': ({elements},), }}"
+def _widen_bf16(block: memoryview) -> np.ndarray:
+    return np.left_shift(np.frombuffer(block, "<u2"), 16, dtype=np.uint32).view(np.float32)
+
+
+def round_to_bf16(values: np.ndarray) -> np.ndarray:
+    """Return the bits of the nearest BF16 values, with ties to even. Overwrites the finite ``values``."""
+    bits = values.view(np.uint32)
+    bits += 0x7FFF + ((bits >> 16) & 1)
+    bits >>= 16
+    return bits.astype("<u2")
+
+
+def npy_header(elements: int, descr: str = "<f4") -> bytes:
+    """Return the header of a flat ``.npy`` file."""
+    text = f"{{'descr': '{descr}', 'fortran_order': False, 'shape': ({elements},), }}"
     return b"\x93NUMPY\x01\x00v\x00" + text.ljust(HEADER - 11).encode() + b"\n"
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from harness.backend import CallCost, RoundResult, run_concurrently
 from harness.functions import FunctionError
 from harness.specs import TIMEOUT_SECONDS, fedavg_task, header_key
-from harness.updates import NPY_HEADER, URL_LIFETIME, npy_header
+from harness.updates import NPY_DESCR, NPY_HEADER, URL_LIFETIME, npy_header
 
 from baselines import lifl, tree
 from baselines.levels import Call, Source
@@ -183,7 +183,12 @@ class Server:
         """Run one round."""
         keys = work.whole_keys() if self.name == "server" else work.update_keys()
         output = f"out/{next(backend.numbers)}.npy"
-        job = {"keys": keys, "weights": work.weights, "output_key": output}
+        job = {
+            "keys": keys,
+            "weights": work.weights,
+            "output_key": output,
+            "dtype": work.layout.dtype,
+        }
         program = "server.py" if self.name == "server" else f"{self.name}_server.py"
         python = backend.pythons.get(self.name.partition("_")[0], sys.executable)
         oom, cost = backend.program(program, job, memory_mib, python=python)
@@ -215,7 +220,7 @@ def _task(
 ) -> ReduceTask:
     """Return the reducer task for one node of a tree."""
     bucket, control, size = backend.bucket(endpoint), backend.bucket(), work.layout.size
-    header = npy_header(work.layout.elements)
+    header = npy_header(work.layout.elements, NPY_DESCR[work.layout.dtype])
     control.put(header_key(call.output), header)
     sources = []
     for source in call.sources:
@@ -224,7 +229,7 @@ def _task(
         target = SourceObject(bucket.presign_get(source.key, None, URL_LIFETIME), info.etag)
         extent = Extent(0, size, 0, NPY_HEADER)
         sources.append(TaskSource("update", source.weight, (target,), (extent,)))
-    run = Run("F32", 0, size)
+    run = Run(work.layout.dtype, 0, size)
     return fedavg_task(
         bucket, sources, run, sizing, output=call.output, upload=upload, header=header
     )

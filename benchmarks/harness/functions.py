@@ -25,7 +25,7 @@ MB_PER_PROCESSOR = 1769
 """The memory at which a Lambda function gets a full core."""
 
 
-INHERITED_VARIABLES = ("PATH", "LD_LIBRARY_PATH")
+INHERITED_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "GRADSHARDING_KERNELS")
 
 _PROBE_CAP = 32 * MIB
 _OOM_PROBE = (sys.executable, "-I", "-S", "-c", f"b'x' * {3 * _PROBE_CAP}")

@@ -1,17 +1,18 @@
 """Define the tensor names and shapes of the benchmark models.
 
 ResNet-18 and VGG-16 are torchvision's with ten classes and without buffers, which matches the paper's parameter
-counts (11,181,642 and 134,301,514). As in the paper, intermediate sizes are multiples of ResNet-18. All are F32.
+counts (11,181,642 and 134,301,514). As in the paper, intermediate sizes are multiples of ResNet-18. All of the paper's
+models are F32.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from math import prod
 
 CLASSES = 10
-F32_BYTES = 4
+ELEMENT_BYTES = {"F32": 4, "BF16": 2}
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +21,7 @@ class Layout:
 
     name: str
     tensors: tuple[tuple[str, tuple[int, ...]], ...]
+    dtype: str = "F32"
 
     @property
     def elements(self) -> int:
@@ -29,7 +31,7 @@ class Layout:
     @property
     def size(self) -> int:
         """Return the size of the elements in bytes."""
-        return F32_BYTES * self.elements
+        return ELEMENT_BYTES[self.dtype] * self.elements
 
     @property
     def mebibytes(self) -> int:
@@ -113,6 +115,11 @@ def decoder(layers: int, width: int = 6144, inner: int = 16_384, words: int = 32
     return Layout(f"Decoder of {layers} layers", tuple(tensors))
 
 
+def bf16_decoder() -> Layout:
+    """Return a small Llama-style decoder in BF16: 75 tensors, 65 MiB."""
+    return replace(decoder(8, 512, 1408, 8000), name="BF16 decoder", dtype="BF16")
+
+
 def gpt2_large() -> Layout:
     """GPT-2 Large, as the paper sized it: 436 tensors, 2,953 MiB. The output layer shares the
     embedding's weights."""
@@ -144,9 +151,10 @@ def five_gigabytes() -> Layout:
 
 
 @cache
-def paper_models() -> dict[str, Layout]:
-    """Return all models of the paper by name."""
-    return {layout.name: layout for layout in (*crossover(), gpt2_large(), five_gigabytes())}
+def compared_models() -> dict[str, Layout]:
+    """Return all models of the comparisons by name."""
+    models = (*crossover(), gpt2_large(), five_gigabytes(), bf16_decoder())
+    return {layout.name: layout for layout in models}
 
 
 def uniform(mebibytes: int) -> Layout:

@@ -9,6 +9,8 @@ import sys
 from importlib.metadata import version
 from pathlib import Path
 
+from gradsharding_reducer import kernels
+
 
 def environment() -> dict[str, str]:
     """Describe the machine, the software versions and the command."""
@@ -26,8 +28,18 @@ def environment() -> dict[str, str]:
                 *(f"{package} {version(package)}" for package in packages),
             ]
         ),
+        "kernels": kernels.name(),
         "command": command(),
     }
+
+
+def require_kernels() -> None:
+    """Exit if the reducer would fall back to its numpy folds, unless they were requested."""
+    if kernels.name() == "numpy" and os.environ.get("GRADSHARDING_KERNELS") != "numpy":
+        raise SystemExit(
+            "The native kernels are not built, are outdated, or do not support this CPU. Run "
+            "`python reducer_image/kernels/build.py`, or set GRADSHARDING_KERNELS=numpy to measure the numpy folds."
+        )
 
 
 def command() -> str:

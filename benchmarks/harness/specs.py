@@ -23,43 +23,46 @@ TIMEOUT_SECONDS = 900
 """Lambda's maximum, used for every function."""
 
 
-def round_spec(
+def round_spec(work: Workload, **settings: Any) -> RoundSpec:
+    """Return the parsed ``round_document``."""
+    return parse_round(round_document(work, **settings))
+
+
+def round_document(
     work: Workload,
     *,
     store: Mapping[str, str],
     bucket: str,
     output: Mapping[str, str],
     memory_mib: int,
-    shards: int,
+    shards: int | None,
     aggregation: Mapping[str, Any] | None = None,
     function: Mapping[str, Any] | None = None,
-) -> RoundSpec:
+) -> dict[str, Any]:
     """Return a round over all clients of a workload, with concurrent shards and no retries.
 
-    ``store``, ``output``, ``aggregation`` and ``function`` are sections of the spec.
+    ``store``, ``output``, ``aggregation`` and ``function`` are sections of the spec. If ``shards`` is None,
+    the planner chooses the count, up to the default concurrency.
     """
     count = {"minCount": work.clients, "maxCount": work.clients}
-    return parse_round(
-        {
-            "apiVersion": "gradsharding.dev/v1alpha1",
-            "kind": "AggregationRound",
-            "metadata": {"name": "benchmark"},
-            "spec": {
-                "store": dict(store),
-                "updates": {"bucket": bucket, "prefix": work.updates_prefix, **count},
-                "aggregation": dict(aggregation or {}),
-                "output": {"bucket": bucket, **output},
-                "function": {
-                    "memoryMiB": memory_mib,
-                    "timeoutSeconds": TIMEOUT_SECONDS,
-                    "maxConcurrency": shards,
-                    "shards": shards,
-                    "backoffLimit": 0,
-                    **(function or {}),
-                },
+    return {
+        "apiVersion": "gradsharding.dev/v1alpha1",
+        "kind": "AggregationRound",
+        "metadata": {"name": "benchmark"},
+        "spec": {
+            "store": dict(store),
+            "updates": {"bucket": bucket, "prefix": work.updates_prefix, **count},
+            "aggregation": dict(aggregation or {}),
+            "output": {"bucket": bucket, **output},
+            "function": {
+                "memoryMiB": memory_mib,
+                "timeoutSeconds": TIMEOUT_SECONDS,
+                "backoffLimit": 0,
+                **({"maxConcurrency": shards, "shards": shards} if shards else {}),
+                **(function or {}),
             },
-        }
-    )
+        },
+    }
 
 
 def fedavg_task(

@@ -13,11 +13,13 @@ import io
 import itertools
 import json
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any
 
+import ml_dtypes
 import numpy as np
 import urllib3
 
@@ -25,7 +27,7 @@ from gradsharding.store import Completion
 from harness import layouts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -40,6 +42,14 @@ PERIOD = 4_000_037
 """The elements after which a random model repeats. It is prime, so a misplaced shard, part or block never
 has the right values by accident."""
 
+TOLERANCE = {"F32": 1e-6, "BF16": 2e-3}
+"""The largest accepted error. It allows for float32 sums, and for rounding to BF16 at every level of a tree."""
+
+NPY_DESCR = {"F32": "<f4", "BF16": "<u2"}
+"""``.npy`` has no BF16, so its bits are stored as integers."""
+
+_NUMPY = {"F32": np.dtype("<f4"), "BF16": np.dtype(ml_dtypes.bfloat16)}
+_CONCURRENT_UPLOADS = 3
 _PART = 16 << 20
 _TILE = 1 << 20
 """The number of elements that are downloaded and checked at a time."""
@@ -104,8 +114,8 @@ class Workload:
         return self.values(number, 0, self.layout.elements)
 
     def values(self, number: int, start: int, end: int) -> NDArray[np.float32]:
-        """Return a range of one random model."""
-        return _repeating(_random_period(number), start, end)
+        """Return a range of one random model, in the layout's dtype."""
+        return _repeating(_random_period(number, self.layout.dtype), start, end)
 
     def parts(
         self, number: int, start: int = 0, end: int | None = None
@@ -120,28 +130,35 @@ class Workload:
         edges = [self.layout.elements * s // shards for s in range(shards + 1)]
         return list(itertools.pairwise(edges))
 
-    def upload_updates(self, bucket: S3Bucket, skip: int = 0, dtype: str = "F32") -> None:
+    def upload_updates(self, bucket: S3Bucket, skip: int = 0, dtype: str | None = None) -> None:
         """Upload one safetensors object per client, except for the first ``skip`` clients.
 
-        ``dtype`` only relabels the elements and must be four bytes wide.
+        ``dtype`` only relabels the elements and must be as wide as the layout's.
         """
-        for client, (key, weight) in enumerate(zip(self.update_keys(), self.weights, strict=True)):
-            if client >= skip:
-                header = safetensors_header(self.layout, weight, dtype)
-                put(bucket, key, header, self.parts(client % self.distinct))
+        keys, weights = self.update_keys(), self.weights
+
+        def upload(client: int) -> None:
+            header = safetensors_header(self.layout, weights[client], dtype)
+            put(bucket, keys[client], header, self.parts(client % self.distinct))
+
+        _concurrently(upload, range(skip, self.clients))
 
     def upload_whole(self, bucket: S3Bucket) -> None:
         """Upload the objects for the trees and the parameter server."""
-        for number, key in enumerate(self.whole_keys()[: self.distinct]):
-            put(bucket, key, npy_header(self.layout.elements), self.parts(number))
+        keys = self.whole_keys()
+        header = npy_header(self.layout.elements, NPY_DESCR[self.layout.dtype])
+        _concurrently(lambda n: put(bucket, keys[n], header, self.parts(n)), range(self.distinct))
 
     def upload_shards(self, bucket: S3Bucket, shards: int) -> None:
         """Upload the pre-split objects for the paper's baseline."""
         keys = self.shard_keys(shards)
-        for number in range(self.distinct):
+
+        def upload(number: int) -> None:
             for (start, end), of_shard in zip(self.cuts(shards), keys, strict=True):
                 header = npy_header(end - start)
                 put(bucket, of_shard[number], header, self.parts(number, start, end))
+
+        _concurrently(upload, range(self.distinct))
 
     def upload(self, bucket: S3Bucket, form: str) -> None:
         """Upload all updates in one format: ``updates``, ``whole`` or ``shards-M``."""
@@ -164,7 +181,7 @@ class Workload:
                 found = piece[start : start + _TILE]
                 if at + found.size <= self.layout.elements:
                     exact = self.exact(at, at + found.size)
-                    largest = max(largest, float(np.abs(found - exact).max()))
+                    largest = float(np.abs(found - exact).max(initial=largest))  # Keeps a NaN.
                 at += found.size
         if at != self.layout.elements:
             raise ValueError(f"the mean has {at} elements, not {self.layout.elements}")
@@ -173,17 +190,24 @@ class Workload:
     def exact(self, start: int, end: int) -> NDArray[np.float64]:
         """Return a range of the weighted mean in float64."""
         shares = tuple(sum(self.weights[n :: self.distinct]) for n in range(self.distinct))
-        return _repeating(_mean_period(shares), start, end)
+        return _repeating(_mean_period(shares, self.layout.dtype), start, end)
+
+
+def _concurrently(upload: Callable[[int], None], numbers: Iterable[int]) -> None:
+    """Run several uploads at a time, because a single one leaves a core idle."""
+    with ThreadPoolExecutor(_CONCURRENT_UPLOADS) as pool:
+        list(pool.map(upload, numbers))
 
 
 @cache
-def _random_period(number: int) -> NDArray[np.float32]:
-    return np.random.default_rng(number).standard_normal(PERIOD, np.float32) * np.float32(0.05)
+def _random_period(number: int, dtype: str) -> NDArray[Any]:
+    values = np.random.default_rng(number).standard_normal(PERIOD, np.float32) * np.float32(0.05)
+    return values.astype(_NUMPY[dtype], copy=False)
 
 
 @lru_cache(maxsize=1)
-def _mean_period(weights: tuple[int, ...]) -> NDArray[np.float64]:
-    return weighted_mean(map(_random_period, range(len(weights))), weights)
+def _mean_period(weights: tuple[int, ...], dtype: str) -> NDArray[np.float64]:
+    return weighted_mean((_random_period(n, dtype) for n in range(len(weights))), weights)
 
 
 def _repeating(period: NDArray[Any], start: int, end: int) -> NDArray[Any]:
@@ -194,7 +218,7 @@ def _repeating(period: NDArray[Any], start: int, end: int) -> NDArray[Any]:
 
 def workload_named(name: str) -> Workload:
     """Return the workload with this ``Workload.name``. Raises KeyError for an unknown model."""
-    layout = layouts.paper_models()[name.partition(",")[0]]
+    layout = layouts.compared_models()[name.partition(",")[0]]
     return Workload(layout, int(name.rpartition("=")[2]))
 
 
@@ -206,13 +230,17 @@ def weighted_mean(
     return sum(model.astype(np.float64) * weight for model, weight in pairs) / sum(weights)
 
 
-def safetensors_header(layout: Layout, examples: int, dtype: str = "F32") -> bytes:
+def safetensors_header(layout: Layout, examples: int, dtype: str | None = None) -> bytes:
     """Return the length prefix and JSON header of an update, padded to a multiple of 64 bytes."""
     entries: dict[str, object] = {"__metadata__": {"num_examples": str(examples)}}
     at = 0
     for name, shape in layout.tensors:
-        end = at + 4 * int(np.prod(shape))
-        entries[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [at, end]}
+        end = at + layouts.ELEMENT_BYTES[layout.dtype] * int(np.prod(shape))
+        entries[name] = {
+            "dtype": dtype or layout.dtype,
+            "shape": list(shape),
+            "data_offsets": [at, end],
+        }
         at = end
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-(len(text) + 8) % 64)
@@ -235,7 +263,7 @@ def put(bucket: S3Bucket, key: str, header: bytes, pieces: Iterable[NDArray[Any]
     etags = {}
     with urllib3.PoolManager(retries=_DISK_FULL_RETRY) as pool:
         for number, values in enumerate(pieces, start=1):
-            body = b"".join([header if number == 1 else b"", memoryview(values).cast("B")])
+            body = b"".join([header if number == 1 else b"", values.view(np.uint8).data])
             url = bucket.presign_part(key, upload, number, URL_LIFETIME)
             response = pool.request("PUT", url, body=body)
             if response.status != 200:
@@ -247,15 +275,17 @@ def put(bucket: S3Bucket, key: str, header: bytes, pieces: Iterable[NDArray[Any]
         raise SystemExit(f"The store did not complete the upload of {key}.")
 
 
-def download(bucket: S3Bucket, keys: Sequence[str]) -> Iterator[NDArray[np.float32]]:
-    """Yield the elements of ``.npy`` or safetensors objects in chunks."""
+def download(
+    bucket: S3Bucket, keys: Sequence[str], dtype: str = "F32"
+) -> Iterator[NDArray[np.float32]]:
+    """Yield the elements of ``.npy`` or safetensors objects in chunks, widened to float32."""
     for key in keys:
         with urllib.request.urlopen(bucket.presign_get(key, None, URL_LIFETIME)) as response:
             begin = response.read(8)
             npy = begin[:6] == b"\x93NUMPY"
             response.read(NPY_HEADER - 8 if npy else int.from_bytes(begin, "little"))
             while data := response.read(4 * _TILE):
-                yield np.frombuffer(data, "<f4")
+                yield np.frombuffer(data, _NUMPY[dtype]).astype(np.float32, copy=False)
 
 
 def read_flat(bodies: Sequence[bytes]) -> NDArray[np.float32]:

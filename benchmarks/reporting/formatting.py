@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from jinja2 import Undefined
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 MISSING = "n/a"
 """Shown in place of a figure that the stored results lack."""
@@ -40,6 +40,20 @@ def number(value: float | Undefined | None, spec: str = ".3g", unit: float = 1) 
 def median(values: Sequence[float] | Undefined) -> float | Undefined:
     """Return the median, passing a missing value through."""
     return values if isinstance(values, Undefined) else statistics.median(values)
+
+
+def times(value: float | Undefined, reference: float | Undefined) -> str:
+    """Format a ratio for prose, where it must read correctly on either side of 1."""
+    if isinstance(value, Undefined) or isinstance(reference, Undefined):
+        return MISSING
+    ratio = value / reference
+    return f"{ratio:.{2 if ratio < 2 else 1}f} times"
+
+
+def folds(environment: Mapping[str, str]) -> str:
+    """Name the reducer's folds in a run. Runs that record none used numpy."""
+    kernels = environment.get("kernels", "numpy")
+    return "numpy folds" if kernels == "numpy" else f"{kernels.upper()} kernels"
 
 
 def spread(values: Sequence[float], spec: str = ".3g") -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,7 +29,7 @@ from gradsharding.platforms.aws_lambda.prices import PRICES
 from reporting import charts, formatting
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from harness.results import Run
 
@@ -36,10 +37,15 @@ DOCS = Path(__file__).parents[2] / "docs" / "benchmarks"
 PAGES = ("summary.md", "results.md", "cost.md")
 """Each has a template. ``methodology.md`` holds no results and is edited directly."""
 
+README = DOCS.parents[1] / "README.md"
+_README_FIGURES = re.compile(r"(?<=^## Performance\n\n).*?(?=^## )", re.MULTILINE | re.DOTALL)
+
 
 def write_pages(directory: Path = DOCS) -> None:
-    """Write the pages and their charts."""
+    """Write the pages and their charts. The default directory includes the README's figures."""
     values = context()
+    if directory == DOCS:
+        README.write_text(render_readme(values), encoding="utf-8")
     for name, text in render_pages(values).items():
         (directory / name).write_text(text, encoding="utf-8")
     if values["crossover"]:
@@ -52,19 +58,25 @@ def render_pages(values: Mapping[str, Any]) -> dict[str, str]:
     return {name: render(name, **values) for name in PAGES}
 
 
+def render_readme(values: Mapping[str, Any]) -> str:
+    """Return the README with its "Performance" section rendered from a ``context()``."""
+    section = render("_readme.md", **values)
+    return _README_FIGURES.sub(lambda _: f"{section}\n", README.read_text(encoding="utf-8"))
+
+
 def context() -> dict[str, Any]:
     """Read and analyze all stored results."""
     main, runs = ResultFile(RESULTS), read_runs(PAPER_RESULTS)
-    paper = comparison.current(runs)
+    current = [run for run in runs if comparison.current([run])]
+    paper = comparison.current(current)
     by_size = sorted(paper, key=lambda trial: workload_named(trial.work).layout.size)
     caps = comparison.caps(main.trials)
     for work, systems in comparison.caps(paper).items():
         caps.setdefault(work, systems)
     return {
         "environment": main.environment,
-        "paper_machines": sorted(
-            {run.environment["machine"] for run in runs if comparison.current([run])}
-        ),
+        "paper_machines": sorted({run.environment["machine"] for run in current}),
+        "paper_folds": _folds_by_experiment(current),
         "speed": comparison.tables(main.trials, SPEED),
         "cost": comparison.tables(main.trials, COST),
         "paper_speed": comparison.tables(paper, SPEED),
@@ -81,6 +93,15 @@ def context() -> dict[str, Any]:
         "method_costs": estimates.method_costs(),
         "paper_model": paper_model.summarize(),
     }
+
+
+def _folds_by_experiment(runs: Iterable[Run]) -> dict[str, str]:
+    """Name the folds with which each experiment was measured."""
+    found: dict[str, set[str]] = {}
+    for run in runs:
+        for trial in run.trials:
+            found.setdefault(trial.experiment, set()).add(formatting.folds(run.environment))
+    return {experiment: " or ".join(sorted(names)) for experiment, names in found.items()}
 
 
 def render_comparison(run: Run) -> str:
@@ -113,7 +134,8 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters |= {
-        name: getattr(formatting, name) for name in ("label", "median", "number", "spread")
+        name: getattr(formatting, name)
+        for name in ("folds", "label", "median", "number", "spread", "times")
     }
     environment.globals |= {"prices": PRICES, "planned": estimates.planned, "summaries": summaries}
     return environment

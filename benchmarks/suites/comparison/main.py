@@ -1,6 +1,6 @@
 """Compare GradsSharding with the baselines on the same updates, store, memory caps and machine.
 
-    python benchmarks/side_by_side.py            # about 30 minutes on two cores
+    python benchmarks/side_by_side.py            # about 20 minutes on two cores
     python benchmarks/side_by_side.py --quick    # about 3 minutes; only prints the results
     python benchmarks/side_by_side.py --page     # only render docs/benchmarks/
 
@@ -21,7 +21,7 @@ from harness import measured_store
 from harness.arguments import parser_for
 from harness.backend import interpreters
 from harness.functions import Functions
-from harness.machine import environment
+from harness.machine import environment, require_kernels
 from harness.native import Native
 from harness.results import RESULTS, ResultFile, resume
 from reporting.pages import render_comparison, write_pages
@@ -46,6 +46,7 @@ def main() -> int:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if not options.page:
+        require_kernels()
         experiments = plan(options.quick, tuple(interpreters()))
         with tempfile.TemporaryDirectory(prefix="gradsharding-bench-") as name:
             folder = Path(name)
@@ -80,6 +81,6 @@ def run(results: ResultFile, folder: Path, experiments: Iterable[Experiment]) ->
     with Native() as native, Functions() as functions, measured_store.running(folder) as store:
         results.set_environment({**environment(), "limits": limits(functions)})
         bench = Bench(store, native, functions, interpreters())
-        bench.max_garbage = max(GARBAGE_BYTES, shutil.disk_usage(folder).free // 2)
+        bench.max_garbage = max(GARBAGE_BYTES, shutil.disk_usage(folder).free * 2 // 3)
         for experiment in experiments:
             measure(bench, results, experiment)

@@ -13,7 +13,7 @@ from baselines.catalog import form_of
 from harness import measured_store
 from harness.backend import BUCKET, LocalBackend, gb_seconds, total_peak_bytes
 from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
-from harness.updates import download
+from harness.updates import TOLERANCE, download
 
 from suites.comparison.experiments import GARBAGE_BYTES
 
@@ -105,7 +105,11 @@ class Bench:
         self.garbage += traffic.bytes_in
         error = 0.0
         if not outcome.oom:
-            error = work.error(download(bucket, outcome.outputs))
+            error = work.error(download(bucket, outcome.outputs, work.layout.dtype))
+        if not error <= TOLERANCE[work.layout.dtype]:
+            raise SystemExit(
+                f"{experiment.key}: the result of {system.name} differs from the float64 mean by {error:.1e}."
+            )
         bucket.delete([info.key for info in bucket.list("out/")])
         return Trial(
             experiment.name,
@@ -135,7 +139,9 @@ def measure(bench: Bench, results: ResultFile, experiment: Experiment) -> None:
                 if experiment.name == MEMORY_CAP:
                     find_smallest_cap(bench, backend, results, experiment, system)
                     continue
-                memory_mib = experiment.memory_mib or smallest_cap(results, work, system)
+                if repeat >= experiment.repeats_of(system):
+                    continue
+                memory_mib = experiment.memory_of(system) or smallest_cap(results, work, system)
                 if memory_mib is not None and not results.find(
                     experiment.name, work.name, system.name, repeat=repeat
                 ):

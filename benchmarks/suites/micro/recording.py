@@ -1,7 +1,8 @@
 """Store the results of the component benchmarks.
 
-``results/micro/NAME.json`` holds the published runs of ``NAME.py``. Each has ``surroundings`` (the command and the
-machine), ``options`` (the workload) and ``results``. ``reporting/templates/micro/NAME.md.j2`` renders them.
+``results/micro/NAME.json`` holds the published runs of ``NAME.py``. Each has ``surroundings`` (the command, the
+machine and the kernels), ``options`` (the workload) and ``results``.
+``reporting/templates/micro/NAME.md.j2`` renders them.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from harness.arguments import writable_file
 from harness.machine import command, machine
 from harness.results import DIRECTORY, MICRO_RESULTS, read_json, write_json
 from reporting.pages import write_pages
+
+from gradsharding_reducer import kernels
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser
@@ -32,7 +35,7 @@ def add_output_option(parser: ArgumentParser) -> None:
 
 def record(results: Any, **options: Any) -> dict[str, Any]:
     """Return a run in its stored format. ``options`` are the settings that define the workload."""
-    surroundings = {"command": command(), "machine": machine()}
+    surroundings = {"command": command(), "machine": machine(), "kernels": kernels.name()}
     return {"surroundings": surroundings, "options": options, "results": results}
 
 
@@ -45,13 +48,16 @@ def replace_run(file: Path, run: Mapping[str, Any]) -> bool:
     return True
 
 
-def save(name: str, run: Mapping[str, Any], output: Path | None) -> None:
+def save(name: str, run: Mapping[str, Any], output: Path | None, is_default: bool = False) -> None:
     """Write a run to ``output``, or publish it and render the pages.
 
     A partial run or another workload cannot replace published figures, and goes to ``results/begun/``.
+    ``is_default`` marks the default workload, which is also published if nothing is stored yet.
     """
     file = MICRO_RESULTS / f"{name}.json"
-    if output is None and replace_run(file, run):
+    if output is None and is_default and not file.exists():
+        write_json(file, [run])
+    if output is None and file.exists() and replace_run(file, run):
         write_pages()
     else:
         file = output or DIRECTORY / "begun" / file.name

@@ -8,6 +8,7 @@ time scales with the bytes on the critical path.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -62,7 +63,8 @@ def shape(system: str, work: Workload) -> Shape:
     """Return the shape of one round of the named system."""
     size, kind = work.layout.size, system.partition(" ")[0]
     if kind not in ("tree", "lifl"):
-        shards = int(system.partition("M=")[2] or 1)
+        stated = re.search(r"M=(\d+)", system)
+        shards = int(stated[1]) if stated else 1
         total = (work.clients + 1) * size
         return Shape(total, total // shards, size, shards)
     levels = [
@@ -109,7 +111,7 @@ def memory_bytes(system: Any, experiment: Experiment) -> int:
     """Estimate the memory of the store and all concurrent functions of one round."""
     work = experiment.work
     needed = max(BUFFERS_MIB, likely_mib(system.name, work.clients, work.layout.size))
-    each = min(needed, experiment.memory_mib or MAX_MIB) * 2**20
+    each = min(needed, experiment.memory_of(system) or MAX_MIB) * 2**20
     return round(each * shape(system.name, work).concurrency) + STORE_BYTES
 
 
@@ -120,9 +122,13 @@ def remaining(results: Run, experiment: Experiment, system: Any) -> int:
     is_cap_known = next_cap(results, work, system) is None
     if experiment.name == MEMORY_CAP:
         return 0 if is_cap_known else max(1, CAPS_TRIED - len(done))
-    if experiment.memory_mib is None and is_cap_known and not smallest_cap(results, work, system):
+    if (
+        experiment.memory_of(system) is None
+        and is_cap_known
+        and not smallest_cap(results, work, system)
+    ):
         return 0  # No cap was large enough.
-    return len(set(range(experiment.repeats)) - {trial.repeat for trial in done})
+    return len(set(range(experiment.repeats_of(system))) - {trial.repeat for trial in done})
 
 
 def estimate(part: Part, results: Run, rates: Rates, garbage: int = GARBAGE_BYTES) -> Estimate:

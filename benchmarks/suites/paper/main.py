@@ -24,7 +24,7 @@ from harness import measured_store
 from harness.arguments import parser_for, positive, writable_directory
 from harness.backend import interpreters
 from harness.functions import Functions
-from harness.machine import environment
+from harness.machine import environment, require_kernels
 from harness.native import Native
 from harness.results import PAPER_RESULTS, RESULTS, ResultFile, publish, read_runs, resume
 from reporting.pages import write_pages
@@ -119,6 +119,7 @@ def main() -> int:
         selected = check_resources(selected, results, options)
         if options.plan:
             return 0
+        require_kernels()
         with tempfile.TemporaryDirectory(
             prefix="gradsharding-paper-", dir=options.folder
         ) as folder:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from baselines.catalog import SHARDS, all_systems, distinct_systems, on_lambda
+from baselines.catalog import SHARDS, Oversized, all_systems, distinct_systems, on_lambda
 from baselines.ours import GradsSharding
 from baselines.systems import Paper, Tree
 from harness import layouts
@@ -32,6 +32,9 @@ SWEEP = (1, 2, 4, 8, 16)
 
 SWEEP_MIB = {"ours": 256, "paper": 3008}
 """Function memory in the shard sweep. The baseline's is the paper's."""
+
+FAST = Oversized(GradsSharding(6), 256)
+"""The configuration with which GradsSharding is meant to finish VGG-16 before the paper's baseline."""
 
 AT_ONCE = 4
 """The number of sweep functions that get their full CPU share on two cores, next to the store."""
@@ -63,6 +66,7 @@ def parts(pythons: Sequence[str]) -> list[Part]:
         found += _all_experiments(f"resnet18-{clients}", work, systems)
     return [
         *found,
+        _headline(Workload(layouts.vgg16(), CLIENTS, "vgg-20")),
         *_all_experiments("vgg16", Workload(layouts.vgg16(), CLIENTS, "vgg-20"), systems),
         _grouped_sweep(Workload(layouts.vgg16(), CLIENTS, "vgg-20")),
         _sweep(Workload(layouts.vgg16(), CLIENTS, "vgg-20")),
@@ -88,6 +92,18 @@ def _all_experiments(name: str, work: Workload, systems: Sequence[Any]) -> list[
             ),
         ),
     ]
+
+
+def _headline(work: Workload) -> Part:
+    """Measure the costs that the summary quotes, without a search for the smallest caps.
+
+    Memory does not depend on the number of clients, so the caps are those that ``make bench`` finds with four.
+    """
+    ours, tree = GradsSharding(SHARDS), Tree("tree", "published")
+    caps = {ours: 128, FAST: FAST.memory_mib, Paper(SHARDS): 512, tree: 1769}
+    return Part(
+        "vgg16-headline", (Experiment(COST, work, tuple(caps), 2, True, None, (tree,), caps),)
+    )
 
 
 def _equal_size(work: Workload) -> Part:

@@ -4,7 +4,19 @@ from argparse import Namespace
 from dataclasses import replace
 
 import pytest
-from harness.results import COST, MEMORY_CAP, SPEED, SWEEP_SHARDS, UPLOAD, Run, Trial
+from analysis import comparison
+from baselines.catalog import Oversized
+from harness.results import (
+    COST,
+    MEMORY_CAP,
+    RESULTS,
+    SPEED,
+    SWEEP_SHARDS,
+    UPLOAD,
+    ResultFile,
+    Run,
+    Trial,
+)
 from harness.updates import workload_named
 from suites.paper.estimate import (
     STORE_BYTES,
@@ -48,6 +60,14 @@ def test_matrix_matches_paper():
             assert (work.clients, work.layout.mebibytes) == (4, mebibytes)
     for mebibytes in (43, 85, 171, 256, 341):
         assert MATRIX[f"crossover-{mebibytes}"].experiments[1].work.layout.mebibytes == mebibytes
+
+
+def test_headline_uses_the_smallest_caps_of_make_bench():
+    (cost,) = MATRIX["vgg16-headline"].experiments
+    found = comparison.caps(ResultFile(RESULTS).trials)[VGG_4]
+    caps = {s.name: cost.memory_of(s) for s in cost.systems if not isinstance(s, Oversized)}
+    assert caps == {name: found[name].mib for name in ("ours M=4", "paper M=4", "tree published")}
+    assert [remaining(Run({}, []), cost, system) for system in cost.systems] == [2, 2, 2, 1]
 
 
 def test_select_by_part_and_system():

@@ -36,7 +36,7 @@ def test_a_round_of(backend, name):
 def test_median_run_renders(smoke):
     _, results, text = smoke("median", "--clients=3", "--mib=1", "--flower-mib=1024")
     assert [row["error"] < 1e-6 for row in results] == [True, True]
-    assert all(f"| {row['seconds']:.1f} | {row['total_mb']:,.0f} |" in text for row in results)
+    assert all(f"| {row['total_mb']:,.0f} | {row['seconds']:.1f} |" in text for row in results)
 
 
 @pytest.mark.soak

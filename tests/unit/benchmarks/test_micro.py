@@ -8,7 +8,7 @@ import pytest
 from harness import layouts, quota
 from harness.results import read_json, write_json
 from harness.updates import URL_LIFETIME, Workload
-from suites.micro import join, median, methods, peaks, recording
+from suites.micro import join, median, methods, peaks, recording, round_cpu
 from support.memory_store import MemoryStore
 from support.round_kit import spec
 
@@ -96,6 +96,21 @@ def test_run_replaces_only_the_run_with_its_options(tmp_path):
     assert read_json(file) == stored
     assert recording.replace_run(file, recording.record("new", clients=200))
     assert [run["results"] for run in read_json(file)] == ["old", "new"]
+
+
+def test_first_default_run_is_published(tmp_path, monkeypatch):
+    monkeypatch.setattr(recording, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(recording, "MICRO_RESULTS", tmp_path / "micro")
+    monkeypatch.setattr(recording, "write_pages", lambda: None)
+    recording.save("new", recording.record("small", clients=2), None)
+    assert not (tmp_path / "micro").exists()
+    recording.save("new", recording.record("default", clients=20), None, is_default=True)
+    assert [run["results"] for run in read_json(tmp_path / "micro/new.json")] == ["default"]
+
+
+def test_round_cpu_rejects_unknown_revision(tmp_path):
+    with pytest.raises(SystemExit, match="--revision no-such-commit"):
+        round_cpu.export("no-such-commit", tmp_path / "revision")
 
 
 def test_headers_run_renders(smoke):

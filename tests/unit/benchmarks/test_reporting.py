@@ -6,6 +6,8 @@ from dataclasses import replace
 import pytest
 from analysis import comparison, model_limits, summaries
 from analysis.memory import models_held
+from baselines.catalog import Oversized
+from baselines.ours import GradsSharding
 from harness.results import (
     COST,
     MEMORY_CAP,
@@ -44,6 +46,18 @@ def test_committed_pages_match_templates(context):
         assert (pages.DOCS / name).read_text() == text, (
             "run: python benchmarks/side_by_side.py --page"
         )
+
+
+def test_readme_figures_match_template(context):
+    text = pages.render_readme(context)
+    assert pages.render("_readme.md", **context) in text
+    assert pages.README.read_text() == text, "run: python benchmarks/side_by_side.py --page"
+
+
+def test_oversized_system_pays_for_all_of_its_memory():
+    stored = trials(COST, Oversized(GradsSharding(6), 1024).name, [1.0])
+    (row,) = comparison.tables(stored, COST)[VGG].values()
+    assert (row.billed_mib, row.gb_seconds) == (1024, 4.0)
 
 
 def test_pages_render_without_the_paper_results(context):

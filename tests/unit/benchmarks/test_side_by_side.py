@@ -7,7 +7,12 @@ from unittest.mock import Mock, call
 
 import pytest
 from analysis.memory import smallest_cap
+from baselines.ours import GradsSharding
+from baselines.systems import Tree
 from harness import layouts
+from harness.backend import RoundResult
+from harness.machine import require_kernels
+from harness.measured_store import Traffic
 from harness.results import (
     COST,
     MEMORY_CAP,
@@ -65,6 +70,35 @@ def test_systems_alternate_and_stored_trials_are_skipped(results):
     assert bench.tried == [(name, 1024, n) for n in (0, 1) for name in ("ours M=4", "server")]
     measure(bench := FakeBench(), ResultFile(results.file), replace(speed, repeats=3))
     assert bench.tried == [("ours M=4", 1024, 2), ("server", 1024, 2)]
+
+
+def test_systems_can_have_their_own_repeats_and_memory(results):
+    ours, tree = GradsSharding(4), Tree("tree", "published")
+    cost = Experiment(
+        COST, Workload(layouts.small(), 4), (ours, tree), 2, True, 128, (tree,), {tree: 1769}
+    )
+    measure(bench := FakeBench(), results, cost)
+    assert bench.tried == [(ours.name, 128, 0), (tree.name, 1769, 0), (ours.name, 128, 1)]
+
+
+@pytest.mark.parametrize("error", [1e-3, float("nan")])
+def test_wrong_result_ends_the_run(error):
+    work = Mock(layout=layouts.small(), **{"error.return_value": error})
+    store = Mock(**{"cpu_seconds.return_value": 0, "traffic.return_value": Traffic(0, 0, 0, 0)})
+    system = SimpleNamespace(name="server", run=lambda *_: RoundResult(False, (), ()))
+    with pytest.raises(SystemExit, match=r"server.*float64 mean"):
+        Bench(store, None, None, {}).trial(
+            Mock(), replace(experiment(SPEED), work=work), system, 128, 0
+        )
+
+
+def test_missing_kernels_are_rejected_unless_requested(monkeypatch):
+    monkeypatch.setattr("gradsharding_reducer.kernels.name", lambda: "numpy")
+    monkeypatch.setenv("GRADSHARDING_KERNELS", "numpy")
+    require_kernels()
+    monkeypatch.delenv("GRADSHARDING_KERNELS")
+    with pytest.raises(SystemExit, match=r"build\.py"):
+        require_kernels()
 
 
 @pytest.mark.parametrize(

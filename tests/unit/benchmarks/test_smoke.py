@@ -4,17 +4,19 @@ import socket
 import sys
 import threading
 import time
+from dataclasses import replace
 from urllib.parse import urlsplit
 
 import pytest
 from baselines.ours import GradsSharding
 from baselines.systems import Paper, Server, SharedLifl, Tree
 from harness import layouts
+from harness.backend import ROOT
 from harness.functions import Size
 from harness.measured_store import requests_in_flight
 from harness.native import Native
 from harness.reducer_runs import ReducerRunner
-from harness.results import COST, SPEED, UPLOAD, ResultFile
+from harness.results import COST, SPEED, UPLOAD, ResultFile, read_json
 from harness.updates import URL_LIFETIME, Workload, download
 from reporting.pages import render_training
 from suites.comparison.experiments import Experiment
@@ -81,6 +83,27 @@ def test_comparison_runs_under_lambda_limits(compare):
     trials = compare(Workload(layouts.small(), 2, "limited"), systems, 1769, limited=True)
     assert [calls for calls, _, _ in counts(trials).values()] == [1, 1]
     assert all(trial.gb_seconds > 0 for trial in trials.values())
+
+
+def test_comparison_runs_bf16(compare):
+    work = Workload(replace(layouts.small(), name="BF16", dtype="BF16"), 2, "bf16")
+    trials = compare(work, (GradsSharding(1), Tree("tree", "streamed"), Server("server")), 256)
+    # Each system rounds once, and all values are below 0.25, where half a BF16 step is 2^-11.
+    assert [1e-5 < trial.error <= 2**-11 for trial in trials.values()] == [True] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
+@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+def test_round_cpu_run_renders(launch, render_run, tmp_path):
+    file = tmp_path / "run.json"
+    options = ("--revision=HEAD", "--only=FedAvg", "--clients=3", "--mib=1", "--repeats=1")
+    status, output = launch("round_cpu", *options, f"--output={file}")
+    assert status == 0, output
+    (run,) = read_json(file)
+    row = run["results"]["FedAvg"]
+    assert row["ratio"] == row["revision_seconds"] / row["seconds"]
+    assert f"| {row['ratio']:.2f} |" in render_run("round_cpu", run)
 
 
 def test_tree_stops_when_a_leaf_runs_out_of_memory(compare):

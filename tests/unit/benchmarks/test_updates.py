@@ -3,9 +3,11 @@
 import io
 from types import SimpleNamespace
 
+import ml_dtypes
 import numpy as np
 import pytest
 import safetensors.numpy
+from baselines.streaming import round_to_bf16
 from harness import layouts, updates
 from harness.updates import PERIOD, Workload, put
 from support.scripted_server import Reply, serving
@@ -54,6 +56,20 @@ def test_error_is_relative_to_weighted_mean():
     assert work.error([mean[:9], mean[9:]]) == pytest.approx(0.5, rel=1e-4)
     with pytest.raises(ValueError, match="elements"):
         work.error([mean[1:]])
+
+
+def test_error_reports_nan():
+    work = Workload(layouts.small(), 2)
+    mean = work.exact(0, work.layout.elements).astype(np.float32)
+    mean[3] = np.nan
+    assert np.isnan(work.error([mean[:9], mean[9:]]))
+
+
+def test_server_rounds_to_bf16_like_ml_dtypes():
+    ties = np.array([0x3F808000, 0x3F818000, 0xBF808000], np.uint32).view(np.float32)
+    values = np.concatenate([ties, Workload(layouts.small(), 1).model(0)])
+    expected = values.astype(ml_dtypes.bfloat16).view(np.uint16)
+    assert np.array_equal(round_to_bf16(values), expected)
 
 
 def test_values_do_not_depend_on_chunking():
