@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass, replace
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -17,8 +18,11 @@ from gradsharding.api.platforms import LAMBDA
 from gradsharding.cli.round_on import run_round
 from gradsharding.platforms.base import OutOfMemory
 from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.platforms.local.pool import ReducerPool
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from harness.backend import LocalBackend
     from harness.updates import Workload
 
@@ -30,35 +34,40 @@ if TYPE_CHECKING:
 ON_LAMBDA = {"platform": LAMBDA.name, "lambda": {"functionName": "measured-here"}}
 """Plan the round for Lambda, although its functions run on this machine."""
 
+MAX_CONCURRENCY = 16
+"""The spec's default, which bounds the shard count that the planner chooses."""
+
 
 class MeasuredPlatform(LocalPlatform):
     """The local platform, with each invocation timed and routed through its own store endpoint."""
 
-    def __init__(self, backend: LocalBackend, memory_mib: int, concurrency: int) -> None:
-        """Queue invocations beyond ``concurrency``, invisibly to the round."""
-        share = backend.size(memory_mib).share
-        super().__init__(tuple(backend.functions.throttled(REDUCER, share)))
+    def __init__(
+        self, backend: LocalBackend, memory_mib: int, concurrency: int, pool: ReducerPool
+    ) -> None:
+        """Queue invocations beyond ``concurrency``, invisibly to the round.
+
+        Under Lambda's limits, every invocation starts a new process with its own CPU quota.
+        """
+        throttled = backend.functions.throttled(REDUCER, backend.size(memory_mib).share)
+        super().__init__(throttled if backend.lambda_limits else None, pool=pool)
         self._backend = backend
-        self._prepared = False
         self._slots = asyncio.Semaphore(concurrency)
         self._timestamps: list[float] = []
         self.costs: list[CallCost] = []
         self.oom = False
 
+    def start_early(self, function: FunctionSpec) -> None:
+        """Start reducers that may connect to every endpoint."""
+        super().start_early(self._with_endpoints(function))
+
     async def prepare(self, function: FunctionSpec) -> None:
-        """Prepare only once, as for a function that is already deployed."""
-        if not self._prepared:
-            origins = tuple(sorted({*function.origins, *self._backend.pool.endpoints}))
-            ca = self._backend.ca(self._backend.pool.endpoints[0])
-            await super().prepare(replace(function, origins=origins, ca_pem=ca))
-            self._prepared = True
+        """Prepare reducers that may connect to every endpoint."""
+        await super().prepare(self._with_endpoints(function))
 
-    async def release(self) -> None:
-        """Keep the platform's resources until ``close``."""
-
-    async def close(self) -> None:
-        """Release the platform's resources."""
-        await super().release()
+    def _with_endpoints(self, function: FunctionSpec) -> FunctionSpec:
+        endpoints = self._backend.pool.endpoints
+        origins = tuple(sorted({*function.origins, *endpoints}))
+        return replace(function, origins=origins, ca_pem=self._backend.ca(endpoints[0]))
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:
         """Invoke the reducer when a slot is free."""
@@ -74,10 +83,11 @@ class MeasuredPlatform(LocalPlatform):
     async def _timed(self, task: ReduceTask, attempt: int) -> ReduceResult:
         """Invoke through a free endpoint. There are enough of them, so this never blocks the event loop."""
         with self._backend.pool.acquire() as endpoint:
-            moved = resign(task, self._backend.bucket(endpoint), self._backend.bucket_name)
+            if endpoint != self._backend.store.server.endpoint:
+                task = resign(task, self._backend.bucket(endpoint), self._backend.bucket_name)
             started, peak = time.monotonic(), 0
             try:
-                result = await super().invoke(moved, attempt)
+                result = await super().invoke(task, attempt)
             except OutOfMemory:
                 self.oom = True
                 raise
@@ -93,35 +103,60 @@ class MeasuredPlatform(LocalPlatform):
 
 @dataclass(frozen=True)
 class GradsSharding:
-    """GradsSharding with M shards. Methods other than FedAvg use uniform weights."""
+    """GradsSharding with M shards, or the planner's choice for None.
 
-    shards: int
+    Methods other than FedAvg use uniform weights.
+    """
+
+    shards: int | None
     method: str = "FedAvg"
     waves: int = 1
     """Run the functions in this many sequential groups, for machines that cannot give all of them their
     CPU share. Only the longest invocation then counts toward the round's time."""
+    warm: bool = False
+    """Measure a later round of a series, whose reducers are already running. See ``prepared``."""
+    pool: ReducerPool | None = field(default=None, compare=False)
 
     @property
     def name(self) -> str:
         """Return the name used in result files."""
-        return f"ours M={self.shards}"
+        shards = "planned" if self.shards is None else f"M={self.shards}"
+        return f"ours {shards} warm" if self.warm else f"ours {shards}"
+
+    @contextmanager
+    def prepared(
+        self, backend: LocalBackend, work: Workload, memory_mib: int
+    ) -> Iterator[GradsSharding]:
+        """Yield the system to measure. A warm one first runs a round and keeps its reducers."""
+        if not self.warm:
+            yield self
+            return
+        with ReducerPool() as pool:
+            system = replace(self, pool=pool)
+            system.run(backend, work, memory_mib)
+            yield system
 
     def run(self, backend: LocalBackend, work: Workload, memory_mib: int) -> RoundResult:
         """Run one round, from listing the updates to writing the manifest."""
-        return asyncio.run(self._run(backend, work, memory_mib))
+        if self.warm and (self.pool is None or backend.lambda_limits):
+            raise ValueError(f"{self.name} must run inside prepared(), without Lambda's limits")
+        try:
+            with nullcontext(self.pool) if self.pool else ReducerPool() as pool:
+                return asyncio.run(self._run(backend, work, memory_mib, pool))
+        finally:
+            backend.functions.sweep()
 
-    async def _run(self, backend: LocalBackend, work: Workload, memory_mib: int) -> RoundResult:
+    async def _run(
+        self, backend: LocalBackend, work: Workload, memory_mib: int, pool: ReducerPool
+    ) -> RoundResult:
         output = f"out/{next(backend.numbers)}.safetensors"
         bucket = backend.bucket()
-        platform = MeasuredPlatform(backend, memory_mib, self.shards // self.waves)
-        try:
-            spec = self._spec(backend, work, memory_mib, output)
-            finished = await run_round(
-                spec, bucket, bucket, platform, False, lambda _step, _calls: None
-            )
-        finally:
-            await platform.close()
-            backend.functions.sweep()
+        spec = self._spec(backend, work, memory_mib, output)
+        concurrency = spec.function.max_concurrency // self.waves
+        platform = MeasuredPlatform(backend, memory_mib, concurrency, pool)
+        finished = await run_round(
+            spec, bucket, bucket, platform, False, lambda _step, _calls: None
+        )
         if not finished.succeeded and not platform.oom and "emory" not in finished.reason:
             raise FunctionError(f"{self.name}: {finished.reason}: {finished.message}")
         uncounted = platform.queueing_seconds() if self.waves > 1 and finished.succeeded else 0.0
@@ -132,15 +167,16 @@ class GradsSharding:
     ) -> RoundSpec:
         server = backend.store.server
         weighting = "NumExamples" if self.method == "FedAvg" else "Uniform"
+        function = ON_LAMBDA if backend.lambda_limits else {}
         return round_spec(
             work,
             store={"endpoint": server.endpoint, "region": server.region},
             bucket=backend.bucket_name,
             output={"key": output},
             memory_mib=memory_mib,
-            shards=self.shards,
+            shards=self.shards or MAX_CONCURRENCY,
             aggregation={"method": self.method, "weighting": weighting},
-            function=ON_LAMBDA if backend.lambda_limits else None,
+            function={**function, "shards": self.shards},
         )
 
 

@@ -1,4 +1,4 @@
-"""Read this process's peak resident memory from Linux."""
+"""Read this process's resident memory and its peak from Linux."""
 
 from __future__ import annotations
 
@@ -17,8 +17,17 @@ def reset() -> None:
 
 def read() -> int:
     """Return the peak in bytes, or 0 if the kernel does not report it."""
+    return _status("VmHWM:")
+
+
+def anonymous() -> int:
+    """Return the resident bytes that are not backed by files, or 0 if the kernel omits them."""
+    return _status("RssAnon:")
+
+
+def _status(field: str) -> int:
     with suppress(OSError):
         for line in Path("/proc/self/status").read_text().splitlines():
-            if line.startswith("VmHWM:"):
+            if line.startswith(field):
                 return int(line.split()[1]) * 1024
     return 0

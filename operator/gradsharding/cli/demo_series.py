@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.cli.lifecycle import Interrupts
     from gradsharding.platforms.base import Platform
+    from gradsharding.platforms.local.pool import ReducerPool
     from gradsharding.rounds.step import Calls, Finished, Step
     from gradsharding.store import Bucket
     from gradsharding.store.embedded import EmbeddedStore
@@ -42,6 +43,7 @@ def follow(
     folder: Path,
     interrupts: Interrupts,
     run: Run,
+    pool: ReducerPool | None = None,
 ) -> list[float]:
     """Run a series and return the accuracy (0 to 1) after each round.
 
@@ -57,7 +59,7 @@ def follow(
         spec: RoundSpec, _unusable: Collection[str], tell: Callable[[Step], None]
     ) -> Finished:
         return await run(
-            spec, bucket, bucket, LocalPlatform(), True, lambda step, _calls: tell(step)
+            spec, bucket, bucket, LocalPlatform(pool=pool), True, lambda step, _calls: tell(step)
         )
 
     rest = SeriesRun(series, bucket, bucket, one, lambda _: None)

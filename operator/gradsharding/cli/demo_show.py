@@ -22,6 +22,7 @@ from gradsharding.demo.federation import Federation
 from gradsharding.demo.members import CLIENTS
 from gradsharding.errors import StoreRefused
 from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.store.embedded import EmbeddedStore, is_abandoned
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ class Demo:
         self._interrupts = interrupts
         self._as_json = as_json
         self._run = run
+        self._pool = ReducerPool()
         self._console = console(stderr=as_json)
 
     def run(
@@ -84,6 +86,7 @@ class Demo:
                 prefix=".store-", dir=directory, ignore_cleanup_errors=True
             ) as scratch,
             EmbeddedStore.start(Path(scratch)) as store,
+            self._pool,
         ):
             rounds = self._federation(federation, store)
             self._accuracies(rounds, federation, directory / "accuracy.png")
@@ -182,7 +185,7 @@ class Demo:
         ):
             self._line(f"  {line}")
         bucket, started = store.bucket(DIGITS), time.monotonic()
-        found = follow(store, bucket, rounds, seed, folder, self._interrupts, self._run)
+        found = follow(store, bucket, rounds, seed, folder, self._interrupts, self._run, self._pool)
         took = time.monotonic() - started
         self._field(
             "accuracy", f"{found[0]:.1%} after the first round, {found[-1]:.1%} after the last"
@@ -228,7 +231,7 @@ class Demo:
         """Return a function that runs a round on local processes, like ``gradsharding run``."""
 
         def average(spec: RoundSpec) -> Finished:
-            platform = LocalPlatform(on_progress=shown.read) if shown else LocalPlatform()
+            platform = LocalPlatform(on_progress=shown.read if shown else None, pool=self._pool)
             watch = shown.watch if shown else ignore_progress
             return self._interrupts.run(self._run(spec, bucket, bucket, platform, True, watch), "")
 

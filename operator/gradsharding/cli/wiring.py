@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.platforms.aws_lambda.package import Package, Target
     from gradsharding.platforms.base import Platform
+    from gradsharding.platforms.local.pool import ReducerPool
     from gradsharding.sdk.bench import CheckTarget
     from gradsharding.sdk.runtime import OpenBench, OpenBuckets, OpenPlatform, Runtime
     from gradsharding.store import Bucket
@@ -38,11 +39,15 @@ def _open_buckets(
 
 
 def _open_platform(
-    label: str, spec: RoundSpec, profile: str | None, on_read: Callable[[int, int], object]
+    label: str,
+    spec: RoundSpec,
+    profile: str | None,
+    on_read: Callable[[int, int], object],
+    pool: ReducerPool | None,
 ) -> Platform:
     from gradsharding.sdk import connections
 
-    return connections.open_platform(label, spec, profile, on_read)
+    return connections.open_platform(label, spec, profile, on_read, pool)
 
 
 def _open_bench(target: CheckTarget, profile: str | None) -> Bench:

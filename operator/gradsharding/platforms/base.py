@@ -10,7 +10,7 @@ metric labels, so they must not change.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from gradsharding.api.platforms import Capabilities
 from gradsharding.reason import Reason
@@ -152,6 +152,19 @@ class Platform(Protocol):
 
     async def release(self) -> None:
         """Release the resources from ``prepare`` that this process owns."""
+        ...
+
+
+@runtime_checkable
+class StartsEarly(Protocol):
+    """A platform that can start functions while a round is still collecting and planning."""
+
+    def start_early(self, function: FunctionSpec) -> None:
+        """Start functions in the background, until ``release``. ``prepare`` reports any failure.
+
+        Args:
+            function: The expected settings. ``at_once`` is an estimate.
+        """
         ...
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.platforms.base import Platform
+    from gradsharding.platforms.local.pool import ReducerPool
     from gradsharding.store import Bucket
     from gradsharding.store.credentials import Provider
     from gradsharding.store.retry import RetryPolicy
@@ -53,12 +54,17 @@ def open_buckets(
 
 
 def open_platform(
-    label: str, spec: RoundSpec, profile: str | None, on_read: Callable[[int, int], object]
+    label: str,
+    spec: RoundSpec,
+    profile: str | None,
+    on_read: Callable[[int, int], object],
+    pool: ReducerPool | None = None,
 ) -> Platform:
     """Build the platform with this label. Local reducers report (shard, bytes) to ``on_read``.
 
-    Unlike the operator, the caller may invoke any function that its credentials allow. Raises
-    ResourceError if the platform needs a field that the round does not set.
+    ``pool`` keeps local reducers for later rounds. Unlike the operator, the caller may invoke any
+    function that its credentials allow. Raises ResourceError if the platform needs a field that
+    the round does not set.
     """
     from gradsharding.platforms.aws_lambda.build import CallableFunctions
     from gradsharding.platforms.base import Site
@@ -71,9 +77,8 @@ def open_platform(
             f"platform {label} requires {FIELD}: {chosen.name} and "
             f"spec.function.{chosen.own_field}, but the resource specifies {spec.function.platform}"
         )
-    return build_platform(
-        spec, Site(CallableFunctions(("*",), profile), ProgressListener(on_read)), chosen.name
-    )
+    site = Site(CallableFunctions(("*",), profile), ProgressListener(on_read), pool)
+    return build_platform(spec, site, chosen.name)
 
 
 def credentials(profile: str | None, spec: RoundSpec | None = None) -> Provider:

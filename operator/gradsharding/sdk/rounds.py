@@ -11,6 +11,7 @@ from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.execution.runner import Runner, Watch
 from gradsharding.planning.tuning import DEFAULT, Tuning
+from gradsharding.platforms.base import FunctionSpec, StartsEarly
 from gradsharding.platforms.registry import measured_cost
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.step import Phase
@@ -108,7 +109,7 @@ def execute_round(
             spec,
             updates,
             output,
-            runtime.open_platform(platform, spec, runtime.profile, observer.read),
+            runtime.open_platform(platform, spec, runtime.profile, observer.read, None),
             wait,
             observer.watch,
             certificates(spec),
@@ -177,6 +178,11 @@ async def run_on_platform(
             monitor.stop()
         watch(step, calls)
 
+    if isinstance(platform, StartsEarly):
+        function, origins = spec.function, tuple(sorted({updates.origin, output.origin}))
+        limits = function.memory_mib, function.timeout_seconds, function.max_concurrency
+        at_once = min(function.shards or 1, function.max_concurrency)
+        platform.start_early(FunctionSpec(*limits, at_once, origins, ca_pem))
     try:
         return await runner.run(observe)
     finally:

@@ -22,11 +22,14 @@ if TYPE_CHECKING:
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.platforms.base import Platform
+    from gradsharding.platforms.local.pool import ReducerPool
     from gradsharding.store import Bucket
     from gradsharding.store.checks import Bench
 
     OpenBuckets = Callable[[RoundSpec, str | None, str | None], tuple[Bucket, Bucket]]
-    OpenPlatform = Callable[[str, RoundSpec, str | None, Callable[[int, int], object]], Platform]
+    OpenPlatform = Callable[
+        [str, RoundSpec, str | None, Callable[[int, int], object], ReducerPool | None], Platform
+    ]
     OpenBench = Callable[[bench.CheckTarget, str | None], Bench]
 
 

@@ -98,7 +98,9 @@ def execute_series(
     on_round: Callable[[RoundResult], None] = lambda _result: None,
 ) -> SeriesResult:
     """Run a series for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
-    started = time.monotonic()
+    from gradsharding.platforms.local.pool import ReducerPool  # Windows cannot import it
+
+    started, pool = time.monotonic(), ReducerPool()
     runtime.check_platform(platform)
     first = series.round(series.first_round, None)
     updates, output = runtime.buckets(first)
@@ -116,7 +118,7 @@ def execute_series(
                 spec,
                 updates,
                 output,
-                runtime.open_platform(platform, spec, runtime.profile, observer.read),
+                runtime.open_platform(platform, spec, runtime.profile, observer.read, pool),
                 True,
                 watch,
                 certificates(spec),
@@ -130,8 +132,13 @@ def execute_series(
     series_run = SeriesRun(
         series, output, pointer, run_one, notify, on_round=on_round, updates=updates
     )
+
+    async def run_all() -> SeriesEnd:
+        with pool:  # closed in the thread that started its reducers
+            return await series_run.run()
+
     with runtime.cluster_hint(first):
-        end = run(series_run.run())
+        end = run(run_all())
     return _result(series, first.output.bucket, end, time.monotonic() - started)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 import threading
+import time
 import zlib
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 UNPACKED_LIMIT = 16 << 20
 """The maximum size of a decompressed task in bytes."""
+
+PROGRESS_SECONDS = 0.25
 
 _GZIP_MAGIC = b"\x1f\x8b"
 
@@ -67,6 +70,20 @@ def describe(error: Exception) -> str:
     if isinstance(error, OSError):
         return f"{type(error).__name__}: {error.strerror}"
     return f"internal reducer error: {type(error).__name__}"  # the message could contain a URL
+
+
+def progress_reporter() -> Callable[[int], None]:
+    """Return a callback that logs ``progress BYTES``, at most once per PROGRESS_SECONDS."""
+    last_report = 0.0
+
+    def report(count: int) -> None:
+        nonlocal last_report
+        now = time.monotonic()
+        if now >= last_report + PROGRESS_SECONDS:
+            last_report = now
+            log_line(f"progress {count}")
+
+    return report
 
 
 def log_line(line: str) -> None:

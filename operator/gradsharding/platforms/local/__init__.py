@@ -1,1 +1,1 @@
-"""The local platform: one capped subprocess per invocation."""
+"""The local platform: reducers as memory-capped subprocesses."""

@@ -21,6 +21,9 @@ class ProgressListener:
 def build_local(_spec: RoundSpec, site: Site) -> Platform:
     """Build the subprocess platform, which needs no permission from the site."""
     from gradsharding.platforms.local.platform import LocalPlatform
+    from gradsharding.platforms.local.pool import ReducerPool
 
     listener = site.offer(ProgressListener)
-    return LocalPlatform(on_progress=listener.tell if listener else None)
+    return LocalPlatform(
+        on_progress=listener.tell if listener else None, pool=site.offer(ReducerPool)
+    )

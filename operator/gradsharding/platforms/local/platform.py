@@ -1,4 +1,4 @@
-"""The local platform: one subprocess per invocation, with its memory capped by the kernel."""
+"""The local platform: reducers as subprocesses, with their memory capped by the kernel."""
 
 from __future__ import annotations
 
@@ -8,45 +8,36 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from gradsharding.api.platforms import LOCAL, in_resources
+from gradsharding.api.platforms import LOCAL
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.base import (
     FunctionFailed,
     FunctionSpec,
     InvocationError,
     OutOfMemory,
-    Throttled,
     Trouble,
 )
-from gradsharding.platforms.local import capped as capped_program
 from gradsharding.platforms.local.capped import RLIMIT_KIND
-from gradsharding.platforms.local.cgroups import CgroupOwner, owners, remove
+from gradsharding.platforms.local.cgroups import CgroupOwner, owners
+from gradsharding.platforms.local.launcher import MIB, PROBE_SECONDS, Launcher, Sandbox
+from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.platforms.local.process import (
     FinishedProcess,
     ReadCallback,
+    TimeLimit,
     failure_message,
-    finish,
     ignore_progress,
 )
 from gradsharding.reason import Reason
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import Sequence
     from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
 
-MIB = 1 << 20
-
-REDUCER = (sys.executable, "-I", "-m", "gradsharding_reducer")
-"""``-I`` keeps PYTHON* variables and the working directory from affecting which code runs."""
-
-
-PROBE_SECONDS = 30.0
-PROBE_CAP = 32 * MIB
-PROBE_OVER_CAP = (sys.executable, "-I", "-S", "-c", f"b'x' * {3 * PROBE_CAP}")
 MEASURE = """
 import re
 import gradsharding_reducer.reduce
@@ -56,27 +47,25 @@ print((int(sizes["VmData"]) - int(sizes["VmRSS"])) * 1024)
 """
 PROBE_REDUCER = (sys.executable, "-I", "-c", MEASURE)
 
-PROXY_VARIABLES = ("HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY", "https_proxy", "http_proxy", "no_proxy")
-"""These may contain a password, so they are passed in the environment, never in argv or a task."""
-
-PASSED_ON = ("PATH", "LD_LIBRARY_PATH", "SSL_CERT_FILE", "SSL_CERT_DIR", *PROXY_VARIABLES)
-"""The only variables that a reducer inherits. Store and cloud credentials are never among them."""
-
 
 class LocalPlatform:
     """Runs reducers as subprocesses. Use from one event loop, in a thread that outlives them.
 
-    The memory cap is a cgroup if this process may create one, or else RLIMIT_DATA. No process is
-    left behind, however an invocation ends: the kernel kills a reducer whose owner dies.
+    A reducer that has returned a result is reused. The memory cap is a cgroup if this process may
+    create one, or else RLIMIT_DATA. No process is left behind, however an invocation ends: the
+    kernel kills a reducer whose owner dies.
 
     Args:
-        command: The reducer command.
-        caps: The kinds of memory cap to try. None tries all.
+        command: A command to start for each invocation instead of reusing reducers. It reads a
+            task from stdin and writes its result to stdout.
+        caps: The kinds of memory cap to try. None tries all. Ignored if ``pool`` is given.
         on_progress: Called in the event loop with (shard, bytes read so far).
         probe: A command that must start under the cap and prints the bytes that a reducer
-            reserves but never touches.
+            reserves but never touches. It runs only with ``command`` or RLIMIT_DATA.
         stop_seconds: The time between SIGTERM and SIGKILL for a cancelled invocation.
         cgroup_owners: Lists the candidate locations for cgroups, best first.
+        pool: Keeps the reducers for later rounds, and is closed by the caller. By default,
+            ``release`` ends them.
     """
 
     name = LOCAL.label
@@ -85,37 +74,60 @@ class LocalPlatform:
 
     def __init__(
         self,
-        command: Sequence[str] = REDUCER,
+        command: Sequence[str] | None = None,
         caps: Sequence[str] | None = None,
         on_progress: Callable[[int, int], object] | None = None,
         *,
         probe: Sequence[str] = PROBE_REDUCER,
         stop_seconds: float = 2.0,
         cgroup_owners: Callable[[], Sequence[CgroupOwner]] = owners,
+        pool: ReducerPool | None = None,
     ) -> None:
-        self.command = tuple(command)
-        """The reducer command, which reads a task from stdin and writes its result to stdout."""
-        self._function: FunctionSpec | None = None
-        self._allowed = caps
-        self._cgroups: CgroupOwner | None = None
+        self.command = command
         self._on_progress = on_progress
         self._probe = tuple(probe)
         self._stop_seconds = stop_seconds
-        self._owners = cgroup_owners
-        self._kind = ""
-        self._untouched = 0
-        self._ca: int | None = None
+        self._owns_pool = pool is None
+        self._pool = pool or ReducerPool(Launcher(caps, cgroup_owners))
+        self._launcher = self._pool.launcher
+        self._prepared: tuple[FunctionSpec, Sandbox] | None = None
+        self._early: asyncio.Task[None] | None = None
+        self._is_released = False
+        self._cores = _cores()
+        # Starting a reducer is CPU-bound. While invocations wait here, other reducers become idle,
+        # so many short shards need only a few processes.
+        self._starts = asyncio.Semaphore(self._cores)
+
+    def start_early(self, function: FunctionSpec) -> None:
+        """Start reducers in the background. Failures are left for ``prepare`` to report."""
+
+        async def start() -> None:
+            with contextlib.suppress(RoundFailed, InvocationError):
+                await self._start(function)
+
+        if self._early is None:
+            self._early = asyncio.create_task(start())
 
     async def prepare(self, function: FunctionSpec) -> None:
         """Detect which cap the kernel enforces (once), and check that a reducer starts under it.
 
         Raises RoundFailed: ``NoMemoryCap`` or ``ReducerUnusable``.
         """
-        if not self._kind:
-            await self._choose_cap()
-        self._function = function
-        self._set_ca(function.ca_pem)
-        await self._measure_start(function)
+        if self._early is not None:
+            await asyncio.wait([self._early])
+        self._is_released = False
+        try:
+            sandbox = await self._start(function)
+            if self.command is None:
+                worker = await self._pool.take(sandbox, TimeLimit.from_now(PROBE_SECONDS))
+                if not worker.is_ready:
+                    raise self._unusable(function, worker.process.end())
+                self._pool.put(worker)
+        except InvocationError as error:
+            raise RoundFailed(
+                Reason.REDUCER_UNUSABLE, f"cannot start a local reducer: {error.detail}"
+            ) from None
+        self._prepared = function, sandbox
 
     def turn(self, round_: str) -> AbstractAsyncContextManager[None]:  # noqa: ARG002 (protocol)
         """Admit the invocation immediately."""
@@ -123,21 +135,20 @@ class LocalPlatform:
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task in a subprocess. Cancelling terminates it, after a grace period."""
-        function = self._function
-        assert function is not None, "prepare() must be called first"
-        command, on_shard_read = self.command, self._on_progress
-        on_read: ReadCallback = ignore_progress
-        if on_shard_read is not None:
-            command, on_read = (
-                (*command, "--progress"),
-                lambda count: on_shard_read(task.shard, count),
+        assert self._prepared is not None, "prepare() must be called first"
+        function, sandbox = self._prepared
+        seconds, kind = function.timeout_seconds, self._launcher.kind
+        on_read = partial(self._on_progress, task.shard) if self._on_progress else ignore_progress
+        if self.command is None:
+            ended = await self._run_warm(task.to_json(), sandbox, seconds, on_read)
+        else:
+            command = (*self.command, "--progress") if self._on_progress else self.command
+            ended = await self._launcher.run(
+                command, sandbox, task.to_json(), seconds, on_read, self._stop_seconds
             )
-        ended = await self._run(
-            command, task.to_json(), function.memory_mib * MIB, function.timeout_seconds, on_read
-        )
         request = f"pid {ended.pid}"
         if ended.out_of_memory:
-            cap = f"{function.memory_mib} MiB ({self._kind})"
+            cap = f"{function.memory_mib} MiB ({kind})"
             raise OutOfMemory(f"killed or failed to allocate memory under a cap of {cap}", request)
         if ended.status != 0:
             raise FunctionFailed(failure_message(ended), request)
@@ -145,135 +156,77 @@ class LocalPlatform:
             result = ReduceResult.from_json(ended.stdout)
         except ContractError as error:
             raise FunctionFailed(f"invalid response from the reducer: {error}", request) from None
-        return replace(result, runtime=Runtime(self.name, request, self._kind))
+        return replace(result, runtime=Runtime(self.name, request, kind))
 
     async def release(self) -> None:
-        """Remove the cgroups of this process and forget the certificates."""
-        self._set_ca(None)
-        if self._cgroups is not None:
-            self._cgroups.close()
+        """End the reducers and remove their cgroups, unless they belong to the caller's pool."""
+        early, self._early, self._is_released = self._early, None, True
+        try:
+            if early is not None:
+                early.cancel()
+                await asyncio.wait([early])
+        finally:
+            if self._owns_pool:
+                self._pool.close()
 
-    async def _choose_cap(self) -> None:
-        """Try each kind of cap on a process that exceeds it. Only its death proves enforcement."""
-        for cgroups in (*self._owners(), None):
-            kind = cgroups.kind if cgroups else RLIMIT_KIND
-            if self._allowed is not None and kind not in self._allowed:
-                continue
-            self._cgroups, self._kind = cgroups, kind
-            try:
-                if cgroups:
-                    cgroups.sweep()
-                ended = await self._run(PROBE_OVER_CAP, b"", PROBE_CAP, PROBE_SECONDS)
-            except (OSError, InvocationError):
-                ended = None
-            if ended and ended.out_of_memory:
-                return
-            if cgroups:
-                cgroups.close()
-        self._cgroups, self._kind = None, ""
-        raise RoundFailed(
-            Reason.NO_MEMORY_CAP,
-            "cannot enforce a memory cap on local reducers, because neither a memory cgroup nor "
-            "RLIMIT_DATA works on this machine: "
-            f"run on Linux, or use spec.function.platform {' or '.join(in_resources())}",
+    async def _start(self, function: FunctionSpec) -> Sandbox:
+        """Choose the cap and start the first reducers, without waiting for their imports."""
+        await self._launcher.choose_cap()
+        sandbox = Sandbox(function.memory_mib * MIB, function.origins, function.ca_pem)
+        if self._launcher.kind == RLIMIT_KIND:
+            # RLIMIT_DATA counts memory that is reserved but never touched (32 MiB for OpenBLAS
+            # alone), and excludes mapped files. The limit is raised by the difference, so that
+            # the cap applies to resident memory.
+            untouched = await self._measure_start(function, sandbox)
+            sandbox = replace(sandbox, limit_bytes=sandbox.limit_bytes + untouched)
+        elif self.command is not None:
+            await self._measure_start(function, sandbox)
+        if self.command is None:
+            self._pool.fill(sandbox, min(function.at_once, self._cores))
+        return sandbox
+
+    async def _measure_start(self, function: FunctionSpec, sandbox: Sandbox) -> int:
+        """Check that a reducer starts under the cap, and return its untouched reservations."""
+        known = self._pool.untouched
+        if sandbox.limit_bytes not in known:
+            ended = await self._launcher.run(self._probe, sandbox)
+            if ended.status != 0:
+                raise self._unusable(function, ended)
+            known[sandbox.limit_bytes] = max(0, int(ended.stdout))
+        return known[sandbox.limit_bytes]
+
+    def _unusable(self, function: FunctionSpec, ended: FinishedProcess) -> RoundFailed:
+        return RoundFailed(
+            Reason.REDUCER_UNUSABLE,
+            f"{sys.executable} -m gradsharding_reducer failed to start with a memory cap of "
+            f"{function.memory_mib} MiB ({self._launcher.kind}): {failure_message(ended)}",
         )
 
-    async def _measure_start(self, function: FunctionSpec) -> None:
-        """Check that a reducer starts under the cap, and measure its untouched reservations.
-
-        RLIMIT_DATA counts memory that is reserved but never touched (32 MiB for OpenBLAS alone),
-        and excludes mapped files. The limit is raised by the difference, so that the cap applies
-        to resident memory.
-        """
-        self._untouched = 0
-        try:
-            ended = await self._run(self._probe, b"", function.memory_mib * MIB, PROBE_SECONDS)
-        except InvocationError as error:
-            raise RoundFailed(
-                Reason.REDUCER_UNUSABLE, f"cannot start a local reducer: {error.detail}"
-            ) from None
-        if ended.status != 0:
-            raise RoundFailed(
-                Reason.REDUCER_UNUSABLE,
-                f"{sys.executable} -m gradsharding_reducer failed to start with a memory cap of "
-                f"{function.memory_mib} MiB ({self._kind}): {failure_message(ended)}",
-            )
-        self._untouched = max(0, int(ended.stdout))
-
-    async def _run(
-        self,
-        command: Sequence[str],
-        stdin: bytes,
-        limit_bytes: int,
-        seconds: float,
-        on_read: ReadCallback = ignore_progress,
+    async def _run_warm(
+        self, task: bytes, sandbox: Sandbox, seconds: float, on_read: ReadCallback
     ) -> FinishedProcess:
-        """Run a command under the cap. Raises TimedOut, Throttled or FunctionFailed."""
-        async with self._cap(limit_bytes) as (limit, cgroup):
-            wrapper = (
-                sys.executable,
-                "-I",
-                "-S",
-                str(capped_program.__file__),
-                str(os.getpid()),
-                self._kind,
-                limit,
-            )
-            try:
-                process = await asyncio.create_subprocess_exec(
-                    *wrapper,
-                    *command,
-                    stdin=asyncio.subprocess.PIPE,
-                    stdout=asyncio.subprocess.PIPE,
-                    stderr=asyncio.subprocess.PIPE,
-                    env=self._environment(),
-                    pass_fds=() if self._ca is None else (self._ca,),
-                    # Ctrl-C must reach only this process, which then stops the reducers cleanly.
-                    start_new_session=True,
-                )
-            except BlockingIOError as error:
-                raise Throttled(
-                    f"not enough resources for another process: {error.strerror}"
-                ) from None
-            except OSError as error:
-                raise FunctionFailed(f"cannot start {sys.executable}: {error.strerror}") from None
-            stdout, stderr = await finish(process, stdin, seconds, on_read, self._stop_seconds)
-            kills = self._cgroups.oom_kills(cgroup) if self._cgroups and cgroup else 0
-            assert process.returncode is not None
-            return FinishedProcess(
-                process.pid, process.returncode, stdout, stderr.decode(errors="replace"), kills
-            )
+        """Run a task on a reducer of the pool. A result is reported like a successful exit."""
+        limit = TimeLimit.from_now(seconds)
+        while True:
+            async with self._starts:
+                worker = await self._pool.take(sandbox, limit)
+            process = worker.process
+            if not worker.is_ready:
+                return process.end()
+            async with process.supervised(limit, self._stop_seconds):
+                process.send(b"%d\n%b" % (len(task), task), on_read, is_last=False)
+                is_accepted = await process.read_line() is not None
+                result = await process.read_line()
+            if result is not None:
+                self._pool.put(worker)
+                if self._is_released and self._owns_pool:
+                    self._pool.close()
+                return FinishedProcess(process.pid, 0, result, "", 0)
+            ended = process.end()
+            if is_accepted or not worker.was_idle:
+                return ended
 
-    @contextlib.asynccontextmanager
-    async def _cap(self, limit_bytes: int) -> AsyncIterator[tuple[str, Path | None]]:
-        """Yield the wrapper's LIMIT argument, and the cgroup if one is used."""
-        if self._cgroups is None:
-            yield str(limit_bytes + self._untouched), None
-            return
-        try:
-            cgroup = self._cgroups.create(limit_bytes)
-        except OSError as error:
-            raise FunctionFailed(f"cannot create a memory cgroup: {error.strerror}") from None
-        try:
-            yield str(cgroup), cgroup
-        finally:
-            remove(cgroup)
 
-    def _environment(self) -> dict[str, str]:
-        environment = {name: os.environ[name] for name in PASSED_ON if name in os.environ}
-        environment |= {"LANG": "C.UTF-8", "OPENBLAS_NUM_THREADS": "1"}
-        if self._function is not None:
-            environment["GRADSHARDING_ALLOWED_ORIGINS"] = " ".join(self._function.origins)
-        if self._ca is not None:
-            environment["GRADSHARDING_CA_FILE"] = f"/proc/self/fd/{self._ca}"
-        return environment
-
-    def _set_ca(self, pem: str | None) -> None:
-        """Store the certificates in an anonymous file that reducers inherit."""
-        if self._ca is not None:
-            os.close(self._ca)
-            self._ca = None
-        if pem is not None:
-            self._ca = os.memfd_create("gradsharding-ca")
-            with os.fdopen(self._ca, "wb", closefd=False) as file:
-                file.write(pem.encode())
+def _cores() -> int:
+    """Count the cores that this process may use."""
+    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1

@@ -5,13 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import re
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from gradsharding.platforms.base import TimedOut
 from gradsharding.platforms.local.capped import NOT_STARTED
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import AsyncIterator
 
 OUT_OF_MEMORY_EXIT = 12
 """The reducer's exit status when the cap is too small for it."""
@@ -24,7 +30,7 @@ NO_MEMORY = re.compile(
 
 
 PROGRESS = re.compile(rb"progress ([0-9]{1,18})")
-"""A progress line on stderr, written when the reducer runs with ``--progress``."""
+"""A progress line on stderr, written by a worker or with ``--progress``."""
 
 
 SIGNED = re.compile(r"\?[^\s'\"]+")
@@ -59,83 +65,153 @@ def ignore_progress(_count: int) -> None:
     """Discard a progress report."""
 
 
-async def finish(
-    process: asyncio.subprocess.Process,
-    stdin: bytes,
-    seconds: float,
-    on_read: ReadCallback,
-    stop_seconds: float,
-) -> tuple[bytes, bytes]:
-    """Send ``stdin`` and return stdout and stderr when the process exits.
+class TimeLimit(NamedTuple):
+    """A duration, and the event loop's time at which it ends."""
 
-    The process has also exited when this raises TimedOut or is cancelled.
+    seconds: float
+    deadline: float
+
+    @classmethod
+    def from_now(cls, seconds: float) -> TimeLimit:
+        return cls(seconds, asyncio.get_running_loop().time() + seconds)
+
+
+class Process:
+    """A subprocess with three pipes. It is tied to no event loop, so it can outlive a round's.
+
+    ``on_exit`` is called once after the process has exited. It removes the memory cap and returns
+    the number of OOM kills.
     """
-    exchange = asyncio.ensure_future(_communicate(process, stdin, on_read))
-    try:
-        await asyncio.wait({exchange}, timeout=seconds)
-        if not exchange.done():
-            raise TimedOut(f"no response within {seconds:g} seconds", f"pid {process.pid}")
-    except asyncio.CancelledError:
-        with contextlib.suppress(ProcessLookupError):
-            process.terminate()
-        await asyncio.wait({exchange}, timeout=stop_seconds)
-        raise
-    finally:
-        if not exchange.done():
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-        await _wait_uncancelled(exchange)
-    return exchange.result()
 
+    def __init__(self, child: subprocess.Popen[bytes], on_exit: Callable[[], int]) -> None:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        assert child.stderr is not None
+        self.pid = child.pid
+        self._child, self._on_exit = child, on_exit
+        self._stdin, self._stdout, self._stderr = child.stdin, child.stdout, child.stderr
+        for pipe in (self._stdin, self._stdout, self._stderr):
+            os.set_blocking(pipe.fileno(), False)
+        self._unsent, self._is_last = memoryview(b""), False
+        self._output, self._errors, self._unfinished_error = bytearray(), bytearray(), b""
+        self._on_read: ReadCallback = ignore_progress
+        self._finished: FinishedProcess | None = None
 
-async def _communicate(
-    process: asyncio.subprocess.Process, stdin: bytes, on_read: ReadCallback
-) -> tuple[bytes, bytes]:
-    """Like ``process.communicate``, but report progress lines live and omit them from stderr."""
-    assert process.stdin is not None
-    assert process.stdout is not None
-    assert process.stderr is not None
-    exchange = (
-        process.stdout.read(),
-        _read_stderr(process.stderr, on_read),
-        _feed(process.stdin, stdin),
-    )
-    stdout, stderr, _ = await asyncio.gather(*exchange)
-    await process.wait()
-    return stdout, stderr
+    @property
+    def is_running(self) -> bool:
+        return self._child.poll() is None
 
+    def send(self, data: bytes, on_read: ReadCallback, *, is_last: bool) -> None:
+        """Queue input, which is written while awaiting output. ``is_last`` then closes stdin."""
+        self._unsent, self._is_last, self._on_read = memoryview(data), is_last, on_read
+        self._errors.clear()
+        self._write()
 
-async def _feed(pipe: asyncio.StreamWriter, body: bytes) -> None:
-    # The process may exit before it has read everything.
-    with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-        pipe.write(body)
-        await pipe.drain()
-    pipe.close()
+    async def read_line(self) -> bytes | None:
+        """Return the next line of stdout, or None if the process exits first."""
+        await self._transfer(lambda: b"\n" in self._output)
+        if b"\n" not in self._output:
+            await self.wait()
+            return None
+        line, _, self._output = self._output.partition(b"\n")
+        return bytes(line)
 
+    async def wait(self) -> None:
+        """Wait for the process to exit."""
+        await self._transfer(lambda: False)
+        while self.is_running:  # noqa: ASYNC110 - the pipes close just before the exit
+            await asyncio.sleep(0.001)
 
-async def _read_stderr(pipe: asyncio.StreamReader, on_read: ReadCallback) -> bytes:
-    kept, rest = bytearray(), b""
-    while chunk := await pipe.read(1 << 16):
-        *lines, rest = (rest + chunk).split(b"\n")
-        for line in lines:
-            progress = PROGRESS.fullmatch(line)
-            if progress:
-                on_read(int(progress[1]))
-            else:
-                kept += line + b"\n"
-    return bytes(kept) + rest
+    @contextlib.asynccontextmanager
+    async def supervised(self, limit: TimeLimit, stop_seconds: float) -> AsyncIterator[None]:
+        """End the process if the block fails or exceeds the limit, which raises TimedOut.
 
-
-async def _wait_uncancelled(exchange: asyncio.Future[tuple[bytes, bytes]]) -> None:
-    """Wait for a killed process to exit, deferring any cancellation until it has."""
-    cancelled: asyncio.CancelledError | None = None
-    while not exchange.done():
+        On cancellation, the process gets SIGTERM and ``stop_seconds`` to exit.
+        """
         try:
-            await asyncio.wait({exchange})
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
+            try:
+                async with asyncio.timeout_at(limit.deadline):
+                    yield
+            except TimeoutError:
+                message = f"no response within {limit.seconds:g} seconds"
+                raise TimedOut(message, f"pid {self.pid}") from None
+            except asyncio.CancelledError:
+                self._child.terminate()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(stop_seconds):
+                        await self.wait()
+                raise
+        except BaseException:
+            self.end()
+            raise
+
+    def end(self) -> FinishedProcess:
+        """Kill the process if it still runs, and release its resources. Idempotent."""
+        if self._finished is None:
+            self._child.kill()
+            status = self._child.wait()
+            for pipe in (self._stdin, self._stdout, self._stderr):
+                pipe.close()
+            stderr = (self._errors + self._unfinished_error).decode(errors="replace")
+            self._finished = FinishedProcess(
+                self.pid, status, bytes(self._output), stderr, self._on_exit()
+            )
+        return self._finished
+
+    async def _transfer(self, is_done: Callable[[], bool]) -> None:
+        """Move data through the pipes until ``is_done``, or until the process closes them."""
+        loop = asyncio.get_running_loop()
+        while not is_done() and not (self._stdout.closed and self._stderr.closed):
+            readers = [pipe.fileno() for pipe in (self._stdout, self._stderr) if not pipe.closed]
+            writers = [self._stdin.fileno()] if self._unsent else []
+            ready = asyncio.Event()
+            for descriptor in readers:
+                loop.add_reader(descriptor, ready.set)
+            for descriptor in writers:
+                loop.add_writer(descriptor, ready.set)
+            try:
+                await ready.wait()
+            finally:
+                for descriptor in readers:
+                    loop.remove_reader(descriptor)
+                for descriptor in writers:
+                    loop.remove_writer(descriptor)
+            self._write()
+            self._output += _read(self._stdout)
+            self._log(_read(self._stderr))
+
+    def _write(self) -> None:
+        try:
+            if self._unsent:
+                self._unsent = self._unsent[os.write(self._stdin.fileno(), self._unsent) :]
+        except BlockingIOError:
+            return
+        except BrokenPipeError:  # the process may exit before it has read everything
+            self._unsent = memoryview(b"")
+        if self._is_last and not self._unsent:
+            self._stdin.close()
+
+    def _log(self, chunk: bytes) -> None:
+        """Report the progress lines of stderr, and keep the rest."""
+        *lines, self._unfinished_error = (self._unfinished_error + chunk).split(b"\n")
+        for line in lines:
+            if progress := PROGRESS.fullmatch(line):
+                self._on_read(int(progress[1]))
+            else:
+                self._errors += line + b"\n"
+
+
+def _read(pipe: IO[bytes]) -> bytes:
+    """Return the bytes that are available, and close the pipe at its end."""
+    if pipe.closed:
+        return b""
+    try:
+        chunk = os.read(pipe.fileno(), 1 << 16)
+    except BlockingIOError:
+        return b""
+    if not chunk:
+        pipe.close()
+    return chunk
 
 
 def failure_message(ended: FinishedProcess) -> str:

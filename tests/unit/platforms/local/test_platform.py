@@ -24,8 +24,9 @@ from gradsharding.planning.memory import MIB, Sizing, lower, predict_peak
 from gradsharding.planning.sizes import choose
 from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
 from gradsharding.platforms.local import cgroups
-from gradsharding.platforms.local import platform as local
+from gradsharding.platforms.local.launcher import PASSED_ON
 from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.platforms.local.pool import REDUCER
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import (
     Extent,
@@ -77,7 +78,7 @@ def program(source):
 
 
 @contextlib.asynccontextmanager
-async def prepared(command=local.REDUCER, function=FUNCTION, caps=None, **options):
+async def prepared(command=REDUCER, function=FUNCTION, caps=None, **options):
     platform = LocalPlatform(command, caps, **options)
     try:
         await platform.prepare(function)
@@ -261,7 +262,7 @@ def test_part_larger_than_cap_is_out_of_memory(kind):
         function = replace(FUNCTION, origins=(bucket.origin,))
         task = real_task(bucket, Sizing(100 * MIB, MIB, 1), size=100 * MIB, sources=1)
         with pytest.raises(OutOfMemory):
-            invoke(local.REDUCER, function, [kind], task)
+            invoke(REDUCER, function, [kind], task)
 
 
 @pytest.mark.parametrize(
@@ -291,7 +292,7 @@ def test_gathering_method_matches_predicted_memory(kind, name, memory_mib, sourc
         function = replace(
             FUNCTION, memory_mib=memory_mib, timeout_seconds=300, origins=(bucket.origin,)
         )
-        result = invoke(local.REDUCER, function, [kind], task)
+        result = invoke(REDUCER, function, [kind], task)
     assert result.outcome is Outcome.DONE
     predicted = predict_peak(sizing, task_bytes=len(task.to_json()), **common)
     assert predicted * 0.9 <= result.peak_rss_bytes <= predicted * 1.1
@@ -560,7 +561,7 @@ def test_the_environment_holds_no_secrets(tmp_path, monkeypatch):
         "LANG",
         "LC_CTYPE",
     }
-    assert set(environment) <= own | set(local.PASSED_ON)
+    assert set(environment) <= own | set(PASSED_ON)
     assert "secret" not in environment.values()
     assert len(files) <= 5  # the three streams, the certificates, and the listing itself
 

@@ -1,0 +1,75 @@
+"""The warm subprocess entry point: ``python -m gradsharding_reducer --worker IDLE_SECONDS``.
+
+The worker runs one task after another. It writes the line ``ready`` to stdout after its imports.
+For each task, it reads a line with the task's length, writes ``accepted``, reads the task and
+writes the result as one line. If the worker exits before ``accepted``, the task has not started.
+
+Progress, errors and exit codes are those of ``entrypoints.pipe``, and any error ends the worker.
+It also exits at the end of its input, on SIGTERM, and after IDLE_SECONDS without a task.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import os
+import select
+import sys
+import threading
+
+from gradsharding_reducer import peak_rss
+from gradsharding_reducer.allowed_origins import AllowedOrigins
+from gradsharding_reducer.cancellation import Cancellation
+from gradsharding_reducer.entrypoints.incoming import on_sigterm, progress_reporter, read_task
+from gradsharding_reducer.reduce import reduce
+
+MAX_RETAINED_BYTES = 6 << 20
+"""Memory that earlier tasks may leave behind, such as the TLS context and a fragmented heap.
+
+It counts toward the next task's cap, so a worker that retains more exits and is replaced.
+"""
+
+
+class _Worker:
+    def __init__(self) -> None:
+        self._allowed = AllowedOrigins.from_environment(os.environ, use_proxies=True)
+        self._cancellation = Cancellation()
+        self._busy = threading.Lock()
+
+    def stop(self) -> None:
+        """Cancel the running task, wait until its result is written, and exit."""
+        self._cancellation.cancel()
+        with self._busy:
+            os._exit(0)
+
+    def run(self, length: int) -> None:
+        """Read a task of ``length`` bytes, run it and write its result."""
+        with self._busy:
+            peak_rss.reset()
+            _respond(b"accepted")
+            task = read_task(sys.stdin.buffer.read(length))
+            result = reduce(task, self._allowed, self._cancellation, progress=progress_reporter())
+            _respond(result.to_json())
+        self._cancellation = Cancellation()  # the used one refers to the task's buffers
+
+
+def serve(idle_seconds: float) -> None:
+    """Run tasks until the worker should exit. Raises the error of a task that has no result."""
+    worker = _Worker()
+    on_sigterm(worker.stop)
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+    limit = peak_rss.anonymous() + MAX_RETAINED_BYTES
+    _respond(b"ready")
+    while peak_rss.anonymous() <= limit and select.select([sys.stdin], [], [], idle_seconds)[0]:
+        length = sys.stdin.buffer.readline()
+        if not length:
+            return
+        worker.run(int(length))
+        gc.collect()  # reference cycles hold the task's buffers
+        if trim is not None:
+            trim(0)
+
+
+def _respond(line: bytes) -> None:
+    sys.stdout.buffer.write(line.rstrip(b"\n") + b"\n")
+    sys.stdout.buffer.flush()
