@@ -16,6 +16,10 @@ from harness.updates import Workload
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+WARM = GradsSharding(SHARDS, warm=True)
+PLANNED = GradsSharding(None)
+"""The planner chooses the shard count, which matters where requests are a large part of the cost."""
+
 MAX_MIB = 10_240
 """Lambda's largest memory size, used where memory is not under test."""
 
@@ -79,9 +83,11 @@ def _small_model(work: Workload, systems: Sequence[Any]) -> list[Experiment]:
     lifl_trees = tuple(s for s in others if isinstance(s, Tree) and s.kind == "lifl")
     secondary = tuple(s for s in billed if isinstance(s, Tree) and s.name != "tree published")
     return [
-        Experiment(SPEED, work, (ours, *others), 3, False, MAX_MIB, lifl_trees),
+        Experiment(SPEED, work, (ours, WARM, *others), 3, False, MAX_MIB, lifl_trees),
         Experiment(MEMORY_CAP, work, tuple(systems), 1, False, None),
-        Experiment(COST, work, (ours, *billed), 3, True, None, secondary),
+        Experiment(
+            COST, work, (ours, PLANNED, *billed), 3, True, None, secondary, {PLANNED: MIN_MIB}
+        ),
     ]
 
 
@@ -90,7 +96,7 @@ def _bf16_model() -> list[Experiment]:
     work = Workload(layouts.bf16_decoder(), 20, "bf16-20")
     ours, tree = GradsSharding(SHARDS), Tree("tree", "streamed")
     return [
-        Experiment(SPEED, work, (ours, tree, Server("server")), 3, False, MAX_MIB, (tree,)),
+        Experiment(SPEED, work, (ours, WARM, tree, Server("server")), 3, False, MAX_MIB, (tree,)),
         Experiment(COST, work, (ours, tree), 1, True, MIN_MIB),
     ]
 

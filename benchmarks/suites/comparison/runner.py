@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from analysis.memory import next_cap, smallest_cap
 from baselines.catalog import form_of
+from baselines.ours import GradsSharding
 from harness import measured_store
 from harness.backend import BUCKET, LocalBackend, gb_seconds, total_peak_bytes
 from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
@@ -96,10 +97,18 @@ class Bench:
     ) -> Trial:
         """Run one round, check its result against the reference, and delete its outputs."""
         work, bucket = experiment.work, backend.bucket()
-        load, store_before = os.getloadavg()[0], self._store.cpu_seconds()
-        before, started = self._store.traffic(BUCKET), time.monotonic()
-        outcome = system.run(backend, work, memory_mib)
-        seconds = time.monotonic() - started - outcome.uncounted_seconds
+        is_ours = isinstance(system, GradsSharding)
+        prepared = (
+            system.prepared(backend, work, memory_mib)
+            if is_ours
+            else contextlib.nullcontext(system)
+        )
+        with prepared as ready:
+            before = self._store.traffic(BUCKET)
+            load, store_before = os.getloadavg()[0], self._store.cpu_seconds()
+            started = time.monotonic()
+            outcome = ready.run(backend, work, memory_mib)
+            seconds = time.monotonic() - started - outcome.uncounted_seconds
         traffic = self._store.traffic(BUCKET).since(before)
         store_cpu_seconds = self._store.cpu_seconds() - store_before
         self.garbage += traffic.bytes_in

@@ -22,6 +22,8 @@ from harness.results import (
 )
 from harness.updates import workload_named
 from reporting import formatting, pages
+from suites.comparison.experiments import plan
+from suites.paper.matrix import parts
 
 VGG = "VGG-16, 512 MiB, N=4"
 
@@ -52,6 +54,36 @@ def test_readme_figures_match_template(context):
     text = pages.render_readme(context)
     assert pages.render("_readme.md", **context) in text
     assert pages.README.read_text() == text, "run: python benchmarks/side_by_side.py --page"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "verdict"), [(1.0, "cheaper and faster"), (9.0, "more expensive and slower")]
+)
+def test_pages_render_every_planned_trial(context, seconds, verdict):
+    """Give each trial of ``make bench`` and of the headline part a result, before any is measured."""
+    (headline,) = (part for part in parts(()) if part.name == "vgg16-headline")
+
+    def results(experiments):
+        return [
+            replace(trial, work=experiment.work.name)
+            for experiment in experiments
+            for system in experiment.systems
+            for trial in trials(
+                experiment.name, system.name, [seconds if system.name.endswith("MiB") else 4.0]
+            )
+        ]
+
+    main = results(plan(False, ("flower", "nvflare")))
+    values = {
+        **context,
+        "speed": comparison.tables(main, SPEED),
+        "cost": comparison.tables(main, COST),
+        "paper_cost": comparison.tables(results(headline.experiments), COST),
+    }
+    texts = {**pages.render_pages(values), "README.md": pages.render("_readme.md", **values)}
+    assert [name for name, text in texts.items() if formatting.MISSING in text] == []
+    for phrase in (verdict, "planner's choice", "warm reducers", "BF16 updates"):
+        assert phrase in texts["summary.md"]
 
 
 def test_oversized_system_pays_for_all_of_its_memory():

@@ -79,10 +79,17 @@ def test_comparison_runs_every_kind_of_baseline(compare):
 
 
 def test_comparison_runs_under_lambda_limits(compare):
-    systems = (GradsSharding(1), Tree("tree", "full"))
+    systems = (GradsSharding(None), Tree("tree", "full"))
     trials = compare(Workload(layouts.small(), 2, "limited"), systems, 1769, limited=True)
     assert [calls for calls, _, _ in counts(trials).values()] == [1, 1]
     assert all(trial.gb_seconds > 0 for trial in trials.values())
+
+
+def test_warm_trial_counts_only_its_second_round(compare):
+    systems = (GradsSharding(1), GradsSharding(1, warm=True))
+    cold, warm = counts(compare(Workload(layouts.small(), 2, "warm"), systems, 256)).values()
+    assert warm[0] == cold[0] == 1
+    assert warm[2] < 2 * cold[2]
 
 
 def test_comparison_runs_bf16(compare):
