@@ -25,7 +25,8 @@ class Block:
     """Canonical bytes ``[start, end)`` that are folded together, aligned to elements.
 
     ``elements`` is the accumulator's length, or 0 for a copied block. ``runs`` are the task's
-    runs, and ``first`` is the index of the run that contains ``start``.
+    runs, and ``first`` is the index of the run that contains ``start``. ``gap_bytes`` lie between
+    the block's runs: they are not folded, and the output takes them from the base.
     """
 
     start: int
@@ -33,6 +34,7 @@ class Block:
     elements: int
     runs: Sequence[Run]
     first: int
+    gap_bytes: int = 0
 
     @property
     def is_copied(self) -> bool:
@@ -49,8 +51,9 @@ class Block:
         found: list[Segment] = []
         at, element, index = self.start, 0, self.first
         while element < self.elements:
-            dtype, _, end = self.runs[index]
+            dtype, start, end = self.runs[index]
             index += 1
+            at = max(at, start)
             count = (min(end, self.end) - at) // DTYPES[dtype]
             if count:  # a run of no elements has nothing to fold
                 found.append(Segment(dtype, at - self.start, element, count))
@@ -75,6 +78,7 @@ def blocks(
     range_bytes: int,
     max_elements: int,
     tile: int = 1,
+    max_gap: int = 0,
 ) -> Iterator[Block]:
     """Split the element-aligned canonical bytes ``[start, end)`` into blocks.
 
@@ -83,15 +87,31 @@ def blocks(
     and ``end`` do.
 
     A block may span several runs, because models place 8-byte counters between their tensors and
-    a request for each would be slow. Gaps between runs become copied blocks. The time taken is
-    proportional to the runs visited plus the blocks yielded.
+    a request for each would be slow. It may also span gaps of up to ``max_gap`` bytes between runs,
+    which count toward both limits. Other gaps become copied blocks. The time taken is proportional
+    to the runs visited plus the blocks yielded.
     """
     at = start
-    for first, last in stretches(runs, start, end):
-        yield from _copied(runs, at, first, range_bytes)
-        yield from _folded(runs, first, last, range_bytes, max_elements, tile)
-        at = last
+    for first, last in _joined(stretches(runs, start, end), max_gap):
+        for block in _folded(runs, first, last, range_bytes, max_elements, tile):
+            yield from _copied(runs, at, block.start, range_bytes)
+            yield block
+            at = block.end
     yield from _copied(runs, at, end, range_bytes)
+
+
+def _joined(spans: Iterator[tuple[int, int]], max_gap: int) -> Iterator[tuple[int, int]]:
+    """Join sorted ranges that are at most ``max_gap`` bytes apart."""
+    joined = next(spans, None)
+    if joined is None:
+        return
+    for start, end in spans:
+        if start - joined[1] > max_gap:
+            yield joined
+            joined = start, end
+        else:
+            joined = joined[0], end
+    yield joined
 
 
 def _copied(runs: Sequence[Run], start: int, end: int, range_bytes: int) -> Iterator[Block]:
@@ -104,27 +124,33 @@ def _folded(
 ) -> Iterator[Block]:
     index = max(0, bisect_right(runs, start, key=_START) - 1)
     at = first = start
-    first_index, elements = index, 0
+    first_index, elements, gap_bytes, room = index, 0, 0, max_elements
     while at < end:
         dtype, run_start, stop = runs[index]
         width = DTYPES[dtype]
+        resume = max(at, run_start)
+        # A gap counts as elements, so that it does not lengthen blocks beyond the planned memory.
+        skipped = -(-(resume - at) // width)
         count = min(
-            (min(end, stop) - at) // width,
-            (range_bytes - (at - first)) // width,
-            max_elements - elements,
+            (min(end, stop) - resume) // width,
+            (range_bytes - (resume - first)) // width,
+            room - skipped,
         )
-        if at + count * width < min(end, stop):
-            count -= ((at - run_start) // width + count) % tile
+        if resume + count * width < min(end, stop):
+            count -= ((resume - run_start) // width + count) % tile
         if count > 0:
-            at += count * width
+            gap_bytes += resume - at
+            at = resume + count * width
             elements += count
-        if at >= stop:
+            room -= skipped + count
+        if max(at, resume) >= stop:
             index += 1
         elif at < end:  # the block is full, and the run continues
-            yield Block(first, at, elements, runs, first_index)
-            first, first_index, elements = at, index, 0
+            yield Block(first, at, elements, runs, first_index, gap_bytes)
+            at = first = max(at, resume)
+            first_index, elements, gap_bytes, room = index, 0, 0, max_elements
     if elements:
-        yield Block(first, end, elements, runs, first_index)
+        yield Block(first, end, elements, runs, first_index, gap_bytes)
 
 
 class ExtentIndex:
@@ -134,20 +160,26 @@ class ExtentIndex:
         self._extents = extents
 
     def reads(self, start: int, end: int) -> Iterator[Read]:
-        """Yield the reads for canonical bytes ``[start, end)``, merging adjacent ones."""
+        """Yield the reads for canonical bytes ``[start, end)``, merging adjacent ones.
+
+        Bytes that no extent covers, such as an update's unselected tensors, are left out.
+        """
         last: Read | None = None
-        i = bisect_right(self._extents, start, key=_START) - 1
-        at = start
-        while at < end:
+        first = max(0, bisect_right(self._extents, start, key=_START) - 1)
+        for i in range(first, len(self._extents)):
             extent = self._extents[i]
-            skipped = at - extent.start
-            length = min(extent.length - skipped, end - at)
-            i += 1
-            if length <= 0:  # an empty extent
+            if extent.start >= end:
+                break
+            at = max(start, extent.start)
+            length = min(extent.start + extent.length, end) - at
+            if length <= 0:  # an empty extent, or one that ends before ``start``
                 continue
-            read = Read(extent.object, extent.offset + skipped, length, at - start)
-            at += length
-            if last and last.object == read.object and last.offset + last.length == read.offset:
+            read = Read(extent.object, extent.offset + at - extent.start, length, at - start)
+            if (
+                last
+                and last.object == read.object
+                and read.offset - last.offset == read.at - last.at == last.length
+            ):
                 last = last._replace(length=last.length + length)
                 continue
             if last:

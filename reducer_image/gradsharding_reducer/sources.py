@@ -91,7 +91,7 @@ class Sources:
         if not task.tuning.is_streamed:
             return [partial(request_block, channel) for channel in self._channels[:jobs]]
 
-        # The base and the state streams span copied blocks; the update streams stop at them.
+        # The base and the state streams span copied blocks; the update streams stop at long ones.
         everywhere = stretch_ends(blocks, through_copied=True)
         ends = {
             UPDATE: stretch_ends(blocks, through_copied=False),

@@ -1,4 +1,4 @@
-"""Read consecutive blocks of a source from one response, for stores that bill per request."""
+"""Read nearby ranges and consecutive blocks of a source from one response."""
 
 from __future__ import annotations
 
@@ -8,21 +8,26 @@ from typing import TYPE_CHECKING
 
 from gradsharding_reducer.failures import cancelled
 from gradsharding_reducer.ranges import read_range
+from gradsharding_reducer.task import MAX_GAP
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from gradsharding_reducer.blocks import Block, ExtentIndex
+    from gradsharding_reducer.blocks import Block, ExtentIndex, Read
     from gradsharding_reducer.cancellation import Cancellation
     from gradsharding_reducer.s3_client import Channel
     from gradsharding_reducer.task import SourceObject
 
+_DISCARDED = memoryview(bytearray(64 << 10))
+"""Receives the gaps between wanted ranges. All threads share it, since it is never read."""
+
 
 class Stream:
-    """Reads the objects of source ``number`` with one request per contiguous stretch.
+    """Reads the objects of source ``number`` with one request per stretch of nearby ranges.
 
-    Between blocks, the response waits in the socket buffer and at the store. If it is interrupted,
-    a new request resumes at the current block.
+    Gaps of up to ``MAX_GAP`` bytes are received and discarded. Between blocks, the response waits
+    in the socket buffer and at the store. If it is interrupted, a new request resumes at the
+    current range of the current block.
     """
 
     def __init__(
@@ -32,8 +37,9 @@ class Stream:
         self._number = number
         self._objects = objects
         self._index = index
-        self._read_to: tuple[int, int] | None = None
-        """The object and offset at which the last read ended."""
+        self._last: Read | None = None
+        self._response_end = 0
+        """The offset in the object of the last read at which its response ends."""
 
     def read(self, start: int, end: int, until: int, slot: memoryview) -> None:
         """Fill ``slot`` with canonical bytes ``[start, end)``. Raises as ``read_range`` does.
@@ -42,13 +48,37 @@ class Stream:
         """
         for read in self._index.reads(start, end):
             view = slot[read.at : read.at + read.length]
-            if self._read_to != (read.object, read.offset) or not self._channel.read_more(view):
-                ahead = read if until == end else next(self._index.reads(start + read.at, until))
+            if not self._continue(read, view):
+                self._response_end = _reach(self._index.reads(start + read.at, until))
                 read_range(
                     self._channel, self._number, self._objects[read.object],
-                    read.offset, view, read.offset + ahead.length,
+                    read.offset, view, self._response_end,
                 )  # fmt: skip
-            self._read_to = read.object, read.offset + read.length
+            self._last = read
+
+    def _continue(self, read: Read, view: memoryview) -> bool:
+        """Fill ``view`` from the open response. Returns False if a request is needed."""
+        last = self._last
+        if not (last and _is_near(last, read) and read.offset + read.length <= self._response_end):
+            return False
+        for at in range(last.offset + last.length, read.offset, len(_DISCARDED)):
+            if not self._channel.read_more(_DISCARDED[: read.offset - at]):
+                return False
+        return self._channel.read_more(view)
+
+
+def _is_near(last: Read, read: Read) -> bool:
+    return last.object == read.object and 0 <= read.offset - last.offset - last.length <= MAX_GAP
+
+
+def _reach(reads: Iterator[Read]) -> int:
+    """Return the offset at which one request for the first of these reads should end."""
+    last = next(reads)
+    for read in reads:
+        if not _is_near(last, read):
+            break
+        last = read
+    return last.offset + last.length
 
 
 class Turns:
@@ -79,13 +109,16 @@ class Turns:
 
 
 def stretch_ends(blocks: Sequence[Block], through_copied: bool) -> list[int]:
-    """For each block, return the index of the last block of its contiguous stretch.
+    """For each block, return the index of the last block that the same response may cover.
 
-    Unless ``through_copied`` is set, a copied block ends the stretch.
+    More than ``MAX_GAP`` bytes that are not read end a stretch, so that no response idles while
+    they are copied. Copied blocks are read only if ``through_copied`` is set.
     """
     ends = list(range(len(blocks)))
-    for i in range(len(blocks) - 2, -1, -1):
-        this, following = blocks[i], blocks[i + 1]
-        if this.end == following.start and (through_copied or not following.is_copied):
-            ends[i] = ends[i + 1]
+    following: int | None = None
+    for i in reversed(range(len(blocks))):
+        if through_copied or not blocks[i].is_copied:
+            if following is not None and blocks[following].start - blocks[i].end <= MAX_GAP:
+                ends[i] = ends[following]
+            following = i
     return ends

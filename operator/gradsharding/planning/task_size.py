@@ -19,6 +19,7 @@ from urllib.parse import quote
 from gradsharding.api.platforms import DEFAULT_PLATFORM, Capabilities
 from gradsharding.errors import RoundFailed
 from gradsharding.planning import memory, refusal
+from gradsharding.planning.scatter import Scatter
 from gradsharding.planning.server import narrowing, widening
 from gradsharding.planning.sizes import choose
 from gradsharding.planning.tuning import DEFAULT, Tuning
@@ -265,6 +266,11 @@ class Tasks:
             [run.start for run in self.runs], [run.end for run in self.runs], window
         )
         return met / min(window, self.size)
+
+    @cached_property
+    def scatter(self) -> Scatter:
+        """The gaps in the selected tensors and in the inputs, for estimates of requests."""
+        return Scatter.of(self.runs, self.extents)
 
     @property
     def _contiguous_count(self) -> int:

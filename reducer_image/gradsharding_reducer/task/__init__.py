@@ -47,13 +47,14 @@ from gradsharding_reducer.task.state_index import (
     StateIndex,
     has_state,
 )
-from gradsharding_reducer.task.stretches import stretches
+from gradsharding_reducer.task.stretches import MAX_GAP, stretches
 
 __all__ = [
     "BASE",
     "CONTENTS",
     "DELTAS",
     "DTYPES",
+    "MAX_GAP",
     "MAX_WEIGHT",
     "METHODS",
     "ROLES",

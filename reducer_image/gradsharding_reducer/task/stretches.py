@@ -1,6 +1,6 @@
 """Merge adjacent runs into stretches, without I/O or numpy.
 
-Bytes between stretches are copied from the base and are not read from any update.
+Bytes between stretches are copied from the base and are not folded.
 """
 
 from __future__ import annotations
@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from gradsharding_reducer.task.fields import Run
+
+MAX_GAP = 256 << 10
+"""The most unwanted bytes that are read to save one request, which takes about as much CPU time."""
 
 _END = attrgetter("end")
 

@@ -64,6 +64,44 @@ def test_gaps_between_runs_become_copied_blocks(tensors, range_bytes, max_elemen
 
 
 @settings(deadline=None)
+@given(runs_of, st.integers(32, 200), st.integers(4, 200), st.integers(0, 300), st.data())
+def test_blocks_span_short_gaps_within_limits(tensors, range_bytes, max_elements, max_gap, data):
+    every = layout(tensors)
+    size, tile = every[-1].end, data.draw(st.sampled_from([1, 4]))
+    runs = [run for run in every if data.draw(st.booleans())]
+    folded, at = [], 0
+    for block in blocks(runs, 0, size, range_bytes, max_elements, tile, max_gap):
+        assert block.start == at < block.end <= at + range_bytes
+        assert sum(segment.elements for segment in block.segments) == block.elements <= max_elements
+        gaps = []
+        for dtype, offset, _, count in block.segments:
+            gaps.append(block.start + offset - at)
+            at = block.start + offset + count * DTYPES[dtype]
+            folded += range(block.start + offset, at)
+            run = next(run for run in runs if run.start < at <= run.end)
+            assert run.dtype == dtype
+            assert at == run.end or (at - run.start) // DTYPES[dtype] % tile == 0
+        assert block.is_copied or (gaps[0], at) == (0, block.end)
+        assert sum(gaps) == block.gap_bytes
+        assert all(0 <= gap <= max_gap for gap in gaps)
+        at = block.end
+    assert at == size
+    assert folded == [at for run in runs for at in range(run.start, run.end)]
+
+
+def test_gaps_do_not_lengthen_blocks_of_narrow_elements():
+    runs = [Run("F16", at, at + 2) for at in range(0, 1000, 10)]
+    found = list(blocks(runs, 0, 992, 400, 100, max_gap=8))
+    assert [block.end - block.start for block in found if not block.is_copied] == [192] * 5
+
+
+def test_reads_leave_out_bytes_without_an_extent():
+    index = ExtentIndex([Extent(8, 4, 0, 100), Extent(20, 4, 0, 104), Extent(40, 4, 0, 108)])
+    assert list(index.reads(0, 30)) == [(0, 100, 4, 8), (0, 104, 4, 20)]
+    assert list(index.reads(14, 42)) == [(0, 104, 4, 6), (0, 108, 2, 26)]
+
+
+@settings(deadline=None)
 @given(
     st.lists(st.integers(0, 20), min_size=1, max_size=12),
     st.randoms(use_true_random=False),

@@ -13,7 +13,7 @@ from gradsharding_reducer.cancellation import Cancellation
 from gradsharding_reducer.reduce import reduce
 from gradsharding_reducer.s3_client import RetryPolicy
 from gradsharding_reducer.streams import Turns, stretch_ends
-from gradsharding_reducer.task import Method, Outcome, Run
+from gradsharding_reducer.task import MAX_GAP, Extent, Method, Outcome, Run
 
 QUICK = RetryPolicy(tries=4, first_delay=0.01, longest_delay=0.02)
 TENSORS = [("F32", 40_000), ("BF16", 7_001), ("F32", 9_000)]
@@ -119,13 +119,63 @@ def test_cancelling_wakes_waiting_reader():
     assert ended == ["Refused"]
 
 
-def test_stretch_ends_at_gap_or_copied_block():
+def test_stretch_ends_at_long_gap_or_long_copied_block():
     runs = (Run("F32", 0, 400),)
 
     def block(start, end, copied=False):
         return Block(start, end, 0 if copied else 1, runs, 0)
 
     assert stretch_ends([], through_copied=False) == []
-    blocks = [block(0, 4), block(4, 8), block(8, 12, copied=True), block(12, 16), block(20, 24)]
-    assert stretch_ends(blocks, through_copied=False) == [1, 1, 3, 3, 4]
-    assert stretch_ends(blocks, through_copied=True) == [3, 3, 3, 3, 4]
+    far = MAX_GAP + 20
+    blocks = [
+        block(0, 4), block(4, 8, copied=True), block(8, 12), block(12, far, copied=True),
+        block(far, far + 4), block(far + 8, far + 12), block(3 * far, 3 * far + 4),
+    ]  # fmt: skip
+    assert stretch_ends(blocks, through_copied=False) == [2, 1, 2, 3, 5, 5, 6]
+    assert stretch_ends(blocks, through_copied=True) == [5, 5, 5, 5, 5, 5, 6]
+
+
+def spread(server, gap, is_streamed, range_bytes=8192):
+    """Return a shard whose one update stores its 12 tensors of 1 KiB ``gap`` bytes apart."""
+    shard = make_shard(
+        server, [("F32", 12 * 256)], [1], 60_000, range_bytes=range_bytes, is_streamed=is_streamed
+    )
+    starts = range(0, 12 * 1024, 1024)
+    etag = server.put("update-0", b"".join(shard.updates[0][at : at + 1024] + b"\xff" * gap for at in starts))  # fmt: skip
+    (source,) = shard.task.sources
+    source = replace(
+        source,
+        objects=(replace(source.objects[0], etag=etag),),
+        extents=tuple(Extent(at, 1024, 0, i * (1024 + gap)) for i, at in enumerate(starts)),
+    )
+    return replace(shard, task=replace(shard.task, sources=(source,)))
+
+
+@pytest.mark.parametrize(
+    ("gap", "is_streamed", "requests"),
+    [(1, False, 2), (MAX_GAP, False, 2), (MAX_GAP, True, 1), (MAX_GAP + 1, False, 12), (MAX_GAP + 1, True, 12)],
+)  # fmt: skip
+def test_nearby_ranges_share_a_request(server, gap, is_streamed, requests):
+    shard = spread(server, gap, is_streamed)
+    result = run(server, shard.task)
+    assert (result.gets, result.retries) == (requests, 0)
+    assert body_of(server, result) == shard.header + shard.expected
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize(("sent", "resumed"), [(500, 0), (3500, 4000), (4500, 4000), (5024, 8000)])
+def test_merged_request_resumes_at_current_range(server, is_streamed, sent, resumed):
+    """The response breaks in the first tensor, in a gap, in a later tensor, or after one."""
+    shard = spread(server, 4000 - 1024, is_streamed, range_bytes=65536)
+    whole, last = server.objects["update-0"], 11 * 4000 + 1023
+
+    def breaks_off(handler):
+        headers = {"Content-Range": f"bytes 0-{last}/*", "Content-Length": str(last + 1)}
+        reply(handler, 206, whole[:sent], headers)
+        handler.close_connection = True
+
+    server.faults = lambda method, path, nth: breaks_off if (path, nth) == ("update-0", 1) else None
+    result = run(server, shard.task)
+    assert (result.gets, result.retries) == (2, 1)
+    assert ranges(server) == [f"bytes=0-{last}", f"bytes={resumed}-{last}"]
+    assert body_of(server, result) == shard.header + shard.expected
