@@ -85,7 +85,8 @@ class Feeder:
                     base = np.frombuffer(slot, np.uint8, length)
                     cast("MeasuringFromBase", fold).start_from(base)
                     self._seconds["fold"] += time.perf_counter() - started
-            self._count(length if role in (UPDATE, BASE) else state_bytes)
+            used = length - block.gap_bytes if role == UPDATE or self._measures else length
+            self._count(used if role in (UPDATE, BASE) else state_bytes)
         return held
 
     def hold_base(self, block: Block) -> list[memoryview]:

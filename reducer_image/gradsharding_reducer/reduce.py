@@ -22,6 +22,7 @@ from gradsharding_reducer.s3_client import Channel, RetryPolicy
 from gradsharding_reducer.sources import Sources
 from gradsharding_reducer.task import (
     DELTAS,
+    MAX_GAP,
     STATE,
     Outcome,
     PartResult,
@@ -171,7 +172,7 @@ class _Invocation:
             [
                 block
                 for block in blocks(
-                    task.runs, part.start, part.end, range_bytes, max_elements, tile
+                    task.runs, part.start, part.end, range_bytes, max_elements, tile, MAX_GAP
                 )
                 if not (block.is_copied and task.measure)  # copied bytes are not measured
             ]
@@ -262,7 +263,7 @@ class _Invocation:
                     model[:] = np.frombuffer(held[0], np.uint8, len(model))
                 else:
                     if self._task.server is not None and not self._task.measure:
-                        self._pass_base_and_state(block, held, vectors)
+                        self._pass_base_and_state(block, held, model, vectors)
                     self._fold.finish(model)
             for slot in held:
                 ring.release(slot)
@@ -307,13 +308,15 @@ class _Invocation:
         return places
 
     def _pass_base_and_state(
-        self, block: Block, held: list[memoryview], results: list[Bytes]
+        self, block: Block, held: list[memoryview], model: Bytes, results: list[Bytes]
     ) -> None:
-        """Pass the block's base and previous state to the fold."""
+        """Pass the block's base and previous state to the fold, and copy its gaps to ``model``."""
         step = self._task.server
         assert step is not None
         start, end = self._state_range(block) if step.outputs else (0, 0)
         base, *vectors = held[-1 - len(step.vectors) :]
+        if block.gap_bytes:  # the fold writes only its runs
+            model[:] = np.frombuffer(base, np.uint8, len(model))
         cast("ServerFold", self._fold).before(
             step.content == DELTAS,
             np.frombuffer(base, np.uint8, block.end - block.start),
