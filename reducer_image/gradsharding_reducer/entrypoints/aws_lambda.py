@@ -14,7 +14,7 @@ os.environ["OPENBLAS_NUM_THREADS"] = "1"  # must be set before the reducer impor
 
 from gradsharding_reducer import peak_rss
 from gradsharding_reducer.allowed_origins import AllowedOrigins
-from gradsharding_reducer.entrypoints.incoming import describe, read_task
+from gradsharding_reducer.entrypoints.incoming import check_kernels_setting, describe, read_task
 from gradsharding_reducer.failures import ReducerFailure
 from gradsharding_reducer.reduce import reduce
 from gradsharding_reducer.task import ContractError
@@ -46,6 +46,7 @@ def handler(event: dict[str, Any], context: Any) -> dict[str, Any]:
         MemoryError: The task's buffers exceed the memory cap.
     """
     peak_rss.reset()
+    check_kernels_setting()
     packed = event["gzip"] if isinstance(event, dict) and set(event) == {"gzip"} else None
     if packed is None:
         task = read_task(json.dumps(event).encode())

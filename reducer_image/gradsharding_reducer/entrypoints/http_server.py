@@ -30,6 +30,7 @@ from gradsharding_reducer.allowed_origins import AllowedOrigins
 from gradsharding_reducer.cancellation import Cancellation
 from gradsharding_reducer.entrypoints.incoming import (
     TaskTooLargeError,
+    check_kernels_setting,
     describe,
     log_line,
     on_sigterm,
@@ -195,6 +196,7 @@ def main() -> int:
         The exit code: 0 after a graceful shutdown, 1 if the server could not start.
     """
     try:
+        check_kernels_setting()
         allowed = AllowedOrigins.from_environment(os.environ)
         server = ReducerServer(("", int(os.environ.get("PORT") or "8080")), allowed)
     except Exception as error:  # noqa: BLE001 - log a message instead of a traceback

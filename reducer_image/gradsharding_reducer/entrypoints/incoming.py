@@ -9,7 +9,7 @@ import time
 import zlib
 from typing import TYPE_CHECKING
 
-from gradsharding_reducer import small_threads
+from gradsharding_reducer import kernels, small_threads
 from gradsharding_reducer.failures import ReducerFailure
 from gradsharding_reducer.task import ContractError, ReduceTask
 
@@ -43,6 +43,14 @@ def read_task(document: bytes, gzipped: bool = False) -> ReduceTask:
             f"task exceeds {UNPACKED_LIMIT >> 20} MiB uncompressed: use more shards"
         )
     return ReduceTask.from_json(document)
+
+
+def check_kernels_setting() -> None:
+    """Raise ReducerFailure if ``GRADSHARDING_KERNELS`` is invalid."""
+    try:
+        kernels.numpy_requested()
+    except ValueError as error:
+        raise ReducerFailure(str(error)) from None
 
 
 def on_sigterm(callback: Callable[[], None]) -> None:

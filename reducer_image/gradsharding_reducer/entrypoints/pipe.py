@@ -30,11 +30,12 @@ def main() -> int:
     # The imports create many objects and no garbage, so collecting meanwhile only costs time.
     gc.disable()
     from gradsharding_reducer.entrypoints import worker
-    from gradsharding_reducer.entrypoints.incoming import describe, log_line
+    from gradsharding_reducer.entrypoints.incoming import check_kernels_setting, describe, log_line
 
     gc.freeze()  # later collections skip the imported modules
     gc.enable()
     try:
+        check_kernels_setting()
         match sys.argv[1:]:
             case ["--worker", idle_seconds]:
                 worker.serve(float(idle_seconds))

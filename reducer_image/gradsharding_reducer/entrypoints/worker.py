@@ -10,7 +10,6 @@ It also exits at the end of its input, on SIGTERM, and after IDLE_SECONDS withou
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import os
 import select
@@ -55,6 +54,8 @@ class _Worker:
 
 def serve(idle_seconds: float) -> None:
     """Run tasks until the worker should exit. Raises the error of a task that has no result."""
+    import ctypes  # the one-shot entry point also runs on builds of Python without it
+
     worker = _Worker()
     on_sigterm(worker.stop)
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it

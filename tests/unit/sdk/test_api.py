@@ -201,6 +201,15 @@ def test_run_series_stops_at_failure_and_resumes(bucket, series_resource, tmp_pa
     assert capfd.readouterr() == ("", "")
 
 
+def test_series_keeps_its_reducer_between_rounds(bucket, series_resource):
+    fill(bucket, rounds=(1, 2))
+    assert sdk.run_series(series_resource).succeeded
+    manifests = [bucket.get(f"digits/{n}/model.safetensors.manifest.json") for n in (1, 2)]
+    first, second = (json.loads(body)["attempts"][0]["request_id"] for body in manifests)
+    assert first == second
+    assert not Path("/proc", first.removeprefix("pid ")).exists()
+
+
 def test_check_store_reports_failed_check(seaweedfs, bucket, series_resource):
     bucket.put("digits/latest.json", b"{}")
     seen = []
