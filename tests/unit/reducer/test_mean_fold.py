@@ -15,6 +15,8 @@ from gradsharding_reducer.methods.base import FoldMemory, Segment, Shape
 from gradsharding_reducer.task import DTYPES, BadKind, FaultKind
 from gradsharding_reducer.tiles import TILE
 
+pytestmark = pytest.mark.usefixtures("either_kernels")
+
 FLOATS = ("F64", "F32", "F16", "BF16")
 
 

@@ -16,6 +16,8 @@ from gradsharding_reducer.methods.base import FoldMemory, Segment
 from gradsharding_reducer.task import DTYPES, FaultKind
 from gradsharding_reducer.tiles import TILE
 
+pytestmark = pytest.mark.usefixtures("either_kernels")
+
 NAMES = [name for name, method in METHODS.items() if method.needs_base]
 
 

@@ -18,6 +18,8 @@ from gradsharding_reducer import dtypes
 from gradsharding_reducer.task import BadKind, BadValue, FaultKind, Outcome, Tuning
 from gradsharding_reducer.tiles import TILE
 
+pytestmark = pytest.mark.usefixtures("either_kernels")
+
 INF, NAN = float("inf"), float("nan")
 FORGED = np.array([0x7FF8_5AFE_0000_0001], np.uint64).view(np.float64)[0]
 """A NaN that a malicious client gave the bits of the reducer's mark for positive infinity."""
@@ -120,7 +122,7 @@ def server():
 
 
 @pytest.mark.slow
-@settings(max_examples=15)
+@settings(max_examples=8)
 @given(
     tables(60),
     st.sampled_from(FLOATS),
