@@ -152,8 +152,9 @@ class Completing:
     def wrong_shards(self, plan, records):
         """Return the shards whose recorded ETags the store lacks; None if an upload is gone."""
         wrong = set()
-        for key, upload in plan["uploads"].items():
-            stored = yield from send(self.store.list_parts, upload)
+        reads = [send(self.store.list_parts, upload) for upload in plan["uploads"].values()]
+        found = yield from self.operator.overlap(*reads)
+        for key, stored in zip(plan["uploads"], found, strict=True):
             if stored is None:
                 return None
             etags = self.etags(records, key)

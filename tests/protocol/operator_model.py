@@ -50,6 +50,21 @@ class Operator:
         self.listing, self.recorded = set(), {}
         """The last listing plus later writes, and each plan's records read since."""
         self.is_kept = False
+        self.known = {}
+        """The plans and outcomes that this process has read or written, while they are listed."""
+        self.has_written_manifest = False
+
+    def overlap(self, *reads):
+        """Send concurrent reads, which reach the store in any order, and return their results."""
+        found = {}
+        for index in self.world.random.sample(range(len(reads)), len(reads)):
+            found[index] = yield from reads[index]
+        return [found[index] for index in range(len(reads))]
+
+    def read_once(self, key):
+        if self.known.get(key) is None:
+            self.known[key] = yield from send(self.store.get, key)
+        return self.known[key]
 
     def disables(self, clause):
         return clause in self.world.without
@@ -64,16 +79,13 @@ class Operator:
     def reconcile(self):
         """Apply the rules in order. Return the result, or None if the round continues."""
         store = self.store
-        manifest = yield from send(store.get, MANIFEST)
-        if manifest is not None and manifest["tag"][0] == self.uid:
-            out = yield from send(store.get, OUTPUT)
-            if tag_of(out) == manifest["tag"]:
-                yield from self.clean_up()
-                return "Succeeded"
+        if self.has_written_manifest:
+            return (yield from self.succeeded())
         if not self.is_kept:
             self.listing, self.recorded = set((yield from send(store.list, folder(self.uid)))), {}
         self.is_kept = False
         listing = self.listing
+        self.known = {key: one for key, one in self.known.items() if key in listing}
         revisions = sorted({int(key.split("/")[2]) for key in listing})
         planned = [r for r in revisions if plan_key(self.uid, r) in listing]
         top = revisions[-1] if revisions else 0
@@ -83,6 +95,12 @@ class Operator:
             if outcome_key(self.uid, revision) in listing:
                 decided = yield from self.read_outcome(revision)
             if decided is not None and decided["verdict"] == "Failed":
+                manifest = yield from send(store.get, MANIFEST)
+                if (
+                    self.is_own(manifest)
+                    and tag_of((yield from send(store.get, OUTPUT))) == manifest["tag"]
+                ):
+                    return (yield from self.succeeded())
                 return (yield from self.failed(revision, decided["reason"]))
 
         def fail(reason):
@@ -91,8 +109,14 @@ class Operator:
             )
             return self.decide(top + 1 if behind else max(top, 1), "Failed", reason=reason)
 
-        out = yield from send(store.get, OUTPUT)
+        reads = [send(store.get, OUTPUT)]
+        if planned and (plan := self.known.get(plan_key(self.uid, planned[-1]))) is not None:
+            reads.append(self.records(plan))
+        out, *_ = yield from self.overlap(*reads)
         if out is not None:
+            manifest = yield from send(store.get, MANIFEST)
+            if self.is_own(manifest) and tag_of(out) == manifest["tag"]:
+                return (yield from self.succeeded())
             yield from self.found(out, fail)
         elif self.must_end(decided, top in planned):
             yield from fail("Deleted" if self.uid in self.world.deleted else "DeadlineExceeded")
@@ -123,21 +147,39 @@ class Operator:
         put = self.store.put_new if once else self.store.put
         key = outcome_key(self.uid, revision)
         if (yield from send(put, key, outcome)):
+            self.world.see_outcome(key, outcome)
+            self.known[key] = outcome
             self.keep_listing(key)
 
     def read_outcome(self, revision):
         key = outcome_key(self.uid, revision)
-        outcome = yield from send(self.store.get, key)
-        self.world.see_outcome(key, outcome)
+        is_new = self.known.get(key) is None
+        outcome = yield from self.read_once(key)
+        if is_new:
+            self.world.see_outcome(key, outcome)
         return outcome
 
     # Rules 0 and 1
 
-    def clean_up(self, keep=()):
+    def is_own(self, manifest):
+        return manifest is not None and manifest["tag"][0] == self.uid
+
+    def succeeded(self):
+        uploads, found = yield from self.overlap(
+            self.open_uploads(), send(self.store.list, folder(self.uid))
+        )
+        yield from self.abort_unless_foreign(uploads)
+        yield from self.delete_outcomes_last(found)
+        return "Succeeded"
+
+    def clean_up(self, keep):
         yield from self.sweep_uploads()
+        found = yield from send(self.store.list, folder(self.uid))
+        yield from self.delete_outcomes_last(found, keep)
+
+    def delete_outcomes_last(self, found, keep=()):
         if self.disables(Clause.PLANS_ARE_CLEARED):
             return
-        found = yield from send(self.store.list, folder(self.uid))
         for last in (False, True):
             batch = [k for k in found if k.endswith("/outcome") is last and k not in keep]
             for key in batch:  # a DELETE of many keys is not atomic
@@ -166,12 +208,15 @@ class Operator:
         return mine or self.disables(Clause.FOREIGN_STATE_STAYS)
 
     def sweep_uploads(self):
-        if self.disables(Clause.UPLOADS_ARE_SWEPT):
-            return
-        found = []
-        for key in (*self.world.states, OUTPUT):
-            found += yield from send(self.store.list_uploads, key)
-        if not found:
+        yield from self.abort_unless_foreign((yield from self.open_uploads()))
+
+    def open_uploads(self):
+        keys = (*self.world.states, OUTPUT)
+        listed = yield from self.overlap(*(send(self.store.list_uploads, key) for key in keys))
+        return [upload for uploads in listed for upload in uploads]
+
+    def abort_unless_foreign(self, found):
+        if not found or self.disables(Clause.UPLOADS_ARE_SWEPT):
             return
         began = self.store.next_number()
         plans = yield from send(self.store.list, "round/")
@@ -193,7 +238,7 @@ class Operator:
         """The output key is taken."""
         tag, plan = tag_of(out), None
         if tag is not None and tag[0] == self.uid:
-            plan = yield from send(self.store.get, plan_key(self.uid, tag[1]))
+            plan = yield from self.read_once(plan_key(self.uid, tag[1]))
         if plan is not None and plan["digest"] == tag[2]:
             records = yield from self.records(plan)
             if len(records) < len(SHARDS) and self.incomplete < MISSING_RECORD_POLLS:
@@ -211,6 +256,7 @@ class Operator:
         yield
         self.world.see_manifest(plan)
         self.store.put(MANIFEST, document)
+        self.has_written_manifest = True
 
     # Rules 4 and 5
 
@@ -255,8 +301,11 @@ class Operator:
         key = plan_key(self.uid, plan["revision"])
         once = not self.disables(Clause.PLAN_IS_WRITTEN_ONCE)
         yield
-        (self.store.put_new if once else self.store.put)(key, plan)
+        is_written = (self.store.put_new if once else self.store.put)(key, plan)
         self.world.see_plan(key, plan)
+        if is_written:
+            self.known[key] = plan
+            return
         stored = yield from send(self.store.get, key)
         for output, upload in plan["uploads"].items():
             if stored is None or stored["uploads"].get(output) != upload:
@@ -278,7 +327,7 @@ class Operator:
         return found
 
     def resume(self, number, fail):
-        plan = yield from send(self.store.get, plan_key(self.uid, number))
+        plan = yield from self.read_once(plan_key(self.uid, number))
         if plan is None:
             return
         records = yield from self.records(plan)

@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.keys import Keys
 from gradsharding.rounds.output import auxiliary_keys, read_output
+from gradsharding.rounds.overlap import read_both, read_each
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
+
+
+def clean_up(bucket: Bucket, keys: Keys) -> None:
+    """Sweep the uploads of a committed round, then delete its round store.
+
+    The two listings may overlap: whatever another process writes after either, it also removes.
+    """
+    open_uploads, found = read_both(
+        lambda: _open_uploads(bucket, keys), lambda: [info.key for info in bucket.list(keys.folder)]
+    )
+    _abort_unless_foreign(bucket, keys, open_uploads)
+    _delete_outcomes_last(bucket, found)
 
 
 def sweep_uploads(bucket: Bucket, keys: Keys) -> None:
@@ -19,7 +32,17 @@ def sweep_uploads(bucket: Bucket, keys: Keys) -> None:
     an orphan. Two rounds that write the same state for different models treat each other's uploads
     as orphans, but only one of them could complete it anyway.
     """
-    open_uploads = {key: bucket.list_uploads(key) for key in (*keys.outputs, *_files(bucket, keys))}
+    _abort_unless_foreign(bucket, keys, _open_uploads(bucket, keys))
+
+
+def _open_uploads(bucket: Bucket, keys: Keys) -> dict[str, Sequence[str]]:
+    outputs = (*keys.outputs, *sorted(_files(bucket, keys)))
+    return dict(zip(outputs, read_each(bucket.list_uploads, outputs), strict=True))
+
+
+def _abort_unless_foreign(
+    bucket: Bucket, keys: Keys, open_uploads: Mapping[str, Sequence[str]]
+) -> None:
     if not any(open_uploads.values()):
         return
     others: set[str] = set()
@@ -87,12 +110,14 @@ def remove_late(bucket: Bucket, keys: Keys, keep_outcomes: bool) -> int:
 
 
 def clear_round_store(bucket: Bucket, keys: Keys, keep: Iterable[str] = ()) -> None:
-    """Delete the round store except ``keep``.
-
-    Outcomes are deleted last, because a half-deleted round without them would look active.
-    """
+    """Delete the round store except ``keep``."""
     kept = set(keep)
     found = [info.key for info in bucket.list(keys.folder) if info.key not in kept]
+    _delete_outcomes_last(bucket, found)
+
+
+def _delete_outcomes_last(bucket: Bucket, found: Sequence[str]) -> None:
+    """Delete outcomes last, because a half-deleted round without them would look active."""
     for last in (False, True):
         batch = [key for key in found if key.endswith("/outcome.json") is last]
         if batch:

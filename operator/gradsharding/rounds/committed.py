@@ -1,4 +1,4 @@
-"""Check whether a committed result is still valid when the same round runs again.
+"""Find a committed result, and check whether it is still valid when the same round runs again.
 
 It is valid if all outputs exist and no input is new or changed.
 """
@@ -13,7 +13,8 @@ from gradsharding.errors import ObjectGone, UpdateError
 from gradsharding.rounds.candidates import Candidate, find_candidates, with_index
 from gradsharding.rounds.context import Context
 from gradsharding.rounds.manifest import base_input_etags
-from gradsharding.rounds.output import read_output
+from gradsharding.rounds.output import Output, identify_output, read_output
+from gradsharding.rounds.overlap import read_both
 from gradsharding.store import Bucket
 
 
@@ -25,6 +26,33 @@ def plan_of(document: Mapping[str, Any]) -> tuple[Any, Any, Any] | None:
         if isinstance(plan, dict)
         else None
     )
+
+
+def own_manifest(context: Context) -> Mapping[str, Any] | None:
+    """Return this round's manifest if the output that it commits exists."""
+    document = context.round_store.document(context.keys.manifest)
+    if document is None or document.get("round") != context.uid:
+        return None
+    out = read_output(context.output, context.keys.output)
+    return document if out is not None and out.plan == plan_of(document) else None
+
+
+def output_and_own_manifest(context: Context) -> tuple[Output | None, Mapping[str, Any] | None]:
+    """Return the output, and this round's manifest if it commits that output.
+
+    A manifest counts only with its output, so a free output key takes a single request. The header
+    is pinned to the ETag, so it does not matter whether it is read before or after the manifest.
+    """
+    info = context.output.stat(context.keys.output)
+    if info is None:
+        return None, None
+    out, document = read_both(
+        lambda: identify_output(context.output, info),
+        lambda: context.round_store.document(context.keys.manifest),
+    )
+    if out is None or document is None or document.get("round") != context.uid:
+        return out, None
+    return out, document if out.plan == plan_of(document) else None
 
 
 def stale_result_message(context: Context, document: Mapping[str, Any], writer: str) -> str | None:

@@ -16,6 +16,7 @@ from gradsharding.rounds.base_model import occupied_key
 from gradsharding.rounds.cleanup import remove_if_owned
 from gradsharding.rounds.context import Context, Observation, Revision, fail, state_exists
 from gradsharding.rounds.output import read_output
+from gradsharding.rounds.overlap import read_each
 from gradsharding.rounds.revise import call, given_up, revise, upload_lost
 from gradsharding.rounds.step import Phase, Step
 from gradsharding.store import Completion
@@ -198,8 +199,8 @@ class Completing:
         Return None if an upload no longer exists.
         """
         plan, wrong = revision.plan, set[int]()
-        for key, upload in plan.uploads.items():
-            stored = self._context.output.list_parts(key, upload)
+        found = read_each(lambda one: self._context.output.list_parts(*one), plan.uploads.items())
+        for key, stored in zip(plan.uploads, found, strict=True):
             if stored is None:
                 return None
             recorded = _recorded(revision, key)

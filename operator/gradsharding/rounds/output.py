@@ -29,8 +29,11 @@ class Output:
 def read_output(bucket: Bucket, key: str) -> Output | None:
     """Read an output's plan tag. Return None if the object is missing or changes while read."""
     info = bucket.stat(key)
-    if info is None:
-        return None
+    return None if info is None else identify_output(bucket, info)
+
+
+def identify_output(bucket: Bucket, info: ObjectInfo) -> Output | None:
+    """Read the plan tag of a known object. Return None if it has changed since."""
     try:
         return Output(info, _plan_tag(bucket, info))
     except ObjectGone:

@@ -9,11 +9,12 @@ from stored objects. The first matching rule applies; docs/concepts/protocol.md 
 2. The output names a stored plan of this round, of any revision: write the manifest.
 3. Something else occupies the output key: AlreadyCommitted, or fail with OutputExists.
 4. A plan exists: resume the highest revision.
-5. Collect updates. At quorum create the uploads, store the plan and read it back.
+5. Collect updates. At quorum create the uploads and store the plan.
 """
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
@@ -26,6 +27,7 @@ from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding.rounds.base_model import BaseInputs, occupied_key, read_base_inputs
 from gradsharding.rounds.cleanup import (
+    clean_up,
     clear_round_store,
     remove_states_without_model,
     sweep_uploads,
@@ -33,7 +35,13 @@ from gradsharding.rounds.cleanup import (
 from gradsharding.rounds.collect import Collector, Quorum, quorum
 from gradsharding.rounds.collected import Collected
 from gradsharding.rounds.collection_status import listing_state, waiting_step
-from gradsharding.rounds.committed import output_exists_message, plan_of, stale_result_message
+from gradsharding.rounds.committed import (
+    output_and_own_manifest,
+    output_exists_message,
+    own_manifest,
+    plan_of,
+    stale_result_message,
+)
 from gradsharding.rounds.complete import Completing
 from gradsharding.rounds.config_files import config_files, copy_config
 from gradsharding.rounds.context import (
@@ -47,10 +55,12 @@ from gradsharding.rounds.context import (
 from gradsharding.rounds.keys import Keys
 from gradsharding.rounds.manifest import Price, manifest, no_participation
 from gradsharding.rounds.outcome import Decision, Verdict
-from gradsharding.rounds.output import Output, read_output
+from gradsharding.rounds.output import Output
+from gradsharding.rounds.overlap import read_each
 from gradsharding.rounds.progress import progress
 from gradsharding.rounds.propose import propose, quorum_failure
 from gradsharding.rounds.replacements import Replacements
+from gradsharding.rounds.rerun import discard_earlier_run
 from gradsharding.rounds.revise import discover_updates_region, put_plan, reduce, revise
 from gradsharding.rounds.round_store import RoundStore
 from gradsharding.rounds.step import Calls, Finished, Intent, Phase, Step
@@ -120,6 +130,7 @@ class Round:
         self._collected: Collected | None = None
         self._knows_updates_region = updates.name == output.name
         self._base_inputs: BaseInputs | None = None
+        self._written_manifest: Mapping[str, Any] | None = None
         self._stop_requested = False
         self._missing_record_polls = 0
         self._response_polls = 0
@@ -133,31 +144,7 @@ class Round:
 
         An outcome that this release cannot read is left for ``reconcile`` to report.
         """
-        output, keys, round_store = self.context.output, self.context.keys, self.context.round_store
-        document = round_store.document(keys.manifest)
-        if (
-            document is not None
-            and document.get("round") == self.context.uid
-            and output.stat(keys.output) is None
-        ):
-            # Another process may have finished the round meanwhile.
-            remove_states_without_model(output, keys)
-            clear_round_store(output, keys)
-            if output.stat(keys.output) is None:
-                output.delete([keys.manifest])
-        listing = round_store.observe()
-        try:
-            decided = round_store.decided(listing)
-        except ContractError:
-            return
-        has_failed = decided is not None and decided.verdict is Verdict.FAILED
-        # Objects without any plan are late writes by a function or another process.
-        if has_failed or (listing.revisions and not listing.planned):
-            sweep_uploads(output, keys)
-            remove_states_without_model(output, keys)
-            clear_round_store(output, keys)
-        else:
-            round_store.keep_listing()
+        discard_earlier_run(self.context)
 
     def reconcile(self, calls: Calls, intent: Intent = Intent.RUN) -> Step:
         """Reconcile once. Raises StoreError, after which it is safe to retry."""
@@ -191,18 +178,30 @@ class Round:
 
     def _apply_rules(self, calls: Calls, intent: Intent) -> Step:
         context = self.context
-        document = context.round_store.document(context.keys.manifest)
-        if document is not None and document.get("round") == context.uid:
-            out = read_output(context.output, context.keys.output)
-            if out is not None and out.plan == plan_of(document):
-                return self._succeeded(document, calls)
-        self._rerun = False
+        written, self._written_manifest = self._written_manifest, None
+        if written is not None:  # the previous reconciliation made rule 0 true
+            return self._succeeded(written, calls)
         listing = context.round_store.observe(calls.ends)
-        decided = context.round_store.decided(listing)
+        try:
+            decided = context.round_store.decided(listing)
+        except ContractError:
+            if (document := own_manifest(context)) is None:
+                raise
+            return self._succeeded(document, calls)
         observation = Observation(listing, decided, calls, intent)
         if decided is not None and decided.verdict is Verdict.FAILED:
+            if (document := own_manifest(context)) is not None:
+                return self._succeeded(document, calls)
+            self._rerun = False
             return self._failed(decided, observation)
-        out = read_output(context.output, context.keys.output)
+        # The output is read after the listing and the outcomes: if cleanup has emptied those, it
+        # exists. Records are cached between reconciliations, so they may be older than it anyway.
+        out, document = context.round_store.while_reading_records(
+            listing, lambda: output_and_own_manifest(context)
+        )
+        if document is not None:
+            return self._succeeded(document, calls)
+        self._rerun = False
         if out is not None:
             own = self._own_plan(out)
             return (
@@ -269,8 +268,7 @@ class Round:
         return Step(Phase.ENDING, stop=True)
 
     def _clean_up(self) -> None:
-        sweep_uploads(self.context.output, self.context.keys)
-        clear_round_store(self.context.output, self.context.keys)
+        clean_up(self.context.output, self.context.keys)
 
     def _terminal_failure(self, intent: Intent) -> RoundFailed | None:
         """Return the failure due to deletion or the active deadline, regardless of invocations."""
@@ -298,7 +296,7 @@ class Round:
         state = progress(plan, digest, records)
         if not state.complete and self._missing_record_polls < MISSING_RECORD_POLLS:
             # The listing may predate the output, and another process may have finished since. The
-            # next reconciliation checks rule 0 first.
+            # next reconciliation applies rule 0 first.
             self._missing_record_polls += 1
             return Step(Phase.ENDING, delay=self.context.timing.ask_again)
         if observation.calls.running and self._response_polls < RESPONSE_POLLS:
@@ -306,16 +304,16 @@ class Round:
             return Step(Phase.ENDING, delay=self.context.timing.ask_again)
         attempts = all_calls(self.context, observation, plan)
         now = self.context.clock()
-        written = {
-            key: out.info if key == plan.output_key else self.context.output.stat(key)
-            for key in plan.uploads
-        }
+        others = [key for key in plan.uploads if key != plan.output_key]
+        written = dict(zip(others, read_each(self.context.output.stat, others), strict=True))
+        written[plan.output_key] = out.info
         # Copy first, so that the folder is complete when the manifest appears.
         config, warnings = copy_config(self.context.output, self.context.spec)
         body = manifest(
             plan, state, attempts, written, config, now, self.context.price, warnings=warnings
         )
         self.context.output.put(self.context.keys.manifest, body)
+        self._written_manifest = json.loads(body)
         return Step(Phase.ENDING, plan=plan, counts=Revision(plan, digest, state).counts)
 
     def _handle_occupied(self, out: Output, observation: Observation) -> Step:

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from gradsharding.errors import StoreUnreachable
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.keys import Keys
 from gradsharding.rounds.measured import Measured
 from gradsharding.rounds.outcome import Decision, Verdict
+from gradsharding.rounds.overlap import read_both
 from gradsharding.store import Bucket, ObjectInfo
 from gradsharding_reducer.task import ContractError, ReduceResult
 from gradsharding_reducer.task.record_checksum import is_intact
+
+T = TypeVar("T")
 
 CONCURRENT_READS = 16
 """Number of records read concurrently."""
@@ -44,7 +47,8 @@ class Listing:
 class RoundStore:
     """The objects under one round's prefix.
 
-    Plans and outcomes are written once, so they are cached. Records are cached by ETag.
+    Plans and outcomes are written once, so they are cached when read or written. Records are cached
+    by ETag.
     """
 
     def __init__(self, bucket: Bucket, keys: Keys) -> None:
@@ -130,13 +134,8 @@ class RoundStore:
 
     def records(self, listing: Listing, revision: int) -> list[ReduceResult]:
         """Return a revision's records, of any plan. Unreadable ones count as missing."""
-        prefix, counts = self.keys.records(revision), self._counts(revision)
-        etags = {
-            key: info.etag
-            for key, info in listing.objects.items()
-            if key.startswith(prefix) and info.size <= MAX_RECORD_BYTES
-        }
-        new = [key for key, etag in etags.items() if self._records.get(key, ("", None))[0] != etag]
+        etags, counts = self._record_etags(listing, revision), self._counts(revision)
+        new = self._unread(etags)
         # Many records are new at once when functions end together or a process resumes the round.
         with ThreadPoolExecutor(max_workers=CONCURRENT_READS, thread_name_prefix="record") as pool:
             for at in range(0, len(new), CONCURRENT_READS):  # a measuring record can take megabytes
@@ -148,6 +147,24 @@ class RoundStore:
                     self._records[key] = (etags[key], record)
         found = (self._records[key][1] for key in etags)
         return [record for record in found if record is not None]
+
+    def while_reading_records(self, listing: Listing, read: Callable[[], T]) -> T:
+        """Return ``read()``, and meanwhile cache the new records of the highest known plan."""
+        revision = listing.planned[-1] if listing.planned else 0
+        if revision not in self._plans or not self._unread(self._record_etags(listing, revision)):
+            return read()
+        return read_both(read, lambda: self.records(listing, revision))[0]
+
+    def _record_etags(self, listing: Listing, revision: int) -> dict[str, str]:
+        prefix = self.keys.records(revision)
+        return {
+            key: info.etag
+            for key, info in listing.objects.items()
+            if key.startswith(prefix) and info.size <= MAX_RECORD_BYTES
+        }
+
+    def _unread(self, etags: Mapping[str, str]) -> list[str]:
+        return [key for key, etag in etags.items() if self._records.get(key, ("", None))[0] != etag]
 
     def measured(self, revision: int) -> tuple[float, ...]:
         """Return a measuring revision's totals over the records that ``records`` has read."""
@@ -166,7 +183,10 @@ class RoundStore:
         """Propose a plan. The stored plan wins, and uploads that it does not name are aborted."""
         body = plan.to_json()
         with suppress(StoreUnreachable):  # the write may have succeeded: read it back to find out
-            self.bucket.put_new(self.keys.plan(plan.revision), body)
+            if self.bucket.put_new(self.keys.plan(plan.revision), body):
+                written = Plan.from_json(body)  # exactly what another process reads
+                self._plans[plan.revision] = written, written.digest
+                return
         stored = self.bucket.get(self.keys.plan(plan.revision))
         if stored == body:
             return
@@ -187,9 +207,10 @@ class RoundStore:
         self._headers.add(digest)
 
     def decide(self, decision: Decision, participation: Mapping[str, Any]) -> None:
-        """Propose an outcome. The first writer wins; the next reconciliation reads the result."""
-        key = self.keys.outcome(decision.revision)
-        if self.bucket.put_new(key, decision.to_json(participation)):
+        """Propose an outcome. The first writer wins; a loser reads it in the next reconciliation."""
+        key, body = self.keys.outcome(decision.revision), decision.to_json(participation)
+        if self.bucket.put_new(key, body):
+            self._outcomes[decision.revision] = Decision.from_json(body)
             self.keep_listing(key)
 
 
