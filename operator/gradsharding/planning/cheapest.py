@@ -1,4 +1,4 @@
-"""Choose the cheapest part and range sizes on platforms that bill each store request.
+"""Choose part sizes, range sizes and shard counts on platforms that bill each store request.
 
 Each part costs one PUT per output, and each range one GET per object. A streaming function needs
 only one GET per object for all its parts. Function time is billed too: long ranges leave less
@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import ceil
 from typing import TYPE_CHECKING
+
+from gradsharding.planning.cpu import CPU_TO_BEGIN, CPU_TO_CONNECT, CPU_TO_READ, CPU_TO_WRITE
 
 if TYPE_CHECKING:
     from gradsharding.planning.memory import Sizing
@@ -30,22 +32,9 @@ single-connection reads fit 56 MB/s."""
 REQUEST_SECONDS = 0.074
 """Request latency within a region, fitted to the paper's table. See ``docs/benchmarks/cost.md``."""
 
-CPU_TO_CONNECT = 3.8e-3
-"""Measured CPU seconds per TLS connection. A streaming function opens one per object; other
-functions open only a few."""
-
-CPU_TO_BEGIN = 0.6e-3
-"""Fixed CPU seconds per block of an object on a small CPU share, measured with 1/14 of a CPU under
-cgroups. It discourages needlessly short blocks. Its value on AWS is unknown, so the estimates in
-``cost.py`` omit it."""
-
-CPU_TO_READ = (0.37 + 0.20 + 0.15) / 1e9
-"""Measured CPU seconds per byte read. Per GB: 0.37 for http.client into a buffer, 0.20 for AES-GCM
-at 5 GB/s, and 0.15 for the float64 fold."""
-
-CPU_TO_WRITE = (1.1 + 0.5) / 1e9
-"""Measured CPU seconds per byte written: MD5 at 0.9 GB/s and SHA-256 at 2.1 GB/s. Hashing overlaps
-the fold, except for the last part of an invocation."""
+START_SECONDS = 0.5
+"""A cold start of Python and numpy; AWS: "under 100 ms to over 1 s". It is billed, since August
+2025 for zip packages too."""
 
 
 def cheapest(
@@ -65,8 +54,7 @@ def cheapest(
     of ``objects``. It writes ``bodies`` times as many, with one PUT per part for each of
     ``outputs``.
     """
-    # Latency matters too, so a second is never valued below its price at 256 MiB.
-    second = max(256, memory_mib) / 1024 * GB_SECOND_IN_GETS
+    second = memory_mib / 1024 * GB_SECOND_IN_GETS
     writing = 1 / CONNECTION_RATE + CPU_TO_WRITE / processor
     beginning = CPU_TO_BEGIN * (1 / processor - 1)  # zero with a whole CPU
 
@@ -91,6 +79,18 @@ def cheapest(
         return late, parts * outputs * PUT_IN_GETS + gets + seconds * second
 
     return min(sizings, key=price)
+
+
+def worthwhile_shards(seconds: float, objects: int, outputs: int, memory_mib: int) -> int:
+    """Return the most shards whose fixed costs do not exceed the price of ``seconds`` of work.
+
+    However short a shard is, it starts a function, requests each of ``objects``, and writes a part
+    of each of ``outputs`` and a record, which the coordinator reads.
+    """
+    # Latency matters too, so a second is never valued below its price at 256 MiB.
+    second = max(256, memory_mib) / 1024 * GB_SECOND_IN_GETS
+    fixed = START_SECONDS * second + objects + 1 + (outputs + 1) * PUT_IN_GETS
+    return max(1, int(seconds * second / fixed))
 
 
 def to_open(objects: int, at_once: int, request_seconds: float, processor: float) -> float:

@@ -29,7 +29,8 @@ from statistics import NormalDist
 
 from gradsharding.api.platforms import Capabilities
 from gradsharding.planning import memory
-from gradsharding.planning.cheapest import CPU_TO_READ, CPU_TO_WRITE, to_open
+from gradsharding.planning.cheapest import to_open
+from gradsharding.planning.cpu import CPU_TO_COMPARE, CPU_TO_READ, CPU_TO_SORT, CPU_TO_WRITE
 from gradsharding.planning.pace import BYTES_PER_SECOND
 from gradsharding.planning.requests import (
     BEFORE,
@@ -47,6 +48,7 @@ from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding_reducer.methods import DEFAULT as DEFAULT_METHOD
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
+from gradsharding_reducer.methods.measurements import Distances
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +76,11 @@ class Rates:
     """Coefficient of variation of an invocation's duration, used to estimate stragglers."""
 
 
-CPU_TO_SORT = 0.4 / 1e9
-"""Measured CPU seconds per byte for a median of 20 F32 updates, excluding the read."""
+ROUND_WAVES = 21
+MEASURING_WAVES = 9
+VECTOR_WAVES = 14
+"""The coordinator's critical path, in sequential waves of concurrent requests: per round, per
+measuring pass, and per state vector or output file. A test counts them."""
 
 TIMEOUT_MARGIN = 5
 """Seconds that the reducer reserves for its record and response. A shard that needs longer resumes
@@ -174,12 +179,13 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     outputs = work.method.outputs
     clients = work.sources if work.clients is None else work.clients
     reading = of_readers(clients if work.readers is None else work.readers, work.files)
-    in_turn = total((1, ROUND), (outputs - 1 + work.files, VECTOR)) if outputs else MEASURING
+    fixed = total((1, ROUND), (outputs - 1 + work.files, VECTOR)) if outputs else MEASURING
     operator = total(
-        (1, in_turn),
+        (1, fixed),
         (work.beside if outputs else 0, BEFORE),
         (len(loads), SHARD),
     )
+    waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
     updates = of_updates(work.size + work.header_bytes, clients, work.folders)
     headers, records = max(outputs, work.files), calls
     billed = sum(time.seconds for time in times)
@@ -188,7 +194,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         memory_mib=memory_mib,
         shards=len(loads),
         sizing=sizing,
-        seconds=rates.request_seconds * sum(in_turn)
+        seconds=rates.request_seconds * waves
         + ceil(len(loads) / concurrency)
         * max(time.seconds for time in times)
         * straggling(at_once, rates.spread),
@@ -250,7 +256,10 @@ def shard_time(
     # Reading pauses while the ranges of all updates are sorted or compared.
     if work.method.shape is Shape.GATHER and work.method.outputs:
         read += read_bytes * CPU_TO_SORT / share
-    read += work.method.calculation(work.sources) * one_output / BYTES_PER_SECOND / share
+    if isinstance(work.method, Distances):
+        read += work.method.quantities(work.sources) * one_output * CPU_TO_COMPARE / share
+    else:
+        read += work.method.calculation(work.sources) * one_output / BYTES_PER_SECOND / share
     block = read / (parts * ranges)
     upload = 0.0
     if part_bytes:  # a measurement pass uploads nothing

@@ -16,8 +16,8 @@ BYTES_PER_SECOND = 50 * 10**6
 """Read throughput that a function reliably reaches. One S3 connection gives 60-90 MB/s."""
 
 CPU_SECONDS = 3e-9
-"""CPU seconds to read a byte over TLS and fold it: the highest value measured, with a small share
-of a slow CPU."""
+"""CPU seconds to read a byte over TLS and fold it: the highest value measured, with numpy folds
+and a small share of a slow CPU. The planner cannot know whether a reducer has native kernels."""
 
 
 def sure_rate(memory_mib: int, platform: Capabilities) -> float:

@@ -16,10 +16,12 @@ from gradsharding.api.shares import min_participants
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.planning import memory, refusal
+from gradsharding.planning.cheapest import FUNCTION_RATE, worthwhile_shards
 from gradsharding.planning.choice import among, chosen, with_measured
 from gradsharding.planning.equal_parts import with_equal_parts
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.metrics import with_bounded_metrics
+from gradsharding.planning.pace import BYTES_PER_SECOND
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.parts import PlannedPart, StateCut, cut, deal
 from gradsharding.planning.plan import Plan
@@ -33,6 +35,9 @@ from gradsharding_reducer.task import METHODS, Method, has_state
 
 BODY_TOLERANCE = 1.1
 """Factor by which the part bodies may exceed the prediction. The memory reserve covers it."""
+
+MAX_MERGED_TASK_BYTES = 4 << 20
+"""The largest task that saving shards may produce. It fits Lambda's 6 MiB even uncompressed."""
 
 
 def first_plan(
@@ -133,6 +138,30 @@ def expected(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> list[Plan
     return plans
 
 
+def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:
+    """Return the most shards that a revision may have: the spec's count, or else an automatic one.
+
+    That is ``maxConcurrency``, or fewer where requests are billed and would dominate the price.
+    """
+    function, tasks = spec.function, plan.tasks
+    platform = declared(function.platform).capabilities
+    if function.shards or not platform.requests_cost:
+        return function.shards or function.max_concurrency
+    objects, method = tasks.sources + tasks.beside, tasks.method
+    computing = method.calculation(tasks.sources) / platform.share(function.memory_mib)
+    seconds = tasks.size * (objects / FUNCTION_RATE + computing / BYTES_PER_SECOND)
+    shards = worthwhile_shards(seconds, objects, method.outputs, function.memory_mib)
+    if shards >= function.max_concurrency or (
+        tasks.at_most(shards, tuning).json_bytes > MAX_MERGED_TASK_BYTES
+    ):
+        return function.max_concurrency
+    try:
+        tasks.sizing(function.memory_mib, shards, function.timeout_seconds, tuning, platform)
+    except RoundFailed:  # the smaller tasks of more shards may fit
+        return function.max_concurrency
+    return shards
+
+
 def _patterns(spec: RoundSpec) -> dict[str, list[str]]:
     tensors = spec.updates.tensors
     if tensors is None:
@@ -176,7 +205,7 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     platform = declared(function.platform).capabilities
     _check_dtypes(plan.aggregation, plan.layout)
     plan = replace(plan, header_length=0) if plan.measuring else plan.with_header_lengths()
-    shards = function.shards or function.max_concurrency
+    shards = shard_count(plan, spec, tuning)
     sizing = plan.tasks.sizing(
         function.memory_mib, shards, function.timeout_seconds, tuning, platform
     )

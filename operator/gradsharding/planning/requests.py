@@ -19,13 +19,13 @@ class Requests(NamedTuple):
     puts: int
 
 
-ROUND = Requests(19, 12)
+ROUND = Requests(9, 12)
 """Operator requests per round."""
 
-MEASURING = Requests(11, 4)
+MEASURING = Requests(5, 4)
 """Operator requests per revision before the last, such as a measurement pass."""
 
-VECTOR = Requests(13, 6)
+VECTOR = Requests(10, 6)
 """Operator requests per state vector or output file, each completed and checked like the model."""
 
 CLIENT = Requests(1, 0)

@@ -46,8 +46,11 @@ PREFERRED_PART = LADDER[0][0]
 """A part uploads while the first block of the next one is folded, so a one-block part hides its
 upload behind the whole next part. Larger parts hide no more and take memory from prefetching."""
 
-MAX_BILLED_PART = 4 * PREFERRED_PART
+MAX_BILLED_PART = 6 * PREFERRED_PART
 """The largest part if requests are billed. Beyond this size, fewer PUTs save little."""
+
+MAX_BILLED_RANGE = 4 * PREFERRED_PART
+"""The size beyond which ranges are not lengthened, and no more is prefetched."""
 
 IN_FLIGHT = 2 * PREFERRED_PART
 """Bytes in flight that nearly saturate a function's network if requests are billed. Ranges are not
@@ -196,12 +199,17 @@ def choose(
                 if pace.objects <= MAX_STREAMS:
                     yield from streamed(length)
                 for number, ranges in enumerate(_ranges(length, read, tile_bytes)):
-                    prefetch = min(max_prefetch(length, ranges), 1 + ceil(MAX_BILLED_PART / ranges))
+                    prefetch = min(
+                        max_prefetch(length, ranges), 1 + ceil(MAX_BILLED_RANGE / ranges)
+                    )
                     if prefetch and (not number or prefetch * ranges >= IN_FLIGHT):
                         yield Sizing(length, ranges, prefetch)
 
+        # A single response leaves the network idle at times, which the estimate does not show.
+        options = list(sizings())
+        overlapping = [one for one in options if one.prefetch >= min(2, pace.objects)]
         planned = cheapest(
-            sizings(),
+            overlapping or options,
             share=share, objects=pace.objects, outputs=method.outputs, bodies=bodies, memory_mib=memory_mib,
             processor=platform.share(memory_mib), timely=timeout_seconds / 2,
         )  # fmt: skip
@@ -240,7 +248,7 @@ def _lengths(share: int, least: int, usual: int, longest: int) -> Iterator[int]:
 def _ranges(part_bytes: int, shortest: int, tile_bytes: int) -> Iterator[int]:
     """Yield range sizes, doubling from ``shortest`` up to a whole part."""
     yield _even(part_bytes, shortest, tile_bytes)
-    while shortest < min(part_bytes, MAX_BILLED_PART):
+    while shortest < min(part_bytes, MAX_BILLED_RANGE):
         shortest *= 2
         yield _even(part_bytes, shortest, tile_bytes)
 

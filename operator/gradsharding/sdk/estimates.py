@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.planning.compare import Estimate, compare, together
 from gradsharding.planning.cost import Work
+from gradsharding.planning.planner import shard_count
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.platforms.aws_lambda.prices import MEMORIES, PRICES, estimate
 from gradsharding.platforms.registry import pricing_of
@@ -27,11 +28,12 @@ def estimated(
     function, prices = spec.function, pricing_of(spec.function.platform)
     if prices is None:
         return None
-    shards = function.shards or function.max_concurrency
     works = _works(spec, plans, tuning)
     each = [
-        prices.estimate(work, function.memory_mib, shards, function.max_concurrency)
-        for work in works
+        prices.estimate(
+            work, function.memory_mib, shard_count(plan, spec, tuning), function.max_concurrency
+        )
+        for work, plan in zip(works, plans, strict=True)
     ]
     return _row(together(each))
 
@@ -42,7 +44,7 @@ def comparison(spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT)
     Raises RoundFailed if no size fits.
     """
     works, function = _works(spec, plans, tuning), spec.function
-    own = (max(MEMORIES[0], function.memory_mib), function.shards or function.max_concurrency)
+    own = (max(MEMORIES[0], function.memory_mib), shard_count(plans[-1], spec, tuning))
 
     def price(memory_mib: int, shards: int) -> Estimate:
         return together(

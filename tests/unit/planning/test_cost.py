@@ -13,11 +13,13 @@ from gradsharding.errors import RoundFailed
 from gradsharding.planning import cost, memory
 from gradsharding.planning.compare import TIME_TOLERANCE, Estimate, compare, knee, pareto
 from gradsharding.planning.cost import Work, effort, shard_time
+from gradsharding.planning.cpu import CPU_TO_COMPARE, CPU_TO_READ
 from gradsharding.planning.requests import of_updates
 from gradsharding.planning.task_size import Tasks
 from gradsharding.platforms.aws_lambda.prices import MEMORIES, RATES, estimate
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.clipping import Clipped
+from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.task import Extent, Noise, Run
 
 VGG = Work(537_206_056, 8_000, 20, timeout_seconds=300)
@@ -52,9 +54,9 @@ def test_hashing_shares_cpu_with_fold():
     work = Work(100_000_000, 0, 10)
     share = 44.225 / 1769  # a fortieth
     one = shard_time(work, memory.Sizing(50_000_000, 8_000_000, 16), 44.225, 2, 100_000_000, RATES)
-    busy = (1.0 * 0.72 + 0.05 * 1.6) / share
+    busy = (1e9 * CPU_TO_READ + 0.05 * 1.6) / share
     upload = 0.074 + 50 / 60 + 0.05 * 1.6 / share
-    assert one.seconds == pytest.approx(busy + (upload - busy / 14) + upload + 0.574)
+    assert one.seconds == pytest.approx(busy + max(0, upload - busy / 14) + upload + 0.574)
 
 
 def test_busiest_shard_determines_duration():
@@ -100,7 +102,9 @@ def test_small_cpu_share_limits_throughput():
     sizing = memory.Sizing(100_000_000, 8_000_000, 16)
     share = 44.225 / 1769  # a fortieth
     one = shard_time(work, sizing, 44.225, 1, 100_000_000, RATES)
-    assert one.seconds == pytest.approx(0.72 / share + (0.074 + 100 / 60 + 0.16 / share) + 0.574)
+    assert one.seconds == pytest.approx(
+        1e9 * CPU_TO_READ / share + (0.074 + 100 / 60 + 0.16 / share) + 0.574
+    )
 
 
 def test_noise_adds_cpu_time():
@@ -116,14 +120,23 @@ def test_noise_adds_cpu_time():
     assert more.seconds - plain.seconds == pytest.approx(0.1 * 12 * 4, rel=0.05)
 
 
+def test_distances_add_cpu_time_per_pair():
+    sizing = memory.Sizing(100_000_000, 8_000_000, 4)
+    norms, distances = (
+        shard_time(Work(100_000_000, 0, 10, method=one), sizing, 1769, 1, 100_000_000, RATES)
+        for one in (MEASUREMENTS["Norms"], MEASUREMENTS["Distances"])
+    )
+    assert distances.seconds - norms.seconds == pytest.approx(45 * 1e8 * CPU_TO_COMPARE)
+
+
 def test_long_shard_resumes_in_another_invocation():
     sizing = memory.Sizing(16 << 20, 8 << 20, 4)
-    long = shard_time(VGG, sizing, 256, 33, VGG.size, RATES)
+    long = shard_time(VGG, sizing, 512, 33, VGG.size, RATES)
     short = shard_time(
-        dataclasses.replace(VGG, timeout_seconds=60), sizing, 256, 33, VGG.size, RATES
+        dataclasses.replace(VGG, timeout_seconds=60), sizing, 512, 33, VGG.size, RATES
     )
     work = 10.744e9 / 75e6
-    last = 0.074 + 0.01628 / 0.06 + 0.01628 * 1.6 * 1769 / 256 + 0.574
+    last = 0.074 + 0.01628 / 0.06 + 0.01628 * 1.6 * 1769 / 512 + 0.574
     assert (long.calls, short.calls) == (1, 3)
     assert long.seconds == pytest.approx(work + last, rel=0.001)
     assert short.seconds == pytest.approx(work + 3 * last, rel=0.001)
@@ -135,7 +148,7 @@ def test_long_shard_resumes_in_another_invocation():
 def test_shards_beyond_the_concurrency_run_in_waves():
     all_at_once, in_two = effort(VGG, 256, 16, 16, RATES), effort(VGG, 256, 16, 8, RATES)
     assert in_two.billed_seconds == all_at_once.billed_seconds
-    operator = 31 * RATES.request_seconds
+    operator = cost.ROUND_WAVES * RATES.request_seconds
     assert 1.9 < (in_two.seconds - operator) / (all_at_once.seconds - operator) < 2
 
 
@@ -228,9 +241,9 @@ def test_comparison_marks_cheapest_fastest_and_knee():
     }
     knee_row, cheapest, fastest = found.knee, found.cheapest, found.fastest
     assert re.findall(r"[0-9]+(?:\.[0-9]+)?", found.why) == [
-        "128", "16", f"{knee_row.seconds:.1f}", f"{cheapest.seconds:.1f}",
+        str(knee_row.memory_mib), "16", f"{knee_row.seconds:.1f}", f"{cheapest.seconds:.1f}",
         f"{(knee_row.usd / cheapest.usd - 1) * 100:.0f}",
-        "4096", "16", f"{knee_row.seconds - fastest.seconds:.1f}",
+        str(fastest.memory_mib), "16", f"{knee_row.seconds - fastest.seconds:.1f}",
         f"{(fastest.usd / knee_row.usd - 1) * 100:.0f}",
     ]  # fmt: skip
 

@@ -13,7 +13,12 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, Literal
 
 from gradsharding.api.platforms import LAMBDA
-from gradsharding.planning.cheapest import CONNECTION_RATE, FUNCTION_RATE, REQUEST_SECONDS
+from gradsharding.planning.cheapest import (
+    CONNECTION_RATE,
+    FUNCTION_RATE,
+    REQUEST_SECONDS,
+    START_SECONDS,
+)
 from gradsharding.planning.compare import Estimate
 from gradsharding.planning.cost import Effort, Rates, Work, effort
 from gradsharding.planning.requests import (
@@ -69,9 +74,7 @@ RATES = Rates(
     function_rate=FUNCTION_RATE,
     connection_rate=CONNECTION_RATE,
     request_seconds=REQUEST_SECONDS,
-    # A cold start of Python and numpy; AWS: "under 100 ms to over 1 s". Billed, since August 2025
-    # for zip packages too.
-    start_seconds=0.5,
+    start_seconds=START_SECONDS,
     # Fitted to the paper's table.
     spread=0.058,
 )

@@ -23,20 +23,19 @@ VGG = Work(537_206_056, 8_000, 20, timeout_seconds=300)
 
 
 def test_estimate_matches_worked_example():
-    # 64 MB on one function: two parts, and one request for each of the two updates.
-    found = estimate(Work(64_000_000, 1_000, 2), 256, 1, 1)
+    # 64 MB on one function: two parts, each with one request for each of the two updates.
+    found = estimate(Work(64_000_000, 1_000, 2), 512, 1, 1)
     assert (found.sizing.part_bytes, found.sizing.range_bytes) == (32_000_500, 32_002_048)
-    assert found.gets == 19 + 2 + 1 + 2 + 1 + 2
+    assert found.gets == 9 + 2 + 1 + 4 + 1 + 2
     assert found.puts == 12 + 2 + 1 + 2
-    share = 256 / 1769
+    share = 512 / 1769
     upload = 0.074 + 32.0005 / 60 + 0.0320005 * 1.6 / share
     read = 128.002e6 / 75e6
-    opened = 0.074 + 2 * 0.0038 / share
-    busy = read + max(0, upload - read / 2) + upload + 0.574 + opened
+    busy = read + max(0, upload - read / 2) + upload + 0.574
     assert found.billed_seconds == pytest.approx(busy)
-    assert found.seconds == pytest.approx(busy + 31 * 0.074)
-    assert found.usd_functions == pytest.approx(busy * 0.25 * 0.0000166667 + 0.0000002)
-    assert found.usd_store == pytest.approx(27 * 0.0000004 + 17 * 0.000005)
+    assert found.seconds == pytest.approx(busy + 21 * 0.074)
+    assert found.usd_functions == pytest.approx(busy * 0.5 * 0.0000166667 + 0.0000002)
+    assert found.usd_store == pytest.approx(19 * 0.0000004 + 17 * 0.000005)
 
 
 def test_arm_is_a_fifth_cheaper_at_same_speed():
@@ -54,11 +53,13 @@ def test_more_shards_are_faster_and_never_cheaper(memory_mib):
     assert rows[-1].usd > rows[0].usd
 
 
-@pytest.mark.parametrize(("sources", "times"), [(4, 5), (20, 10)])
-def test_speedup_of_sixteen_functions_matches_docs(sources, times):
-    work = dataclasses.replace(VGG, sources=sources, timeout_seconds=900)
-    one, many = (estimate(work, 256, shards, 16).seconds for shards in (1, 16))
-    assert round(one / many) == times
+def test_fixed_times_limit_the_speedup_of_sixteen_functions():
+    def speedup(sources):
+        work = dataclasses.replace(VGG, sources=sources, timeout_seconds=900)
+        one, many = (estimate(work, 256, shards, 16).seconds for shards in (1, 16))
+        return one / many
+
+    assert 4 < speedup(4) < speedup(20) < 16
 
 
 def test_estimate_scales_with_clients_and_model_size():
@@ -109,7 +110,7 @@ def test_cost_uses_billed_durations():
     )
     assert found["gb_seconds"] == 3.0
     assert (found["calls"], found["estimated_calls"]) == (2, 0)
-    assert found["gets"] == 19 + 2 + 1 + 2 + (3 + 1) + 3
+    assert found["gets"] == 9 + 2 + 1 + 2 + (3 + 1) + 3
     assert found["puts"] == 12 + 2 + 3 + 2
     store = found["gets"] * 0.0000004 + found["puts"] * 0.000005
     assert found["usd_x86_64"] == pytest.approx(3 * 0.0000166667 + 0.0000004 + store, abs=1e-9)

@@ -1,0 +1,173 @@
+"""Concurrent reads: their results, errors and threads, and the critical path of a round."""
+
+import threading
+
+import pytest
+from support.inline_platform import InlinePlatform
+from support.round_kit import AT_ONCE, OUTPUT, make_round, run, spec, tensors, upload
+
+from gradsharding.planning.cost import MEASURING_WAVES, ROUND_WAVES, VECTOR_WAVES
+from gradsharding.planning.requests import BEFORE, CLIENT, MEASURING, ROUND, SHARD, VECTOR, total
+from gradsharding.rounds.overlap import MAX_AT_ONCE, read_each
+from gradsharding.rounds.step import Calls
+
+PATIENCE = 20
+"""Seconds after which a request that should have been concurrent counts as missing."""
+
+
+def test_reads_overlap_and_keep_their_order():
+    together = threading.Barrier(MAX_AT_ONCE)
+    workers = set()
+
+    def read(number):
+        together.wait(PATIENCE)
+        workers.add(threading.current_thread())
+        return -number
+
+    numbers = range(3 * MAX_AT_ONCE)
+    assert read_each(read, numbers) == [-number for number in numbers]
+    assert len(workers) == MAX_AT_ONCE
+
+
+@pytest.mark.parametrize("free", [0, 2])
+def test_threads_are_bounded_and_returned(free):
+    threads, together, workers = threading.Semaphore(free), threading.Barrier(free + 1), set()
+
+    def read(_):
+        together.wait(PATIENCE)
+        workers.add(threading.current_thread())
+
+    read_each(read, range(12), threads)
+    assert len(workers) == free + 1
+    assert [threads.acquire(blocking=False) for _ in range(free + 1)] == [True] * free + [False]
+
+
+def test_earliest_error_is_raised_after_all_reads_have_ended():
+    second_failed = threading.Event()
+
+    def read(number):
+        if number:
+            second_failed.set()
+        assert second_failed.wait(PATIENCE)
+        raise KeyError(number)
+
+    with pytest.raises(KeyError, match="0"):
+        read_each(read, range(2))
+
+
+def test_no_read_starts_after_an_error():
+    started = []
+    with pytest.raises(ZeroDivisionError):
+        read_each(lambda n: started.append(n) or 1 / n, [1, 0, 2], threading.Semaphore(0))
+    assert started == [1, 0]
+
+
+class Waves:
+    """A store hook that holds the coordinator's requests until their expected wave is complete.
+
+    A coordinator that sends a wave's requests one after another never completes it.
+    """
+
+    def __init__(self, expected):
+        self.expected = [sorted(wave.split()) for wave in expected.split(",")]
+        self.seen, self._held = [], []
+        self._released = threading.Condition()
+
+    def __call__(self, op, _key):
+        if op.startswith("http"):  # a reducer's request
+            return
+        with self._released:
+            number = len(self.seen)
+            self._held.append(op)
+            if len(self._held) == len(self.expected[number]):
+                self.seen.append(sorted(self._held))
+                self._held = []
+                self._released.notify_all()
+            is_complete = self._released.wait_for(lambda: len(self.seen) > number, PATIENCE)
+            assert is_complete, f"wave {number} is {self._held}, not {self.expected[number]}"
+
+    def requests(self):
+        ops = [op for wave in self.seen for op in wave if op != "delete"]
+        gets = sum(op in ("get", "stat", "read", "read_first") for op in ops)
+        return gets, len(ops) - gets
+
+
+HEADERS = "read_first " * 5
+MEAN = f"""
+    get list, stat, list, {HEADERS}, create_upload, put_new,
+    list, stat, put,
+    list, stat get, put_new,
+    stat, stat, complete_upload,
+    stat, read get, put,
+    list list_uploads, delete, delete"""
+KRUM = f"""
+    get list, stat, list, {HEADERS}, put_new,
+    list, stat,
+    list, stat get, put_new,
+    stat, stat, stat, create_upload, put_new,
+    list, stat, put,
+    list, stat get, put_new,
+    stat, stat, complete_upload,
+    stat, read get, put,
+    list list_uploads, delete, delete"""
+MOMENTUM = f"""
+    get list, stat, stat, read, list, {HEADERS}, stat, create_upload, create_upload, put_new,
+    list, stat, put, put,
+    list, stat get, put_new,
+    stat, stat, stat, stat, list_parts list_parts, complete_upload,
+    stat, stat, stat, read, stat, read, complete_upload,
+    stat, read get, stat, put,
+    list list_uploads list_uploads, delete, delete"""
+"""The waves of each round, with one line per reconciliation."""
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected", "more_waves", "more_requests"),
+    [
+        pytest.param({}, MEAN, 0, [], id="FedAvg"),
+        pytest.param(
+            {"aggregation": {"method": "Krum", "weighting": "Uniform", "byzantine": 1}},
+            KRUM,
+            MEASURING_WAVES,
+            [MEASURING, SHARD],
+            id="Krum",
+        ),
+        pytest.param(
+            {
+                "aggregation": {"method": "FedAvgM", "base": {"key": "base.safetensors"}},
+                "output_statePrefix": "state/",
+            },
+            MOMENTUM,
+            VECTOR_WAVES + BEFORE.gets,
+            [VECTOR, BEFORE],
+            id="FedAvgM",
+        ),
+    ],
+)
+def test_critical_path_matches_cost_model(bucket, changes, expected, more_waves, more_requests):
+    for i in range(5):
+        upload(bucket, f"{i}.safetensors", tensors(i))
+    upload(bucket, "base.safetensors", tensors(9), prefix="")
+    wanted = spec(updates_minCount=5, updates_maxCount=5, function_shards=1, **changes)
+    round_ = make_round(bucket, spec=wanted, rerun=True)
+    bucket.store.before = waves = Waves(expected)
+    round_.prepare_rerun()
+    assert run(round_, InlinePlatform(bucket.origin), pauses=AT_ONCE).reason == "Succeeded"
+    assert waves.seen == waves.expected
+    assert len(waves.seen) == ROUND_WAVES + more_waves
+    counted = [(1, one) for one in (ROUND, SHARD, *more_requests)]
+    assert waves.requests() == total((5, CLIENT), *counted)
+
+
+@pytest.mark.parametrize("outcome", [b"unreadable", None], ids=["unreadable", "Failed"])
+def test_committed_result_takes_precedence_over_outcome(bucket, platform, outcome):
+    key = f"{OUTPUT}.round/uid-1/1/outcome.json"
+    assert run(make_round(bucket, wait=False), platform).reason == "QuorumNotMet"
+    outcome = outcome or bucket.get(key)
+    bucket.delete([key])
+    for i in range(2):
+        upload(bucket, f"{i}.safetensors", tensors(i))
+    assert run(make_round(bucket, wait=False), platform).succeeded
+    bucket.put(key, outcome)
+    assert make_round(bucket).reconcile(Calls()).finished.reason == "Succeeded"
+    assert bucket.get(key) is None
