@@ -14,13 +14,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gradsharding_reducer.kernels import noise as noise_kernel
 from gradsharding_reducer.normal import quantile
 from gradsharding_reducer.tiles import NOISE_ELEMENTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from gradsharding_reducer.elements import Doubles
 
 BLOCK_BYTES = 32 << 10
@@ -36,11 +33,6 @@ class Gaussian:
 
     def add(self, values: Doubles, offset: int, width: int) -> None:
         """Add noise in place to ``width``-byte elements that start at canonical byte ``offset``."""
-        native = noise_kernel.load()
-        if native is not None:
-            for where, words in self._words(offset, width, len(values)):
-                native.add(words, self._sigma, values[where])
-            return
         for first in range(0, len(values), NOISE_ELEMENTS):
             tile = values[first : first + NOISE_ELEMENTS]
             normal = quantile(self._uniform(offset + first * width, width, len(tile)))
@@ -48,15 +40,7 @@ class Gaussian:
             np.add(tile, normal, out=tile)
 
     def _uniform(self, offset: int, width: int, count: int) -> Doubles:
-        found = np.empty(count)
-        for where, words in self._words(offset, width, count):
-            found[where] = np.frombuffer(words, "<u8") >> np.uint64(11)
-        np.add(found, 0.5, out=found)
-        return np.multiply(found, 2.0**-53, out=found)
-
-    def _words(self, offset: int, width: int, count: int) -> Iterator[tuple[slice, bytes]]:
-        """Yield the elements in each block, and their random words."""
-        done = 0
+        found, done = np.empty(count), 0
         while done < count:
             block, start = divmod(offset + done * width, BLOCK_BYTES)
             first = start // width
@@ -64,5 +48,8 @@ class Gaussian:
             stream = hashlib.shake_128(
                 self._key + block.to_bytes(8, "little") + width.to_bytes(1, "little")
             )
-            yield slice(done, done + here), stream.digest(8 * (first + here))[8 * first :]
+            words = np.frombuffer(stream.digest(8 * (first + here)), "<u8")[first:]
+            found[done : done + here] = words >> np.uint64(11)
             done += here
+        np.add(found, 0.5, out=found)
+        return np.multiply(found, 2.0**-53, out=found)

@@ -45,13 +45,6 @@ _LN2 = 0.6931471805599453
 _ARTANH = tuple(1.0 / power for power in range(25, 0, -2))
 """Series coefficients for ``log``. The argument is at most 0.172, and 0.172^26 < 10^-19."""
 
-COEFFICIENTS = (
-    *(c for rows in (_CENTRE, _TAIL, _FAR) for row in rows for c in row),
-    *_ARTANH,
-    _LN2,
-)
-"""All of the above, in the order in which the native kernel reads them."""
-
 
 def quantile(u: Doubles) -> Doubles:
     """Return the standard normal quantile of each probability, for 0 < u < 1."""

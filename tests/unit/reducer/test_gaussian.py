@@ -12,8 +12,6 @@ from gradsharding.verification import reference
 from gradsharding_reducer.gaussian import BLOCK_BYTES, Gaussian
 from gradsharding_reducer.normal import log, quantile
 
-pytestmark = pytest.mark.usefixtures("either_kernels")
-
 KEY = hashlib.sha256(b"a key").digest()
 
 
