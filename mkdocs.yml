@@ -95,6 +95,7 @@ nav:
           - decisions/benchmarks.md
           - decisions/clients.md
           - decisions/dependencies.md
+          - decisions/kernels.md
           - decisions/operator.md
           - decisions/reducer.md
           - decisions/rounds.md

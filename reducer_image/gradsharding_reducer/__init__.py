@@ -1,6 +1,6 @@
 """The reducer: aggregates one shard of a round over all sources in constant memory.
 
-It depends only on the standard library and numpy.
+Its only Python dependency is numpy. An optional C library (``kernels``) speeds up the folds.
 """
 
 __version__ = "0.2.0"
