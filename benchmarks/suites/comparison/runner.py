@@ -16,6 +16,7 @@ from harness.backend import BUCKET, LocalBackend, gb_seconds, total_peak_bytes
 from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
 from harness.updates import TOLERANCE, download
 
+from gradsharding.store.preflight import preflight
 from suites.comparison.experiments import GARBAGE_BYTES
 
 if TYPE_CHECKING:
@@ -103,6 +104,9 @@ class Bench:
             if is_ours
             else contextlib.nullcontext(system)
         )
+        if is_ours:
+            # A coordinator checks a store once, not in every round.
+            preflight(bucket, "out/")
         with prepared as ready:
             before = self._store.traffic(BUCKET)
             load, store_before = os.getloadavg()[0], self._store.cpu_seconds()

@@ -89,7 +89,7 @@ def test_warm_trial_counts_only_its_second_round(compare):
     systems = (GradsSharding(1), GradsSharding(1, warm=True))
     cold, warm = counts(compare(Workload(layouts.small(), 2, "warm"), systems, 256)).values()
     assert warm[0] == cold[0] == 1
-    assert warm[2] < 2 * cold[2]
+    assert warm[2] == cold[2]
 
 
 def test_comparison_runs_bf16(compare):
