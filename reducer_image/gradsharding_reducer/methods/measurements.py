@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from gradsharding_reducer.methods.base import FoldMemory, MeasuringFold, Value
 
 PAIRS_PER_READING = 40
-"""The pairs of values compared in about the time to read one value, at the planner's rate."""
+"""The pairs of values compared in about the time to read one value, at the planner's rate.
+
+This is numpy's speed: timeouts must also hold for a reducer that runs without the native kernels.
+"""
 
 
 class Measurement(AggregationMethod):

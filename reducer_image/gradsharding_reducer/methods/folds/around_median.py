@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
 from gradsharding_reducer.methods.folds.gather import GatherFold
 from gradsharding_reducer.tiles import ROW_ELEMENTS, WINDOW_BYTES
@@ -47,6 +48,10 @@ class AroundMedianFold(GatherFold):
         )
         self._left_out = left_out
         self._window = memory.scratch[end:].view(np.float64)
+
+    @property
+    def _averaged(self) -> Window:
+        return Window(self._sources - self._left_out, is_nearest=True)
 
     def _combine(
         self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int

@@ -7,6 +7,8 @@ subtraction and multiplication are used, so every processor produces the same bi
 
 Integers and booleans do not contribute to a distance, but all values are validated as in the other
 gathering methods. A shared infinity contributes nothing.
+
+The native kernel computes the same sums, and leaves tiles with unusual values to numpy.
 """
 
 from __future__ import annotations
@@ -15,15 +17,17 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gradsharding_reducer import elements
+from gradsharding_reducer import elements, kernels
 from gradsharding_reducer.elements import Scratch
 from gradsharding_reducer.findings import BadKind
+from gradsharding_reducer.kernels.distances import DistancesKernel
+from gradsharding_reducer.kernels.rows import Rows
 from gradsharding_reducer.methods.folds.exact import ExactSums, halve
 from gradsharding_reducer.methods.folds.gather import TileValidator
 from gradsharding_reducer.tiles import LEVELS, MEASURED_ELEMENTS, SCRATCH_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -51,6 +55,9 @@ class DistancesFold:
         self._squares = rest[rows : 2 * rows].reshape(sources, MEASURED_ELEMENTS)
         self._staged = rest[2 * rows :].reshape(pairs, LEVELS)
         self._sums = ExactSums(pairs)
+        self._kernel: DistancesKernel | None = None
+        if pairs and (library := kernels.library()) is not None:
+            self._kernel = DistancesKernel(library, sources, self._wide, self._staged)
         self._start = 0
         self._segments: Sequence[Segment] = ()
         self._data: list[Bytes] = []
@@ -67,7 +74,7 @@ class DistancesFold:
                 kind = elements.of(dtype)
                 where = slice(offset, offset + count * kind.width)
                 rows = [data[where].view(kind.numpy) for data in self._data]
-                for start in range(0, count, MEASURED_ELEMENTS):
+                for start in self._tiles_for_numpy(kind, rows):
                     tile = [row[start : start + MEASURED_ELEMENTS] for row in rows]
                     at = self._start + offset + start * kind.width
                     is_clean = self._validator.validate(kind, tile, at)
@@ -76,7 +83,30 @@ class DistancesFold:
         self._data = []
 
     def take(self) -> tuple[tuple[float, ...], ...]:
+        if self._kernel is not None:
+            self._collect(self._kernel)
         return self._sums.take()
+
+    def _tiles_for_numpy(self, kind: Elements, rows: list[NDArray[Any]]) -> Iterator[int]:
+        """Measure tiles with the kernel, and yield the first element of each that it declines."""
+        count, kernel = len(rows[0]), self._kernel
+        if kernel is None or not kind.dtype.is_float:
+            yield from range(0, count, MEASURED_ELEMENTS)
+            return
+        native, start = Rows(kind.dtype.name, rows), 0
+        while start < count:
+            start = kernel.measure(native, start)
+            if kernel.is_full:
+                self._collect(kernel)
+            elif start < count:
+                yield start
+                start += MEASURED_ELEMENTS
+
+    def _collect(self, kernel: DistancesKernel) -> None:
+        """Move the kernel's totals to the sums, which have room for any number of terms."""
+        for total, terms in zip(self._sums, kernel.totals, strict=True):
+            total.add(filter(None, terms.tolist()))
+        kernel.totals.fill(0.0)
 
     def _measure(
         self, kind: Elements, tile: list[NDArray[Any]], offset: int, is_clean: bool

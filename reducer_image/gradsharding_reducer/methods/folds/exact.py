@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 class ExactSum:
     """An exact sum of finite floats."""
 
+    __slots__ = ("partials",)
+
     def __init__(self) -> None:
         self.partials: list[float] = []
 

@@ -1,6 +1,7 @@
 """Shared code for methods that need the values of all sources at once.
 
-They hold the ranges until the block is complete, then validate and combine them tile by tile.
+They hold the ranges until the block is complete, then validate and combine them tile by tile. The native
+kernel combines tiles of finite F32, BF16 and F16 values, with the same bits.
 
 Bad values are the same as for the mean: NaN, an infinity that is not shared by every source without
 a NaN there, an integer beyond 2^53 (two of them could not be averaged exactly), and a BOOL byte
@@ -14,15 +15,17 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gradsharding_reducer import elements, shared_infinity
+from gradsharding_reducer import elements, kernels, shared_infinity
 from gradsharding_reducer.dtypes import Kind
 from gradsharding_reducer.elements import Elements, Scratch
 from gradsharding_reducer.findings import FaultKind
+from gradsharding_reducer.kernels import sorted_mean
+from gradsharding_reducer.kernels.rows import Rows
 from gradsharding_reducer.methods.folds import selection
 from gradsharding_reducer.tiles import ROW_ELEMENTS, ROWS_BYTES, SCRATCH_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -81,6 +84,12 @@ class GatherFold(ABC):
         self._start = 0
         self._segments: Sequence[Segment] = ()
         self._data: list[Bytes] = []
+        self._library = kernels.library()
+
+    @property
+    @abstractmethod
+    def _averaged(self) -> sorted_mean.Window:
+        """The sorted values whose mean ``_combine`` computes."""
 
     @abstractmethod
     def _combine(
@@ -107,7 +116,7 @@ class GatherFold(ABC):
                 results = out[where].view(kind.numpy)
                 rows = [data[where].view(kind.numpy) for data in self._data]
                 step = self._step(kind)
-                for start in range(0, count, step):
+                for start in self._tiles_for_numpy(kind, rows, results, step):
                     tile = [row[start : start + step] for row in rows]
                     at = self._start + offset + start * kind.width
                     self._validator.validate(kind, tile, at)
@@ -116,6 +125,27 @@ class GatherFold(ABC):
                     else:
                         self._combine(kind, tile, results[start : start + step], at)
         self._data = []
+
+    def _tiles_for_numpy(
+        self, kind: Elements, rows: list[NDArray[Any]], results: NDArray[Any], step: int
+    ) -> Iterator[int]:
+        """Combine tiles with the kernel, and yield the first element of each that it declines."""
+        starts = range(0, len(results), step)
+        fits = self._sources * sorted_mean.ROW_BYTES <= ROWS_BYTES
+        if self._library is None or kind.dtype.name not in sorted_mean.DTYPES or not fits:
+            yield from starts
+            return
+        kernel = sorted_mean.SortedMeanKernel(
+            self._library, self._sources, self._averaged, self._rows
+        )
+        native = Rows(kind.dtype.name, rows)
+        for start in starts:
+            out = results[start : start + step]
+            means = self._wide[0, : len(out)]
+            if kernel.average(native, start, means):
+                kind.narrow(means, out, self._scratch)
+            else:
+                yield start
 
     def _report_overflow(
         self, kind: Elements, result: Doubles, rows: list[NDArray[Any]], offset: int

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
 from gradsharding_reducer.methods.folds.gather import GatherFold
 
@@ -23,6 +24,10 @@ if TYPE_CHECKING:
 
 class MedianFold(GatherFold):
     """Selects the one or two middle values of each element."""
+
+    @property
+    def _averaged(self) -> Window:
+        return Window(len(selection.middle(self._sources)))
 
     def _combine(
         self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int

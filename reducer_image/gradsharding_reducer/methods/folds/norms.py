@@ -3,6 +3,8 @@
 Elements are widened to float64, the base is subtracted if there is one, and the differences are
 squared and summed as in ``distances.py``. Integers, booleans and infinities do not contribute. They
 are validated by the aggregation pass, which alone knows whether all updates share an infinity.
+
+The native kernel computes the same sums, and leaves tiles with unusual values to numpy.
 """
 
 from __future__ import annotations
@@ -11,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gradsharding_reducer import elements
+from gradsharding_reducer import elements, kernels
 from gradsharding_reducer.elements import Scratch
 from gradsharding_reducer.findings import BadKind, FaultKind
+from gradsharding_reducer.kernels.norms import NormKernel
 from gradsharding_reducer.methods.folds.distances import LARGEST
 from gradsharding_reducer.methods.folds.exact import ExactSums, halve
 from gradsharding_reducer.tiles import MEASURED_ELEMENTS, TILE
@@ -38,6 +41,8 @@ class NormsFold:
         self._scratch = Scratch(memory.scratch)
         self._findings = findings
         self._sums = ExactSums(sources)
+        library = kernels.library()
+        self._kernel = None if library is None else NormKernel(library)
         self._start = 0
         self._segments: Sequence[Segment] = ()
 
@@ -52,7 +57,8 @@ class NormsFold:
             wide = self._base[segment.element : segment.element + segment.elements]
             for start in range(0, len(values), TILE):
                 tile = values[start : start + TILE]
-                kind.widen(tile, wide[start : start + TILE], self._scratch)
+                with np.errstate(invalid="ignore"):  # a signaling NaN, which is reported below
+                    kind.widen(tile, wide[start : start + TILE], self._scratch)
             at = elements.first(np.isnan(wide))
             if at is not None:
                 where = self._start + segment.offset + at * kind.width
@@ -62,11 +68,16 @@ class NormsFold:
         with np.errstate(all="ignore"):
             for segment in self._segments:
                 kind, values = _segment_values(segment, data)
-                for start in range(0, len(values), TILE):
-                    tile = values[start : start + TILE]
-                    base = self._tile_of_base(segment.element + start, len(tile))
-                    offset = self._start + segment.offset + start * kind.width
-                    self._measure(source, kind, tile, base, offset)
+                start = 0
+                while start < len(values):
+                    done = self._measure_natively(source, segment, values, start)
+                    if not done:
+                        tile = values[start : start - start % TILE + TILE]
+                        base = self._tile_of_base(segment.element + start, len(tile))
+                        offset = self._start + segment.offset + start * kind.width
+                        self._measure(source, kind, tile, base, offset)
+                        done = len(tile)
+                    start += done
 
     def finish(self, out: Bytes) -> None:
         """Do nothing: ``add`` has already updated the sums."""
@@ -76,6 +87,17 @@ class NormsFold:
 
     def _tile_of_base(self, element: int, count: int) -> Doubles | None:
         return None if self._base is None else self._base[element : element + count]
+
+    def _measure_natively(
+        self, source: int, segment: Segment, values: NDArray[Any], start: int
+    ) -> int:
+        """Measure as many elements from ``start`` on as the kernel accepts, and return how many."""
+        if self._kernel is None:
+            return 0
+        base = self._tile_of_base(segment.element + start, len(values) - start)
+        done, terms = self._kernel.measure(segment.dtype, values[start:], base)
+        self._sums[source].add(terms)
+        return done
 
     def _measure(
         self, source: int, kind: Elements, tile: NDArray[Any], base: Doubles | None, offset: int

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
 from gradsharding_reducer.methods.folds.gather import GatherFold
 from gradsharding_reducer.tiles import ROW_ELEMENTS
@@ -38,6 +39,10 @@ class TrimmedMeanFold(GatherFold):
     ) -> None:
         super().__init__(sources, memory, findings, tile)
         self._kept = tuple(range(cut, sources - cut))
+
+    @property
+    def _averaged(self) -> Window:
+        return Window(len(self._kept))
 
     def _combine(
         self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int
