@@ -1,37 +1,44 @@
-"""Measure each method's fold throughput relative to FedAvg.
+"""Measure each method's fold throughput with the native kernels and with numpy.
 
     python benchmarks/methods.py --sources 20
 
-Only the fold is timed, on blocks of the size that a 256 MiB function uses. Each method alternates with FedAvg in one
-process, and the median of the paired ratios is reported.
+Only the fold is timed, in CPU time, on blocks of the size that a 256 MiB function uses. All methods and both paths
+alternate in one process, and the medians of the paired ratios are reported.
 """
 
 from __future__ import annotations
 
+import os
 import statistics
 import time
 from typing import TYPE_CHECKING, cast
+from unittest import mock
 
 import numpy as np
 from harness.arguments import parser_for, positive
 
 from gradsharding.planning.sizes import choose
+from gradsharding_reducer import kernels
 from gradsharding_reducer.elements import of
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.methods.base import AggregationMethod, FoldMemory, Segment
+from gradsharding_reducer.methods.base import AggregationMethod, FoldMemory, Segment, Shape, add_all
 from gradsharding_reducer.methods.clipping import Clipped
 from gradsharding_reducer.methods.measurements import MEASUREMENTS, Measurement
 from gradsharding_reducer.task import Noise
 from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.methods.base import MeasuringFromBase, ServerFold
 
 MEMORY_MIB = 256
 MODEL = 512 << 20
+MAX_GATHERED_BLOCK = 2 << 20
+"""Gathering folds are slow with numpy, and work tile by tile whatever the block size."""
+GROUP = 4
+"""Updates per pass of a streaming fold. A reducer passes from 2 to 8, depending on how many have arrived."""
 DTYPES = ("F32", "F64", "BF16", "F16")
 UNSIGNED = ("U32", "U64")
 """For methods that do not accept floats."""
@@ -40,16 +47,23 @@ TARGETS = {
     **dict.fromkeys(("FedAvgM", "FedAdagrad", "FedAdam", "FedYogi"), 1 / 1.15),
     **dict.fromkeys(("Norms", "NormsFromBase"), 0.9),
 }
-"""The minimum throughput relative to FedAvg, for 20 updates of F32."""
+"""The minimum throughput of a numpy fold relative to FedAvg's, for 20 updates of F32."""
+SPEEDUPS = {
+    ("FedAvg", "F32"): 4,
+    ("FedAvg", "BF16"): 4,
+    ("FedAvg", "F16"): 6,
+    ("Distances", "F32"): 8,
+}
+"""The minimum throughput with the native kernels relative to numpy, for 20 updates."""
 BYZANTINE = 4
 """Bulyan's setting, because its default skips a step. Reduced if there are too few updates."""
 CLIPPED, NOISY = "FedAvg, clipped", "FedAvg, clipped, with noise"
-SAME_FOLD_AS_FEDAVG = ("FedAvg", "Krum", "MultiKrum")
+SAME_FOLD_AS_FEDAVG = ("Krum", "MultiKrum")
 """Krum and MultiKrum average the selected updates. The ``Distances`` row covers their selection."""
 
 
 def contenders(sources: int) -> dict[str, AggregationMethod]:
-    """Return the methods, clipped variants and measuring passes to compare with FedAvg."""
+    """Return the methods, clipped variants and measuring passes."""
     methods = {name: one for name, one in METHODS.items() if name not in SAME_FOLD_AS_FEDAVG}
     clipped = Clipped(METHODS["FedAvg"], [0.5] * sources, from_base=True)
     noise = Noise("00" * 32, 1.0)
@@ -68,7 +82,8 @@ def block_bytes(method: AggregationMethod, sources: int) -> int:
         sources=sources,
         method=method,
     )
-    return min(sizing.range_bytes, sizing.part_bytes) // 8 * 8
+    size = min(sizing.range_bytes, sizing.part_bytes) // 8 * 8
+    return min(size, MAX_GATHERED_BLOCK) if method.shape is Shape.GATHER else size
 
 
 def updates(dtype: str, sources: int, size: int) -> list[np.ndarray]:
@@ -91,29 +106,82 @@ def updates(dtype: str, sources: int, size: int) -> list[np.ndarray]:
 def rate(method: AggregationMethod, dtype: str, arrays: Sequence[np.ndarray]) -> float:
     """Return the update bytes that one fold processes per CPU second."""
     count, needs = len(arrays[0]) // of(dtype).width, method.memory(len(arrays))
+    # np.ones touches every page, so that the fold does not pay for page faults.
     memory = FoldMemory(
-        np.zeros(count * needs.accumulator, np.uint8), np.zeros(needs.scratch, np.uint8)
+        np.ones(count * needs.accumulator, np.uint8), np.ones(needs.scratch, np.uint8)
     )
-    out = np.zeros(len(arrays[0]), np.uint8)
+    out = np.ones(len(arrays[0]), np.uint8)
     most = (len(arrays) - 1) // 2
     own = {"byzantine": min(BYZANTINE, most)} if method.name == "Bulyan" else {}
     parameters = method.completed(own)
     folding = method.fold([1] * len(arrays), parameters, memory, Findings())
     state = [np.ones(4 * count, np.uint8) for _ in method.vectors]
-    results = [np.zeros(4 * count, np.uint8) for _ in method.vectors]
-    started = 0.0
-    for _ in range(2):  # Time the second block: the first one pays for page faults.
-        started = time.process_time()
-        folding.begin(0, (Segment(dtype, 0, 0, count),))
-        measures = isinstance(method, Measurement)
-        if measures and method.needs_base:
-            cast("MeasuringFromBase", folding).start_from(arrays[0])
-        for source, data in enumerate(arrays):
-            folding.add(source, data)
-        if method.needs_base and not measures:
-            cast("ServerFold", folding).before(False, arrays[0], state, results)
-        folding.finish(out)
+    results = [np.ones(4 * count, np.uint8) for _ in method.vectors]
+    measures = isinstance(method, Measurement)
+    started = time.process_time()
+    folding.begin(0, (Segment(dtype, 0, 0, count),))
+    if measures and method.needs_base:
+        cast("MeasuringFromBase", folding).start_from(arrays[0])
+    for first in range(0, len(arrays), GROUP):
+        add_all(folding, first, arrays[first : first + GROUP])
+    if method.needs_base and not measures:
+        cast("ServerFold", folding).before(False, arrays[0], state, results)
+    folding.finish(out)
     return sum(map(len, arrays)) / (time.process_time() - started)
+
+
+def both_rates(
+    method: AggregationMethod, dtype: str, arrays: Sequence[np.ndarray]
+) -> tuple[float, float]:
+    """Return the rates with the native kernels and with numpy."""
+    native = rate(method, dtype, arrays)
+    with mock.patch.dict(os.environ, {kernels.VARIABLE: kernels.NUMPY}):
+        return native, rate(method, dtype, arrays)
+
+
+def measure(
+    methods: Mapping[str, AggregationMethod], dtype: str, sources: int, repeats: int
+) -> dict[str, dict[str, float]]:
+    """Return the figures of each method for one dtype. FedAvg is always timed, as the reference."""
+    timed = {"FedAvg": METHODS["FedAvg"], **methods}
+    sizes = {name: block_bytes(method, sources) for name, method in timed.items()}
+    arrays = updates(dtype, sources, max(sizes.values()))
+    runs = [
+        {
+            name: both_rates(method, dtype, [data[: sizes[name]] for data in arrays])
+            for name, method in timed.items()
+        }
+        for _ in range(repeats)
+    ]
+    median = statistics.median
+    return {
+        name: {
+            "mb_per_second": median(run[name][0] for run in runs) / 1e6,
+            "numpy_mb_per_second": median(run[name][1] for run in runs) / 1e6,
+            "speedup": median(run[name][0] / run[name][1] for run in runs),
+            "ratio": median(run[name][0] / run["FedAvg"][0] for run in runs),
+            "numpy_ratio": median(run[name][1] / run["FedAvg"][1] for run in runs),
+            "updates_per_pass": GROUP,
+        }
+        for name in methods
+    }
+
+
+def row(name: str, dtype: str, figures: Mapping[str, float], has_targets: bool) -> str:
+    """Format a method's figures, with a verdict for each that has a target."""
+
+    def judged(key: str, target: float | None) -> str:
+        value = figures[key]
+        if target is None or not has_targets:
+            return f"{value:.2f}"
+        return f"{value:.2f} (≥ {target:.2g}: {'PASS' if value >= target else 'FAIL'})"
+
+    speedup = judged("speedup", SPEEDUPS.get((name, dtype)))
+    numpy_ratio = judged("numpy_ratio", TARGETS.get(name) if dtype == "F32" else None)
+    return (
+        f"| `{name}` | {dtype} | {figures['mb_per_second']:.0f} | {figures['numpy_mb_per_second']:.0f} "
+        f"| {speedup} | {figures['ratio']:.2f} | {numpy_ratio} |"
+    )
 
 
 def main() -> None:
@@ -129,32 +197,24 @@ def main() -> None:
     found = contenders(options.sources)
     if unknown := set(options.only or ()) - set(found):
         parser.error(f"unknown method {', '.join(sorted(unknown))}; choose from {', '.join(found)}")
-    mean = METHODS["FedAvg"]
-    results: dict[str, dict[str, dict[str, float]]] = {}
+    if kernels.library() is None:
+        parser.error(
+            f"the native kernels are not in use; run reducer_image/kernels/build.py and unset {kernels.VARIABLE}"
+        )
+    results: dict[str, dict[str, dict[str, float]]] = {name: {} for name in options.only or found}
     print(
-        f"| method | dtype ({options.sources} updates) | throughput ÷ FedAvg | range | MB/s | target | |"
+        f"| method | dtype ({options.sources} updates) | native, MB/s | numpy, MB/s | native ÷ numpy "
+        "| native ÷ FedAvg's | numpy ÷ FedAvg's |\n|---|---|---|---|---|---|---|"
     )
-    print("|---|---|---|---|---|---|---|")
-    for name in options.only or found:
-        method = found[name]
-        for dtype in filter(method.takes, (*DTYPES, *(UNSIGNED if method.dtypes else ()))):
-            mean_inputs = updates(dtype, options.sources, block_bytes(mean, options.sources))
-            inputs = updates(dtype, options.sources, block_bytes(method, options.sources))
-            pairs = [
-                (rate(method, dtype, inputs), rate(mean, dtype, mean_inputs))
-                for _ in range(options.repeats)
-            ]
-            ratios = sorted(measured / reference for measured, reference in pairs)
-            ratio, speed = (
-                statistics.median(ratios),
-                statistics.median(measured for measured, _ in pairs),
-            )
-            results.setdefault(name, {})[dtype] = {"ratio": ratio, "mb_per_second": speed / 1e6}
-            target = TARGETS.get(name) if (dtype, options.sources) == ("F32", 20) else None
-            verdict = "" if target is None else "PASS" if ratio >= target else "FAIL"
-            print(
-                f"| `{name}` | {dtype} | {ratio:.2f} | {ratios[0]:.2f} … {ratios[-1]:.2f} | {speed / 1e6:.0f} | "
-                f"{'' if target is None else f'≥ {target:.2g}'} | {verdict} |"
-            )
+    for dtype in (*DTYPES, *UNSIGNED):
+        methods = {
+            name: found[name]
+            for name in results
+            if found[name].takes(dtype) and (dtype in DTYPES or found[name].dtypes)
+        }
+        if methods:
+            for name, figures in measure(methods, dtype, options.sources, options.repeats).items():
+                results[name][dtype] = figures
+                print(row(name, dtype, figures, options.sources == 20), flush=True)
     run = record(results, sources=options.sources, repeats=options.repeats, only=options.only)
     save("methods", run, options.output)

@@ -56,7 +56,7 @@ def test_uniform_layout_has_requested_size(mib):
 def test_every_method_can_be_timed(sources):
     rows = methods.contenders(sources)
     assert rows.keys() | set(methods.SAME_FOLD_AS_FEDAVG) > METHODS.keys()
-    assert methods.TARGETS.keys() < rows.keys()
+    assert methods.TARGETS.keys() | {name for name, _ in methods.SPEEDUPS} < rows.keys()
     for dtype in (*methods.DTYPES, *methods.UNSIGNED):
         arrays = methods.updates(dtype, sources, 1 << 16)
         for method in rows.values():
@@ -124,8 +124,9 @@ def test_methods_run_renders(smoke):
         "methods", "--sources=2", "--repeats=1", "--only=Norms", "--only=ModularSum"
     )
     norms = results["Norms"]["F32"]
-    assert f"norms | {norms['mb_per_second']:,.0f} | {norms['ratio']:.2f} |" in text
-    assert f"| {results['ModularSum']['U64']['ratio']:.2f} |\n" in text
+    cell = "{mb_per_second:,.0f} / {numpy_mb_per_second:,.0f} ({speedup:.1f}×)".format
+    assert f"norms | {cell(**norms)} |" in text
+    assert f"| {cell(**results['ModularSum']['U64'])} |\n" in text
 
 
 def test_join_run_renders(render_run):
