@@ -17,8 +17,8 @@ install_arm64_python() {
   rm -rf "$ARM"
   micromamba create --quiet --yes --no-pyc --prefix "$ARM" --platform linux-aarch64 --override-channels --channel conda-forge \
     "python=$ARM_PYTHON" sysroot_linux-aarch64=2.28
-  "$BIN/uv" pip install --quiet --python "$BIN/python" --target "$ARM/packages" --only-binary :all: --python-version "$ARM_PYTHON" \
-    --python-platform aarch64-manylinux_2_28 --constraint requirements/dev.lock numpy pytest hypothesis
+  "$BIN/uv" pip install --quiet --python "$BIN/python" --target "$ARM/lib/python$ARM_PYTHON/site-packages" --only-binary :all: \
+    --python-version "$ARM_PYTHON" --python-platform aarch64-manylinux_2_28 --constraint requirements/dev.lock numpy pytest hypothesis
   touch "$ARM/ready"
 }
 
@@ -28,6 +28,7 @@ cp -R reducer_image/gradsharding_reducer "$work"
 output=$work/gradsharding_reducer/kernels
 rm -f "$output"/*.so
 export PYTHONPATH=$work:$PWD/tests PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 OPENBLAS_NUM_THREADS=1
+export CI=true  # selects Hypothesis's profile without time limits
 
 case ${1:-} in
   sanitize)
@@ -41,7 +42,6 @@ case ${1:-} in
     command -v qemu-aarch64 >/dev/null || die "qemu-aarch64 is missing: install your distribution's qemu-user"
     install_arm64_python
     "$BIN/python" reducer_image/kernels/build.py --arch aarch64 --output "$output"
-    PYTHONPATH+=:$ARM/packages
     # Neoverse N1 is the core of Lambda's Graviton2.
     python=(env LD_LIBRARY_PATH="$ARM/lib" qemu-aarch64 -cpu neoverse-n1 -L "$ARM/aarch64-conda-linux-gnu/sysroot" "$ARM/bin/python$ARM_PYTHON")
     ;;
