@@ -25,7 +25,7 @@ ROUND = Requests(9, 12)
 MEASURING = Requests(5, 4)
 """Operator requests per revision before the last, such as a measurement pass."""
 
-VECTOR = Requests(10, 6)
+VECTOR = Requests(12, 6)
 """Operator requests per state vector or output file, each completed and checked like the model."""
 
 CLIENT = Requests(1, 0)

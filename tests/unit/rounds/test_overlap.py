@@ -156,7 +156,9 @@ def test_critical_path_matches_cost_model(bucket, changes, expected, more_waves,
     assert waves.seen == waves.expected
     assert len(waves.seen) == ROUND_WAVES + more_waves
     counted = [(1, one) for one in (ROUND, SHARD, *more_requests)]
-    assert waves.requests() == total((5, CLIENT), *counted)
+    gets, puts = total((5, CLIENT), *counted)
+    # VECTOR is an average: each vector is also checked before every later one is completed.
+    assert waves.requests() == (gets - 2 * (VECTOR in more_requests), puts)
 
 
 @pytest.mark.parametrize("outcome", [b"unreadable", None], ids=["unreadable", "Failed"])
