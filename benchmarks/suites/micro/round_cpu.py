@@ -12,6 +12,7 @@ from __future__ import annotations
 import compileall
 import hashlib
 import json
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -168,6 +169,7 @@ def main() -> int:
     if options.clients < 3:
         parser.error(f"--clients: expected at least 3, got {options.clients}")
     require_kernels()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Remove the store on termination.
     results = {}
     with tempfile.TemporaryDirectory(prefix="gradsharding-", dir=options.folder) as name:
         directory = Path(name).resolve()
