@@ -5,7 +5,8 @@
 KIND ``rlimit-data`` sets RLIMIT_DATA to LIMIT bytes. Other kinds join the cgroup at the path LIMIT.
 
 This is a separate program because the setup must happen in the child, and Python is not safe to run
-between fork and exec of a threaded process. It takes about 15 ms, then execs the command.
+between fork and exec of a threaded process. It delays every reducer, so it avoids slow imports such
+as ``pathlib`` and ``signal``.
 """
 
 from __future__ import annotations
@@ -13,35 +14,39 @@ from __future__ import annotations
 import ctypes
 import os
 import resource
-import signal
 import sys
-from pathlib import Path
 
 RLIMIT_KIND = "rlimit-data"
 NOT_STARTED = 125
 """The exit status if the command could not be started, as in env(1) and timeout(1)."""
 
 PR_SET_PDEATHSIG = 1
+SIGKILL = 9
 
 
 def main(arguments: list[str]) -> None:
     """Exec the command. On failure, write a line to stderr and exit with NOT_STARTED."""
     owner, kind, limit, *command = arguments
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
     if os.getppid() != int(owner):  # the owner died before prctl took effect
         sys.exit(NOT_STARTED)
     try:
         # If the machine runs out of memory, kill a reducer first: it will be retried.
-        Path("/proc/self/oom_score_adj").write_text("1000")
+        _write("/proc/self/oom_score_adj", "1000")
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would hold signed URLs
         if kind == RLIMIT_KIND:
             resource.setrlimit(resource.RLIMIT_DATA, (int(limit), int(limit)))
         else:
-            Path(limit, "cgroup.procs").write_text("0")
+            _write(f"{limit}/cgroup.procs", "0")
         os.execv(command[0], command)  # noqa: S606  (the command is the platform's own)
     except OSError as error:
         sys.stderr.write(f"cannot start with the memory cap ({kind}): {error}\n")
         sys.exit(NOT_STARTED)
+
+
+def _write(path: str, text: str) -> None:
+    with open(path, "wb") as file:  # noqa: PTH123 - see the module docstring
+        file.write(text.encode())
 
 
 if __name__ == "__main__":
