@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from gradsharding_reducer.checked_connections import AddressPolicy, CheckedConnection
 from gradsharding_reducer.failures import ReducerFailure, Refused
+from gradsharding_reducer.kernels import records
 from gradsharding_reducer.proxies import Proxy, proxy_for
 from gradsharding_reducer.proxy_connections import ForwardingConnection, TunnelConnection
 from gradsharding_reducer.task import Outcome, Refusal, UrlKind
@@ -198,6 +199,7 @@ class AllowedOrigins:
 def _load_tls_context(ca_file: str | None, ca_pem: str | None) -> ssl.SSLContext:
     """Build the TLS context. It is cached: parsing takes as long as reading 30 MB over TLS."""
     context = ssl.create_default_context()
+    records.enable(context)
     if ca_file or ca_pem:
         # ssl rejects non-ASCII text, which can occur only in a PEM file's comments.
         pem = ca_pem and ca_pem.encode("ascii", "ignore").decode()

@@ -11,6 +11,8 @@ import ssl
 import time
 from typing import Any
 
+from gradsharding_reducer.kernels.records import RecordSocket
+
 BATCH = 1 << 20
 
 _TLS_BUFFERED = 32 << 10
@@ -36,9 +38,11 @@ def receive_batch(sock: socket.socket, view: memoryview, deadline: float) -> int
 def _receive_tls_records(sock: ssl.SSLSocket, view: memoryview, deadline: float) -> int:
     """Receive a batch over TLS, where each call returns one 16 KiB record and may block.
 
-    A batch is at most half of the bytes still due, so that the wait for its last record can reach
-    the low-water mark too.
+    A batch waits for at most half of the bytes still due, so that the wait for its last record can
+    reach the low-water mark too. After each wait, a ``RecordSocket`` reads all that has arrived.
     """
+    if isinstance(sock, RecordSocket) and sock.has_ended:
+        return 0
     batch = max(1, min(BATCH, (len(view) - _TLS_BUFFERED) // 2))
     _set_low_water_mark(sock, batch)
     read: Any = sock.read  # The type stub omits that it returns a count when given a buffer.
@@ -48,6 +52,10 @@ def _receive_tls_records(sock: ssl.SSLSocket, view: memoryview, deadline: float)
         # If the kernel wakes us for every record, each one restarts the socket's timeout.
         if time.monotonic() > deadline:
             break
+        if isinstance(sock, RecordSocket):
+            at += sock.read_arrived(view[at:])
+            if sock.has_ended:
+                break
     return at
 
 
