@@ -42,6 +42,7 @@ from gradsharding.planning.requests import (
     of_updates,
     total,
 )
+from gradsharding.planning.scatter import Scatter
 from gradsharding.planning.sizes import choose
 from gradsharding.planning.task_size import Tasks
 from gradsharding.planning.tuning import DEFAULT, Tuning
@@ -175,7 +176,11 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     calls = sum(time.calls for time in times)
     parts = sum(count for count, _ in loads)
     ranges = ceil(min(sizing.part_bytes, work.size) / work.read_length(sizing.range_bytes))
-    reads = calls * work.objects if sizing.is_streamed else ceil(parts * ranges * work.readings)
+    scatter = Scatter() if work.tasks is None else work.tasks.scatter
+    reads = calls * work.objects + scatter.breaks
+    if not sizing.is_streamed:
+        readings = work.readings + work.sources * scatter.short_gap_bytes / max(work.size, 1)
+        reads = scatter.ranged_gets(ceil(parts * ranges * readings), work.objects, work.beside)
     outputs = work.method.outputs
     clients = work.sources if work.clients is None else work.clients
     reading = of_readers(clients if work.readers is None else work.readers, work.files)

@@ -87,12 +87,11 @@ def test_requests_of_a_split_model():
 
 
 @pytest.mark.parametrize(
-    ("method", "folders", "borders"),
-    [("mean", 2, 2 * 2), ("mean", CLIENTS, 2 * CLIENTS), ("chosen", CLIENTS, 2 * (CLIENTS + 3))],
+    ("method", "folders"), [("mean", 2), ("mean", CLIENTS), ("chosen", CLIENTS)]
 )
-def test_requests_for_updates_of_several_files(method, folders, borders):
-    """Crossing from one of an update's three files to the next costs a GET that estimates omit."""
-    compare(ROUNDS[method], 2, "F32", folders, borders)
+def test_requests_for_updates_of_several_files(method, folders):
+    """Crossing from one of an update's three files to the next costs a GET."""
+    compare(ROUNDS[method], 2, "F32", folders)
 
 
 @pytest.mark.parametrize("method", ["mean", "median", "clipped"])
@@ -100,7 +99,7 @@ def test_requests_for_narrow_elements(method):
     compare(ROUNDS[method], 1, "F16")
 
 
-def compare(aggregation, shards, dtype, folders=0, uncounted=0, files=1, **changes):
+def compare(aggregation, shards, dtype, folders=0, files=1, **changes):
     seen = Counter()
     with MemoryStore(before=lambda op, _: seen.update([op]), min_part=4096) as store:
         bucket = store.bucket("federation")
@@ -125,6 +124,6 @@ def compare(aggregation, shards, dtype, folders=0, uncounted=0, files=1, **chang
     # The counts include client uploads and downloads, which do not happen here. Multiple outputs
     # are occasionally polled together, which the estimate omits.
     spare = Requests(0, 0) if outputs + files == 2 else Requests(3, 4)
-    for reported, missing in ((estimate, uncounted), (bill, 0)):
-        assert reported["gets"] - CLIENTS * files == pytest.approx(gets - missing, abs=spare.gets)
+    for reported in (estimate, bill):
+        assert reported["gets"] - CLIENTS * files == pytest.approx(gets, abs=spare.gets)
         assert reported["puts"] - sent == pytest.approx(puts, abs=spare.puts)
