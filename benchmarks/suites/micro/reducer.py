@@ -2,6 +2,8 @@
 
     python benchmarks/reducer.py [--quick] [--only NAME] [--json] [--directory DIR]
 
+``--only rate --only paper --only tls`` takes and publishes the figures of the documentation.
+
 Everything runs against a temporary embedded SeaweedFS. Compared programs alternate, and the median of the paired
 ratios is reported. Absolute values depend on the machine. The exit status is 1 if a target is missed.
 """
@@ -91,7 +93,7 @@ def rate(bench: Bench) -> Iterator[Figure]:
         "read rate ÷ raw C client",
         statistics.median(our.rate / theirs for our, theirs in zip(ours, raw, strict=True)),
         "x",
-        0.85,
+        0.9,
         False,
         f"{setup}; {mb(our.rate for our in ours)}, folding and writing included, against {mb(raw)}; {stages(ours)}",
         "small_rate",
@@ -301,13 +303,23 @@ def tls(bench: Bench) -> Iterator[Figure]:
         "CPU seconds per GB, https ÷ http",
         statistics.median(ratios),
         "x",
-        1.5,
+        None,
         True,
         f"{setup}; {TLS_SECONDS.format(**medians(ours))}, from {min(ratios):.2f} to {max(ratios):.2f}",
         "tls",
         {"updates": len(updates), **medians(ours)},
     )
     if raw:
+        over_raw = [our[1] / their[1] for our, their in zip(ours, clients, strict=True)]
+        yield Figure(
+            "CPU seconds per GB over https ÷ raw C client",
+            statistics.median(over_raw),
+            "x",
+            1.6,
+            True,
+            f"{setup}; interpreter start, folding and writing included; from {min(over_raw):.2f} to {max(over_raw):.2f}",
+            "tls_cpu",
+        )
         yield Figure(
             "CPU seconds per GB, https ÷ http, raw C client",
             statistics.median(raw),
