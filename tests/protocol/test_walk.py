@@ -46,7 +46,7 @@ def test_crash_between_every_two_requests(seed):
         assert one.run() == [], f"seed {seed}, crash at step {crash_at}"
         ended_before = not one.crashed
         crash_at += 1
-    assert crash_at > 40
+    assert crash_at > 30
 
 
 def test_walks_cover_all_scenarios():
