@@ -2,7 +2,7 @@
 
     python benchmarks/methods.py --sources 20
 
-Only the fold is timed, in CPU time, on blocks of the size that a 256 MiB function uses. All methods and both paths
+Only the fold is timed, in CPU time, on blocks that fit a 256 MiB function. All methods and both paths
 alternate in one process, and the medians of the paired ratios are reported.
 """
 

@@ -6,7 +6,8 @@ from ctypes import c_double, c_int, c_size_t, c_void_p
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer.dtypes import WIDTHS
-from gradsharding_reducer.kernels.rows import CODES, address
+from gradsharding_reducer.kernels.mean import CODES
+from gradsharding_reducer.kernels.rows import address
 
 if TYPE_CHECKING:
     from ctypes import CDLL

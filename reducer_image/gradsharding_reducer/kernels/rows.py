@@ -6,14 +6,12 @@ import ctypes
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer.dtypes import WIDTHS
+from gradsharding_reducer.kernels.mean import CODES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from numpy.typing import NDArray
-
-CODES = {"F16": 0, "BF16": 1, "F32": 2, "F64": 3}
-"""The dtype codes of ``vector.h``."""
 
 
 def address(buffer: NDArray[Any], size: int) -> int:

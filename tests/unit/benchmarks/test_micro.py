@@ -124,7 +124,7 @@ def test_methods_run_renders(smoke):
         "methods", "--sources=2", "--repeats=1", "--only=Norms", "--only=ModularSum"
     )
     norms = results["Norms"]["F32"]
-    cell = "{mb_per_second:,.0f} / {numpy_mb_per_second:,.0f} ({speedup:.1f}×)".format
+    cell = "{mb_per_second:,.0f} / {numpy_mb_per_second:,.0f} ({speedup:.1f}×)".format  # noqa: RUF001
     assert f"norms | {cell(**norms)} |" in text
     assert f"| {cell(**results['ModularSum']['U64'])} |\n" in text
 
