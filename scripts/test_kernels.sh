@@ -30,6 +30,7 @@ rm -f "$output"/*.so
 export PYTHONPATH=$work:$PWD/tests PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 OPENBLAS_NUM_THREADS=1
 export CI=true  # selects Hypothesis's profile without time limits
 
+tests=(tests/unit/reducer/kernels)
 case ${1:-} in
   sanitize)
     asan=$(cc -print-file-name=libasan.so 2>/dev/null || true)
@@ -37,6 +38,7 @@ case ${1:-} in
     "$BIN/python" reducer_image/kernels/build.py --sanitize --output "$output"
     # Python's own allocator would hide the ends of small buffers from ASan, and Python does not free everything at exit.
     python=(env LD_PRELOAD="$asan" PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0:malloc_context_size=0 "$BIN/python")
+    tests+=(tests/unit/reducer/test_batches.py)  # the loop over TLS records
     ;;
   arm64)
     command -v qemu-aarch64 >/dev/null || die "qemu-aarch64 is missing: install your distribution's qemu-user"
@@ -50,4 +52,4 @@ esac
 
 # A sanitizer ends the process, so its report must not be captured. The project's pytest settings need more packages.
 "${python[@]}" -m pytest -q --capture=sys --import-mode=importlib -p no:cacheprovider -c /dev/null --rootdir . \
-  --confcutdir tests/unit/reducer/kernels -W error -o $'markers=slow\nsoak' -m "not soak" tests/unit/reducer/kernels "${@:2}"
+  --confcutdir tests/unit/reducer/kernels -W error -o $'markers=slow\nsoak' -m "not soak" "${tests[@]}" "${@:2}"
