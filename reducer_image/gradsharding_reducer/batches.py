@@ -16,7 +16,7 @@ from gradsharding_reducer.kernels.records import RecordSocket
 BATCH = 1 << 20
 
 _TLS_BUFFERED = 32 << 10
-"""An upper bound on the bytes that OpenSSL has read but not yet returned (one record)."""
+"""An upper bound on the bytes that OpenSSL has read but not yet returned (its one-record buffer)."""
 
 
 def receive_batch(sock: socket.socket, view: memoryview, deadline: float) -> int:

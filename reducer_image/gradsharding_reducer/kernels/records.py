@@ -38,6 +38,7 @@ class _Binding:
             (library.gs_read_records, c_ssize_t, c_void_p, c_void_p, c_void_p, c_size_t),
             (openssl.CRYPTO_get_ex_new_index, c_int, c_int, c_long, *[c_void_p] * 4),
             (openssl.SSL_get_fd, c_int, c_void_p),
+            (openssl.SSL_set_read_ahead, None, c_void_p, c_int),
             (openssl.SSL_up_ref, c_int, c_void_p),
             (openssl.SSL_free, None, c_void_p),
             (libc.pthread_getspecific, c_void_p, c_uint),
@@ -71,6 +72,8 @@ class _Binding:
         if not openssl.SSL_up_ref(handle):
             return None
         weakref.finalize(sock, openssl.SSL_free, handle).atexit = False
+        # One system call per record, instead of one for its header and one for its body.
+        openssl.SSL_set_read_ahead(handle, 1)
         return handle
 
     def read(self, handle: int, view: memoryview) -> int:
@@ -83,7 +86,8 @@ class _Binding:
 class RecordSocket(ssl.SSLSocket):
     """A client socket that can read many records per call.
 
-    ``has_ended`` is set when such a call finds the connection closed or broken.
+    ``has_ended`` is set when such a call finds the connection closed or broken. OpenSSL reads
+    ahead, so always try to read before polling the descriptor, as ``ssl`` itself does.
     """
 
     has_ended = False
