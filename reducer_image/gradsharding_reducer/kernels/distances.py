@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ctypes import c_int, c_size_t, c_void_p
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -27,6 +26,8 @@ class DistancesKernel:
         self, library: CDLL, sources: int, wide: NDArray[np.float64], staged: NDArray[np.float64]
     ) -> None:
         """``wide`` and ``staged`` are working memory, which holds nothing between calls."""
+        from ctypes import c_int, c_size_t, c_void_p
+
         pairs = sources * (sources - 1) // 2
         self._function = library.gs_distances
         self._function.argtypes = [c_int, c_void_p, *[c_size_t] * 3, *[c_void_p] * 3]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ctypes import c_double, c_int, c_size_t, c_void_p
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer.dtypes import WIDTHS
@@ -15,13 +14,14 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-_Total = c_double * 4
-
 
 class NormKernel:
     """Sums the squares of an update's float elements."""
 
     def __init__(self, library: CDLL) -> None:
+        from ctypes import c_double, c_int, c_size_t, c_void_p
+
+        self._total = c_double * 4
         self._function = library.gs_norm
         self._function.argtypes = [c_int, c_void_p, c_void_p, c_size_t, c_void_p]
         self._function.restype = c_size_t
@@ -33,7 +33,7 @@ class NormKernel:
 
         The count is 0 if the first tile may have a non-finite or oversized value.
         """
-        count, total = len(values), _Total()
+        count, total = len(values), self._total()
         data = address(values, count * WIDTHS[dtype])
         wide = None if base is None else address(base, 8 * count)
         done: int = self._function(CODES[dtype], data, wide, count, total)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer.dtypes import WIDTHS
@@ -25,6 +24,8 @@ class Rows:
     """The addresses of ``length`` elements of each update."""
 
     def __init__(self, dtype: str, rows: Sequence[NDArray[Any]]) -> None:
+        import ctypes  # the numpy folds also run on builds of Python without it
+
         self.code, self.width = CODES[dtype], WIDTHS[dtype]
         self.count, self.length = len(rows), rows[0].nbytes // self.width
         self._rows = tuple(rows)  # keeps the addresses valid

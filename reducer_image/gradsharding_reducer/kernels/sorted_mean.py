@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ctypes import c_int, c_size_t, c_void_p
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding_reducer.kernels.rows import address
@@ -39,6 +38,8 @@ class SortedMeanKernel:
         self, library: CDLL, sources: int, window: Window, keys: NDArray[np.uint8]
     ) -> None:
         """``keys`` is working memory of ROW_BYTES per update."""
+        from ctypes import c_int, c_size_t, c_void_p
+
         if not 1 <= window.kept <= sources:
             raise ValueError(f"Cannot average {window.kept} of {sources} values")
         self._function = library.gs_sorted_mean

@@ -46,3 +46,10 @@ def test_unusable_library_is_not_loaded(tmp_path):
     (tmp_path / "empty.so").touch()
     for name in ("foreign.so", "empty.so", "missing.so"):
         assert kernels.load(tmp_path / name, tmp_path) is None
+
+
+def test_only_functions_import_ctypes():
+    """The numpy folds must also run on a Python that was built without libffi."""
+    for path in kernels.DIRECTORY.glob("*.py"):
+        lines = path.read_text().splitlines()
+        assert not [line for line in lines if line.startswith(("import ctypes", "from ctypes"))]
