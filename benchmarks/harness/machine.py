@@ -8,8 +8,12 @@ import subprocess
 import sys
 from importlib.metadata import version
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gradsharding_reducer import kernels
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 def environment() -> dict[str, str]:
@@ -33,9 +37,9 @@ def environment() -> dict[str, str]:
     }
 
 
-def require_kernels() -> None:
+def require_kernels(active: Callable[[], str] = kernels.name) -> None:
     """Exit if the reducer would fall back to its numpy folds, unless they were requested."""
-    if kernels.name() == "numpy" and os.environ.get("GRADSHARDING_KERNELS") != "numpy":
+    if active() == "numpy" and os.environ.get("GRADSHARDING_KERNELS") != "numpy":
         raise SystemExit(
             "The native kernels are not built, are outdated, or do not support this CPU. Run "
             "`python reducer_image/kernels/build.py`, or set GRADSHARDING_KERNELS=numpy to measure the numpy folds."

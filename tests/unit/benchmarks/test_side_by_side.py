@@ -93,12 +93,11 @@ def test_wrong_result_ends_the_run(error):
 
 
 def test_missing_kernels_are_rejected_unless_requested(monkeypatch):
-    monkeypatch.setattr("gradsharding_reducer.kernels.name", lambda: "numpy")
     monkeypatch.setenv("GRADSHARDING_KERNELS", "numpy")
-    require_kernels()
+    require_kernels(lambda: "numpy")
     monkeypatch.delenv("GRADSHARDING_KERNELS")
     with pytest.raises(SystemExit, match=r"build\.py"):
-        require_kernels()
+        require_kernels(lambda: "numpy")
 
 
 @pytest.mark.parametrize(
