@@ -25,6 +25,11 @@ def anonymous() -> int:
     return _status("RssAnon:")
 
 
+def reserved() -> int:
+    """Return the bytes that count toward RLIMIT_DATA, or 0 if the kernel omits them."""
+    return _status("VmData:")
+
+
 def _status(field: str) -> int:
     with suppress(OSError):
         for line in Path("/proc/self/status").read_text().splitlines():

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import RoundFailed
+from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.sdk.arguments import check_callback, require_posix
 from gradsharding.sdk.background import BackgroundLoop
@@ -98,8 +99,6 @@ def execute_series(
     on_round: Callable[[RoundResult], None] = lambda _result: None,
 ) -> SeriesResult:
     """Run a series for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
-    from gradsharding.platforms.local.pool import ReducerPool  # Windows cannot import it
-
     started, pool = time.monotonic(), ReducerPool()
     runtime.check_platform(platform)
     first = series.round(series.first_round, None)

@@ -43,25 +43,30 @@ class _Worker:
 
     def run(self, length: int) -> None:
         """Read a task of ``length`` bytes, run it and write its result."""
-        with self._busy:
-            peak_rss.reset()
-            _respond(b"accepted")
-            task = read_task(sys.stdin.buffer.read(length))
-            result = reduce(task, self._allowed, self._cancellation, progress=progress_reporter())
-            _respond(result.to_json())
+        # An error leaves the lock held, so that ``stop`` cannot replace its exit status with 0.
+        self._busy.acquire()
+        peak_rss.reset()
+        _respond(b"accepted")
+        task = read_task(sys.stdin.buffer.read(length))
+        result = reduce(task, self._allowed, self._cancellation, progress=progress_reporter())
+        _respond(result.to_json())
+        self._busy.release()
         self._cancellation = Cancellation()  # the used one refers to the task's buffers
 
 
 def serve(idle_seconds: float) -> None:
     """Run tasks until the worker should exit. Raises the error of a task that has no result."""
     import ctypes  # the one-shot entry point also runs on builds of Python without it
+    import resource
 
     worker = _Worker()
     on_sigterm(worker.stop)
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
-    limit = peak_rss.anonymous() + MAX_RETAINED_BYTES
+    is_rlimited = resource.getrlimit(resource.RLIMIT_DATA)[0] != resource.RLIM_INFINITY
+    charged = peak_rss.reserved if is_rlimited else peak_rss.anonymous
+    limit = charged() + MAX_RETAINED_BYTES
     _respond(b"ready")
-    while peak_rss.anonymous() <= limit and select.select([sys.stdin], [], [], idle_seconds)[0]:
+    while charged() <= limit and select.select([sys.stdin], [], [], idle_seconds)[0]:
         length = sys.stdin.buffer.readline()
         if not length:
             return

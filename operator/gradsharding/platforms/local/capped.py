@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import resource
 import sys
 
 RLIMIT_KIND = "rlimit-data"
@@ -26,6 +25,8 @@ SIGKILL = 9
 
 def main(arguments: list[str]) -> None:
     """Exec the command. On failure, write a line to stderr and exit with NOT_STARTED."""
+    import resource  # Windows lacks it, and imports this module for its constants
+
     owner, kind, limit, *command = arguments
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
     if os.getppid() != int(owner):  # the owner died before prctl took effect

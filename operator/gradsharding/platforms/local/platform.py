@@ -206,14 +206,15 @@ class LocalPlatform:
         self, task: bytes, sandbox: Sandbox, seconds: float, on_read: ReadCallback
     ) -> FinishedProcess:
         """Run a task on a reducer of the pool. A result is reported like a successful exit."""
-        limit = TimeLimit.from_now(seconds)
         while True:
             async with self._starts:
-                worker = await self._pool.take(sandbox, limit)
+                startup = TimeLimit.from_now(max(seconds, PROBE_SECONDS))
+                worker = await self._pool.take(sandbox, startup)
             process = worker.process
             if not worker.is_ready:
                 return process.end()
-            async with process.supervised(limit, self._stop_seconds):
+            # The task's budget starts only here, so its time limit must too.
+            async with process.supervised(TimeLimit.from_now(seconds), self._stop_seconds):
                 process.send(b"%d\n%b" % (len(task), task), on_read, is_last=False)
                 is_accepted = await process.read_line() is not None
                 result = await process.read_line()

@@ -70,12 +70,15 @@ def hanging(server):
     over.set()
 
 
+def children():
+    return [int(pid) for pid in Path("/proc/thread-self/children").read_text().split()]
+
+
 def reducers():
     """Return the PIDs of the running reducers that this thread started."""
-    pids = Path("/proc/thread-self/children").read_text().split()
     return [
-        int(pid)
-        for pid in pids
+        pid
+        for pid in children()
         if b"gradsharding_reducer" in Path(f"/proc/{pid}/cmdline").read_bytes()
     ]
 
@@ -228,6 +231,28 @@ def test_timeout_ends_the_reducer(pool, function, task, hanging):
     assert not reducers()
 
 
+def test_waiting_for_a_reducer_does_not_count_toward_timeout(pool, function, task):
+    async def slow_start():
+        platform = LocalPlatform(pool=pool)
+        await platform.prepare(replace(function, timeout_seconds=3))
+        pool.close()
+        call = asyncio.ensure_future(platform.invoke(task, 1))
+        await asyncio.sleep(0)
+        starting = children()[-1]
+        os.kill(starting, signal.SIGSTOP)
+        await asyncio.wait([call], timeout=3.1)
+        assert not call.done()
+        os.kill(starting, signal.SIGCONT)
+        return await call
+
+    assert asyncio.run(slow_start()).outcome is Outcome.DONE
+
+
+def test_pool_imports_without_posix_modules():
+    source = "import sys; sys.modules['resource'] = None; import gradsharding.platforms.local.pool"
+    assert subprocess.run([sys.executable, "-c", source], check=False).returncode == 0
+
+
 def test_cancelling_ends_the_reducer(server, pool, function, task, hanging):
     async def cancel():
         platform = LocalPlatform(pool=pool, stop_seconds=600.0)  # SIGTERM must be enough
@@ -266,10 +291,10 @@ def test_release_stops_early_start(function):
             await asyncio.sleep(0)
         await platform.release()
 
-    before = Path("/proc/thread-self/children").read_text()
+    before = children()
     for turns in range(3):
         asyncio.run(release_after(turns))
-    assert Path("/proc/thread-self/children").read_text() == before
+    assert children() == before
 
 
 def test_prepare_reports_reducer_that_cannot_start(pool, function, task, monkeypatch):
