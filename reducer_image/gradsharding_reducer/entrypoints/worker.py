@@ -28,6 +28,10 @@ MAX_RETAINED_BYTES = 6 << 20
 It counts toward the next task's cap, so a worker that retains more exits and is replaced.
 """
 
+MAX_RESERVED_BYTES = 16 << 20
+"""The same for RLIMIT_DATA, which also counts the cached thread stacks and heaps that the next
+task reuses."""
+
 
 class _Worker:
     def __init__(self) -> None:
@@ -63,10 +67,10 @@ def serve(idle_seconds: float) -> None:
     on_sigterm(worker.stop)
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
     is_rlimited = resource.getrlimit(resource.RLIMIT_DATA)[0] != resource.RLIM_INFINITY
-    charged = peak_rss.reserved if is_rlimited else peak_rss.anonymous
-    limit = charged() + MAX_RETAINED_BYTES
+    max_resident = peak_rss.anonymous() + MAX_RETAINED_BYTES
+    max_reserved = peak_rss.reserved() + MAX_RESERVED_BYTES
     _respond(b"ready")
-    while charged() <= limit and select.select([sys.stdin], [], [], idle_seconds)[0]:
+    while select.select([sys.stdin], [], [], idle_seconds)[0]:
         length = sys.stdin.buffer.readline()
         if not length:
             return
@@ -74,6 +78,10 @@ def serve(idle_seconds: float) -> None:
         gc.collect()  # reference cycles hold the task's buffers
         if trim is not None:
             trim(0)
+        if peak_rss.anonymous() > max_resident or (
+            is_rlimited and peak_rss.reserved() > max_reserved
+        ):
+            return
 
 
 def _respond(line: bytes) -> None:
