@@ -49,7 +49,11 @@ upload behind the whole next part. Larger parts hide no more and take memory fro
 MAX_BILLED_PART = 6 * PREFERRED_PART
 """The largest part if requests are billed. Beyond this size, fewer PUTs save little."""
 
-MAX_BILLED_RANGE = 4 * PREFERRED_PART
+WHOLE_SHARD = 3 * PREFERRED_PART // 2
+"""The longest shard that is read with one range per update even if requests are free. Halving it
+would give ranges shorter than the chunks of a store, which then reads chunks twice."""
+
+MAX_RANGE = 4 * PREFERRED_PART
 """The size beyond which ranges are not lengthened, and no more is prefetched."""
 
 IN_FLIGHT = 2 * PREFERRED_PART
@@ -125,6 +129,10 @@ def choose(
             key=lambda k: peak(part_bytes, range_bytes, k, is_streamed=is_streamed),
         )
 
+    def useful_prefetch(part_bytes: int, range_bytes: int) -> int:
+        """Return the largest prefetch that fits in memory and still shortens the wait."""
+        return min(max_prefetch(part_bytes, range_bytes), 1 + ceil(MAX_RANGE / range_bytes))
+
     room, total = usable(memory_mib), size + header_bytes
     least = least_part(total, min_part)
     share = max(least, -(-total // shards))
@@ -165,7 +173,9 @@ def choose(
         )
     # A measurement pass holds no part body, and longer parts give shorter responses.
     good = max(least, PREFERRED_PART) if bodies else share
-    most = min(share, good, max(least, pace.longest(memory_mib, timeout_seconds / 2)))
+    in_time = pace.longest(memory_mib, timeout_seconds / 2)
+    most = min(share, good, max(least, in_time))
+    whole = aligned(share + 4095)
     rungs = [(most, *rung) for rung in ladder[:PREFERRED_RUNGS]] + [
         (least, *rung) for rung in ladder
     ]
@@ -199,9 +209,7 @@ def choose(
                 if pace.objects <= MAX_STREAMS:
                     yield from streamed(length)
                 for number, ranges in enumerate(_ranges(length, read, tile_bytes)):
-                    prefetch = min(
-                        max_prefetch(length, ranges), 1 + ceil(MAX_BILLED_RANGE / ranges)
-                    )
+                    prefetch = useful_prefetch(length, ranges)
                     if prefetch and (not number or prefetch * ranges >= IN_FLIGHT):
                         yield Sizing(length, ranges, prefetch)
 
@@ -213,6 +221,8 @@ def choose(
             share=share, objects=pace.objects, outputs=method.outputs, bodies=bodies, memory_mib=memory_mib,
             processor=platform.share(memory_mib), timely=timeout_seconds / 2,
         )  # fmt: skip
+    elif most < share <= min(WHOLE_SHARD, in_time) and peak(share, whole, ladder[0][1]) <= room:
+        planned = Sizing(share, whole, useful_prefetch(share, whole))
     else:
         largest = most
         if bodies:
@@ -248,7 +258,7 @@ def _lengths(share: int, least: int, usual: int, longest: int) -> Iterator[int]:
 def _ranges(part_bytes: int, shortest: int, tile_bytes: int) -> Iterator[int]:
     """Yield range sizes, doubling from ``shortest`` up to a whole part."""
     yield _even(part_bytes, shortest, tile_bytes)
-    while shortest < min(part_bytes, MAX_BILLED_RANGE):
+    while shortest < min(part_bytes, MAX_RANGE):
         shortest *= 2
         yield _even(part_bytes, shortest, tile_bytes)
 

@@ -536,3 +536,10 @@ def test_method_memory_error_lists_working_set(work, words):
     assert " 0 " not in message
     assert "Norms" not in message
     assert "Distances" not in message
+
+
+@pytest.mark.parametrize(("memory_mib", "ranges"), [(1024, 1), (128, 2)])
+def test_short_shard_is_one_range_if_it_fits(memory_mib, ranges):
+    share = 11 * MIB
+    sizing = choose(memory_mib, **{**ROUND, "size": 4 * share - ROUND["header_bytes"]})
+    assert -(-share // sizing.range_bytes) == ranges
