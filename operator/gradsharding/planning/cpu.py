@@ -5,13 +5,13 @@ benchmark results, and reports the values to set after a new measurement. Timeou
 this module: ``pace.py`` assumes a slow reducer without native kernels.
 """
 
-CPU_TO_READ = 2.5 / 1e9
+CPU_TO_READ = 1.6 / 1e9
 """CPU seconds to read a byte over TLS and fold it into a mean."""
 
-CPU_TO_SORT = 0.32 / 1e9
+CPU_TO_SORT = 0.23 / 1e9
 """Additional CPU seconds per byte read for a median of 20 F32 updates."""
 
-CPU_TO_COMPARE = 0.61 / 1e9
+CPU_TO_COMPARE = 0.041 / 1e9
 """Additional CPU seconds per byte of an F32 model for the distance of one pair of updates."""
 
 CPU_TO_WRITE = (1.1 + 0.5) / 1e9
