@@ -63,6 +63,10 @@ lengthened if that would leave fewer in flight."""
 STREAMED_BLOCK = PREFERRED_PART // 4
 """The shortest block when streaming, unless it does not fit in memory."""
 
+MAX_STREAMED_BLOCK = PREFERRED_PART
+"""The longest block when streaming. While a response idles, its sender backs off, and it can take
+as long to resume."""
+
 MAX_STREAMS = 500
 """With more objects a function uses range requests, since Lambda allows 1,024 open files."""
 
@@ -187,7 +191,7 @@ def choose(
             timely = pace.longest(memory_mib, timeout_seconds / 8)
             longest = max(most, min(share, MAX_BILLED_PART, timely))
 
-        timely_block = pace.longest(memory_mib, MAX_IDLE_SECONDS)
+        longest_block = min(MAX_STREAMED_BLOCK, pace.longest(memory_mib, MAX_IDLE_SECONDS))
         at_once = CONCURRENT_STREAMS if method.shape is Shape.STREAMING else MAX_PREFETCH
 
         def streamed(length: int) -> list[Sizing]:
@@ -199,7 +203,7 @@ def choose(
                     prefetch = min(
                         max_prefetch(length, block, is_streamed=True), at_once, pace.objects
                     )
-                    if prefetch and block <= timely_block:
+                    if prefetch and block <= longest_block:
                         found.append(Sizing(length, block, prefetch, is_streamed=True))
                 shortest //= 2
             return found
