@@ -108,6 +108,7 @@ def test_round_succeeds_with_chart_permissions(release, place, federation):
     place.apply(federation.manifest("granted"))
     place.success_of("granted", 180)
     assert federation.result() == federation.expected()
+    assert federation.document()["kernels"] in ("avx2", "neon")
     assert federation.is_clean()
     assert "orbidden" not in release.log()
     (service,) = place.services()

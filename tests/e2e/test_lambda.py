@@ -99,6 +99,7 @@ def test_lambda_matches_knative_and_local_results(rough_namespace, federation, f
         )
         assert attempt["billed_ms"] > 0
         assert attempt["request_id"]
+    assert federation.document("on-lambda.safetensors")["kernels"] in ("avx2", "neon")
     wait_for("nothing is left", lambda: federation.is_clean("on-lambda.safetensors"))
 
     on_knative = federation.manifest(

@@ -15,7 +15,7 @@ from gradsharding.planning import memory, refusal
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.pace import sure_rate
 from gradsharding.planning.participant import Participant
-from gradsharding.planning.planner import first_plan, next_plan
+from gradsharding.planning.planner import first_plan, next_plan, shard_count
 from gradsharding.planning.task_size import MAX_TASK_BYTES
 from gradsharding_reducer.task import Extent
 
@@ -113,8 +113,7 @@ def assert_runnable(plan, function):
     )  # a border moves up to the next element
     rate = sure_rate(function.memory_mib, declared(function.platform).capabilities)
     assert len(plan.participants) * read / rate < function.timeout_seconds / 2
-    asked = function.shards or function.max_concurrency
-    most = plan.tasks.at_most(asked)
+    most = plan.tasks.at_most(shard_count(plan, replace(BASE, function=function)))
     assert plan.task_bytes <= most.memory_bytes
     assert most.json_bytes <= MAX_TASK_BYTES
 
@@ -158,8 +157,9 @@ def test_estimated_load_matches_tasks():
         layout, people, function = random_round(rng)
         if layout.size > 4 << 30 or len(people) > 30:
             continue
+        function = replace(function, memory_mib=1024, timeout_seconds=900)
         try:
-            plan = planned(layout, people, replace(function, memory_mib=1024, timeout_seconds=900))
+            plan = planned(layout, people, function)
         except RoundFailed:
             continue
         seen += 1
@@ -173,7 +173,7 @@ def test_estimated_load_matches_tasks():
             for shard in borders
         )
         assert load.extents == held
-        bound = plan.tasks.at_most(function.shards or function.max_concurrency)
+        bound = plan.tasks.at_most(shard_count(plan, replace(BASE, function=function)))
         assert all(most >= real for most, real in zip(bound, load, strict=True))
 
 

@@ -219,6 +219,19 @@ def test_idle_reducer_exits(function, task):
         assert invoke(pool, function, task).outcome is Outcome.DONE
 
 
+def test_terminated_reducer_reports_cancellation(pool, function, task, hanging):
+    async def terminated(platform):
+        call = asyncio.ensure_future(platform.invoke(task, 1))
+        assert await asyncio.to_thread(hanging.wait, 40)
+        (busy,) = reducers()
+        os.kill(busy, signal.SIGTERM)
+        result = await call
+        until(lambda: has_exited(busy))
+        return result
+
+    assert run(pool, function, terminated).outcome is Outcome.CANCELLED
+
+
 def test_failure_ends_the_reducer(pool, function, task):
     with pytest.raises(FunctionFailed, match=r"record URL.*exit status 1"):
         invoke(pool, function, replace(task, record_url="ftp://127.0.0.1/record"))
