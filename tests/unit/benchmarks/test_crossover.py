@@ -1,7 +1,6 @@
 """Check the crossover model against synthetic and stored trials."""
 
 from dataclasses import replace
-from statistics import median
 
 import pytest
 from analysis.billing import billed_seconds
@@ -52,19 +51,15 @@ def test_fit_needs_two_workloads(trials):
     assert summarize(few) is None
 
 
-def test_fit_is_close_to_the_stored_trials(trials):
+def test_fit_is_close_to_every_stored_trial(trials):
     coefficients, rows = fit(trials), measured(trials)
     assert len(rows) == 2 * len(SYSTEMS) - 1, "LIFL equals λ-FL with 4 clients"
-    residuals = [
-        coefficients[t.system].billed(t.calls, t.bytes_out, t.bytes_in, t.memory_mib)
-        / billed_seconds(t)
-        - 1
-        for t in rows
-    ]
-    # The model treats the full and streamed trees alike, and most trees run once, so single trials
-    # can be far off. The results page states the range.
-    assert median(map(abs, residuals)) < 0.2
-    assert max(map(abs, residuals)) < 0.5
+    for row in rows:
+        modelled = coefficients[row.system].billed(
+            row.calls, row.bytes_out, row.bytes_in, row.memory_mib
+        )
+        # Most trees run once, so single trials are noisy.
+        assert modelled == pytest.approx(billed_seconds(row), rel=0.25), (row.system, row.work)
 
 
 def test_usage_matches_stored_trials(trials):

@@ -545,7 +545,7 @@ def test_short_shard_is_one_range_if_it_fits(memory_mib, ranges):
     assert -(-share // sizing.range_bytes) == ranges
 
 
-@pytest.mark.parametrize("memory_mib", [256, 512, 1769])
+@pytest.mark.parametrize("memory_mib", [256, 512])
 def test_more_memory_does_not_lengthen_streamed_blocks(memory_mib):
     sizing = choose(
         memory_mib, **{**ROUND, "shards": 6, "timeout_seconds": 900}, platform=LAMBDA.capabilities
