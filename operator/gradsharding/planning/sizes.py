@@ -64,8 +64,8 @@ STREAMED_BLOCK = PREFERRED_PART // 4
 """The shortest block when streaming, unless it does not fit in memory."""
 
 MAX_STREAMED_BLOCK = PREFERRED_PART
-"""The longest block when streaming. While a response idles, its sender backs off, and it can take
-as long to resume."""
+"""The longest block when streaming. Longer blocks leave each response idle for longer, which makes
+rounds slower and less predictable."""
 
 MAX_STREAMS = 500
 """With more objects a function uses range requests, since Lambda allows 1,024 open files."""

@@ -11,7 +11,7 @@ import functools
 import ssl
 import threading
 import weakref
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer import kernels
 
@@ -34,7 +34,7 @@ class _Binding:
         # A lookup in the extension module also searches the libraries that it links to.
         self._openssl = openssl = ctypes.CDLL(getattr(_ssl, "__file__", None))
         self._libc = libc = ctypes.CDLL(None)
-        for function, result, *arguments in (
+        signatures: tuple[tuple[Any, ...], ...] = (
             (library.gs_read_records, c_ssize_t, c_void_p, c_void_p, c_void_p, c_size_t),
             (openssl.CRYPTO_get_ex_new_index, c_int, c_int, c_long, *[c_void_p] * 4),
             (openssl.SSL_get_fd, c_int, c_void_p),
@@ -42,7 +42,8 @@ class _Binding:
             (openssl.SSL_up_ref, c_int, c_void_p),
             (openssl.SSL_free, None, c_void_p),
             (libc.pthread_getspecific, c_void_p, c_uint),
-        ):
+        )
+        for function, result, *arguments in signatures:
             function.restype, function.argtypes = result, arguments
         names = "SSL_read_ex", "SSL_get_error", "SSL_ctrl", "ERR_clear_error"
         self._api = (c_void_p * 4)(*(ctypes.cast(getattr(openssl, n), c_void_p) for n in names))
