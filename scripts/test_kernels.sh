@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 BIN=$PWD/.venv/bin
 ARM=$PWD/.venv-arm64
-ARM_PYTHON=3.12
+ARM_PYTHON=3.14  # Lambda's default runtime
 
 die() { echo "error: $*" >&2; exit 2; }
 
@@ -30,7 +30,7 @@ rm -f "$output"/*.so
 export PYTHONPATH=$work:$PWD/tests PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 OPENBLAS_NUM_THREADS=1
 export CI=true  # selects Hypothesis's profile without time limits
 
-tests=(tests/unit/reducer/kernels)
+tests=(tests/unit/reducer/kernels tests/unit/reducer/test_batches.py)  # the second covers the loop over TLS records
 case ${1:-} in
   sanitize)
     asan=$(cc -print-file-name=libasan.so 2>/dev/null || true)
@@ -38,7 +38,6 @@ case ${1:-} in
     "$BIN/python" reducer_image/kernels/build.py --sanitize --output "$output"
     # Python's own allocator would hide the ends of small buffers from ASan, and Python does not free everything at exit.
     python=(env LD_PRELOAD="$asan" PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0:malloc_context_size=0 "$BIN/python")
-    tests+=(tests/unit/reducer/test_batches.py)  # the loop over TLS records
     ;;
   arm64)
     command -v qemu-aarch64 >/dev/null || die "qemu-aarch64 is missing: install your distribution's qemu-user"

@@ -56,7 +56,8 @@ class _Binding:
             _CRYPTO_EX_INDEX_SSL, self._key.value, libc.pthread_setspecific,
             library.gs_remember_connection, None, None,
         )  # fmt: skip
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO())
+        probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        probe.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="localhost")
         if not libc.pthread_getspecific(self._key):
             raise OSError("the ssl module uses another copy of OpenSSL")
 
@@ -125,6 +126,6 @@ def enable(context: ssl.SSLContext) -> None:
 def _bind(library: ctypes.CDLL) -> bool:
     try:
         RecordSocket._binding = _Binding(library)
-    except (OSError, ImportError, AttributeError):
+    except Exception:  # noqa: BLE001 - another Python or OpenSSL must only lose the speedup
         return False
     return True

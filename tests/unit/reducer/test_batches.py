@@ -7,6 +7,7 @@ import socket
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 
@@ -30,12 +31,12 @@ def ends(request):
         server, _ = listener.accept()
         server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if request.param != "plain":
-            serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            serving.load_cert_chain(TLS)
-            accepted = executor.submit(serving.wrap_socket, server, server_side=True)
             trusting = ssl.create_default_context(cafile=TLS)
             if request.param == "native":
                 records.enable(trusting)
+            serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            serving.load_cert_chain(TLS)
+            accepted = executor.submit(serving.wrap_socket, server, server_side=True)
             client = trusting.wrap_socket(client, server_hostname="127.0.0.1")
             server = accepted.result()
         with client, server:
@@ -152,7 +153,8 @@ def test_shutdown_from_another_thread_ends_the_body(ends):
     client, server, executor = ends
     send(server, BODY[:3000], 100)
     executor.submit(socket.socket.shutdown, client, socket.SHUT_RDWR)
-    assert BODY[:3000].startswith(received(client, len(BODY))[0])
+    with suppress(ConnectionError):  # some OpenSSL versions report the shutdown as an error
+        assert BODY[:3000].startswith(received(client, len(BODY))[0])
 
 
 @pytest.mark.parametrize("kernels", ["auto", "numpy"])

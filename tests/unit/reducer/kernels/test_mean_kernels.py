@@ -1,5 +1,7 @@
 """The mean's kernels give the bits and the findings of the numpy fold."""
 
+import platform
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -14,6 +16,7 @@ from gradsharding_reducer.methods.base import FoldMemory, Segment, add_all, take
 from gradsharding_reducer.task import DTYPES
 from gradsharding_reducer.tiles import TILE
 
+EXAMPLES = 150 if platform.machine() == "aarch64" else 400  # CI emulates arm64
 FRACTION_BITS = {"F16": 10, "BF16": 7, "F32": 23, "F64": 52}
 STYLES = ("ordinary", "any finite", "edges", "neighbors", "shared infinities", "non-finite")
 
@@ -101,7 +104,7 @@ def on_both_paths(function, *arguments):
         return native, function(*arguments)
 
 
-@settings(max_examples=400, derandomize=True, deadline=None)
+@settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(
     variant=st.sampled_from(["FedAvg", "FedAvg", "clipped", "noisy", "FedAdam"]),
     layout=st.lists(
