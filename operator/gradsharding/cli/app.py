@@ -44,7 +44,7 @@ app = Commands(
     rich_markup_mode="rich",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-# The embedded store is supervised with prctl and pidfd.
+# The embedded store is supervised with prctl.
 _needs_linux = unavailable_on("win32", "darwin")
 # The header parser of rounds calls select on a pipe, and reducers and the operator use POSIX signals.
 _needs_posix = unavailable_on("win32")

@@ -15,6 +15,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 GRACE_SECONDS = 2.0
@@ -45,7 +46,7 @@ def main(left_behind: str, command: list[str]) -> int:
         )
         watched = select.poll()
         watched.register(sys.stdin.fileno(), select.POLLIN | select.POLLHUP)
-        watched.register(os.pidfd_open(server.pid), select.POLLIN)
+        watched.register(_closed_at_exit(server.pid), select.POLLIN)
         watched.poll()
         signal_group(server.pid, signal.SIGTERM)
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -55,6 +56,19 @@ def main(left_behind: str, command: list[str]) -> int:
     finally:
         for file in filter(None, left_behind.split(":")):
             Path(file).unlink(missing_ok=True)
+
+
+def _closed_at_exit(pid: int) -> int:
+    """Return a pipe that closes when a child exits. conda's Python has no ``os.pidfd_open``."""
+    readable, writable = os.pipe()
+
+    def watch() -> None:
+        with contextlib.suppress(ChildProcessError):  # already reaped
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        os.close(writable)
+
+    threading.Thread(target=watch, daemon=True).start()
+    return readable
 
 
 def signal_group(group: int, number: int) -> None:
