@@ -6,8 +6,9 @@ import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from gradsharding.api.platforms import in_resources
 from gradsharding.errors import RoundFailed
@@ -147,6 +148,13 @@ class Launcher:
             self._cgroups.close()
 
 
+def _anonymous_file() -> IO[bytes]:
+    """Create a file without a name, in memory if possible. conda's Python lacks that call."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("gradsharding-ca"), "wb")
+    return tempfile.TemporaryFile()
+
+
 def _spawn(
     command: Sequence[str], sandbox: Sandbox, kind: str, limit: str
 ) -> subprocess.Popen[bytes]:
@@ -161,7 +169,7 @@ def _spawn(
         with contextlib.ExitStack() as files:
             descriptors = []
             if sandbox.ca_pem is not None:  # an anonymous file that the process inherits
-                file = files.enter_context(os.fdopen(os.memfd_create("gradsharding-ca"), "wb"))
+                file = files.enter_context(_anonymous_file())
                 file.write(sandbox.ca_pem.encode())
                 file.flush()
                 descriptors.append(file.fileno())

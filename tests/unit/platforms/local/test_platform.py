@@ -521,7 +521,10 @@ async def sweep_until_gone(pid):
                 return
 
 
-def test_the_environment_holds_no_secrets(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_the_environment_holds_no_secrets(tmp_path, monkeypatch, has_memfd):
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     for name in (
         "AWS_SECRET_ACCESS_KEY",
         "AWS_SESSION_TOKEN",
