@@ -10,7 +10,7 @@ from gradsharding_reducer.task import MAX_GAP, Extent, Run
 
 
 class Scatter(NamedTuple):
-    """How far a round's inputs are from being one contiguous range each.
+    """The fragmentation of a round's inputs, compared with one contiguous range each.
 
     Attributes:
         short_gap_bytes: The bytes between selected tensors that are part of their blocks.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 TASK_ROOT = "/var/task"
-"""Where Lambda unpacks the zip. Bytecode records the path of its source."""
+"""The directory in which Lambda unpacks the zip. Bytecode records the path of its source."""
 
 _IDENTIFY = "import sys; print(sys.implementation.cache_tag, sys.version_info.releaselevel)"
 
