@@ -225,7 +225,7 @@ class Round:
     # Rules 0 and 1: the round has ended
 
     def _succeeded(self, document: Mapping[str, Any], calls: Calls) -> Step:
-        if calls.running and not self._stop_requested:
+        if self._must_stop(calls):
             return self._request_stop()
         self._clean_up()
         if self._rerun:
@@ -246,7 +246,7 @@ class Round:
         context = self.context
         sweep_uploads(context.output, context.keys)
         remove_states_without_model(context.output, context.keys)
-        if observation.calls.running and not self._stop_requested:
+        if self._must_stop(observation.calls):
             # Running invocations may still upload parts, so the next reconciliation sweeps again.
             return self._request_stop()
         outcome = context.keys.outcome(decided.revision)
@@ -261,6 +261,10 @@ class Round:
         return Step(
             Phase.ENDING, finished=Finished(False, decided.reason, decided.message, document)
         )
+
+    def _must_stop(self, calls: Calls) -> bool:
+        """Return whether to stop invocations first, since their records would outlast cleanup."""
+        return bool(calls.running) and not self._stop_requested
 
     def _request_stop(self) -> Step:
         """Request a stop, only once: abandoned functions may keep running, which is harmless."""
@@ -327,6 +331,8 @@ class Round:
             if document.get("spec_digest") == context.spec.digest():
                 why = stale_result_message(context, document, writer)
                 if why is None:
+                    if self._must_stop(observation.calls):
+                        return self._request_stop()
                     self._clean_up()
                     message = (
                         f"{writer} already committed the same spec, and no update is new or "

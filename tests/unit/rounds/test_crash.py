@@ -133,6 +133,41 @@ def test_pause_at_every_operation(exclude, other_uid, stride):
     assert refused <= 8
 
 
+@pytest.mark.parametrize(
+    ("other_uid", "reason"), [("uid-1", "Succeeded"), ("uid-2", "AlreadyCommitted")]
+)
+def test_reducers_stop_before_cleanup(other_uid, reason):
+    """Another process commits while a record is in transit. It arrives after cleanup's listing."""
+    folder = OUTPUT + ".round/uid-1/"
+    in_transit, cleaning = threading.Event(), threading.Event()
+    handlers = []
+
+    def before(op, key):
+        if (op, key) == ("http PUT", folder + "1/shards/1/2.json"):
+            handlers.append(threading.current_thread())
+            in_transit.set()
+            assert cleaning.wait(30)
+        elif (op, key) == ("list", folder) and process.platform.tasks and not other.finished:
+            assert in_transit.wait(30)
+            other.run()
+            # A process with the same UID empties the folder, which would leave nothing to delete.
+            world.bucket.put(folder + "1/header", b"")
+        elif op == "delete":
+            cleaning.set()
+            handlers[0].join(30)
+
+    with (
+        World(exclude=False) as world,
+        Process(world.store) as process,
+        Process(world.store, other_uid) as other,
+    ):
+        process.store.before, process.store.after = before, lambda _op, _key: None
+        process.run()
+        assert cleaning.is_set()
+        assert (process.finished.reason, other.finished.reason) == (reason, "Succeeded")
+        world.check([other_uid])
+
+
 @pytest.mark.parametrize("moment", [soak("before"), "after"])
 @sampled(5)
 def test_crash_while_rerunning_failed_round(moment, stride):
