@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 
 from gradsharding.errors import RoundFailed, StoreError
@@ -172,6 +173,13 @@ class Dispatcher:
                 self._tasks[shard] = asyncio.create_task(
                     self._call(plan, digest, shard, parts, sizing)
                 )
+                self._tasks[shard].add_done_callback(partial(self._forget_unstarted, shard))
+
+    def _forget_unstarted(self, shard: int, task: asyncio.Task[None]) -> None:
+        """Remove a task that was cancelled before it started, since ``_call`` never ran."""
+        if self._tasks.get(shard) is task:
+            del self._tasks[shard]
+            self.changed.set()
 
     def _check_blocked(self, now: float) -> RoundFailed | None:
         """Return the failure of a round whose functions have been unable to start for too long."""

@@ -239,6 +239,21 @@ def test_suspended_round_makes_no_call(bucket):
     assert run(round_, InlinePlatform(bucket.origin)).succeeded
 
 
+def test_invocations_held_before_their_first_step_run_after_resuming(bucket):
+    updates = fill(bucket)
+    runner = Runner(make_round(bucket, wait=False), InlinePlatform(bucket.origin), pauses=NO_PAUSES)
+
+    async def scenario():
+        while not runner.dispatcher.snapshot().running:
+            await runner.step()
+        await runner.step(Intent.SUSPEND)  # the event loop has not started the new tasks yet
+        assert (runner.dispatcher.snapshot().running, runner.platform.tasks) == (frozenset(), [])
+        return await runner.run()
+
+    assert asyncio.run(scenario()).succeeded
+    assert_mean(bucket, updates)
+
+
 def test_deletion_leaves_nothing(bucket):
     fill(bucket)
     round_ = make_round(bucket, wait=False)
