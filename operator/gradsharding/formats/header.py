@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
@@ -65,12 +65,14 @@ class UpdateHeader:
             round has selected only some of them.
         metadata: The string metadata in the header.
         further: The remaining files of a multi-file update.
+        encodings: In a header from ``encoding.logical``, how each encoded tensor is stored.
     """
 
     data_start: int
     tensors: tuple[TensorEntry, ...]
     metadata: Mapping[str, str]
     further: tuple[AdditionalFile, ...] = ()
+    encodings: Mapping[str, str] = field(default_factory=dict)
 
 
 def shown(text: str) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gradsharding_reducer.task import Extent
+from gradsharding_reducer.task import Extent, Span
 
 
 class UpdateObject(NamedTuple):
@@ -38,6 +38,8 @@ class Participant:
     files: tuple[UpdateObject, ...] = ()
     metrics: tuple[tuple[str, float], ...] = ()
     """The names and values that its client reported, sorted by name."""
+    spans: tuple[Span, ...] = ()
+    """Its encodings, or none if it has the layout's dtypes. With any, extents use stored offsets."""
 
     @property
     def objects(self) -> tuple[UpdateObject, ...]:

@@ -10,6 +10,18 @@ from gradsharding_reducer.document import VERSION, ContractError, canonical_json
 from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import STATE_DTYPE
+from gradsharding_reducer.task.encodings import (
+    BLOCK,
+    FLOATS,
+    INT4,
+    INT8,
+    QUANTIZATIONS,
+    SCALE_BYTES,
+    Span,
+    StoredIndex,
+    spans_of,
+    stored_bytes,
+)
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,
@@ -25,6 +37,7 @@ from gradsharding_reducer.task.fields import (
     Method,
     Noise,
     Part,
+    Patch,
     Run,
     ServerStep,
     Source,
@@ -51,13 +64,19 @@ from gradsharding_reducer.task.stretches import MAX_GAP, stretches
 
 __all__ = [
     "BASE",
+    "BLOCK",
     "CONTENTS",
     "DELTAS",
     "DTYPES",
+    "FLOATS",
+    "INT4",
+    "INT8",
     "MAX_GAP",
     "MAX_WEIGHT",
     "METHODS",
+    "QUANTIZATIONS",
     "ROLES",
+    "SCALE_BYTES",
     "STATE",
     "STATE_DTYPE",
     "STATE_WIDTH",
@@ -76,6 +95,7 @@ __all__ = [
     "Outcome",
     "Part",
     "PartResult",
+    "Patch",
     "ReduceResult",
     "ReduceTask",
     "Refusal",
@@ -84,7 +104,9 @@ __all__ = [
     "ServerStep",
     "Source",
     "SourceObject",
+    "Span",
     "StateIndex",
+    "StoredIndex",
     "TaskOutput",
     "Treatment",
     "Tuning",
@@ -92,5 +114,7 @@ __all__ = [
     "Variant",
     "canonical_json",
     "has_state",
+    "spans_of",
+    "stored_bytes",
     "stretches",
 ]

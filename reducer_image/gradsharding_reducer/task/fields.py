@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from gradsharding_reducer.dtypes import WIDTHS
+from gradsharding_reducer.task.encodings import Span
 
 DTYPES: Mapping[str, int] = WIDTHS
 """The supported element types by their safetensors names, with their width in bytes."""
@@ -103,6 +104,8 @@ class Source:
         extents: Sorted by ``start``. They cover all parts of the task or, for an update, those
             bytes of the parts that the task's runs cover.
         factor: The clipping factor in (0, 1], or None if updates are not clipped.
+        encoding: For an encoded update, an index into the task's ``encodings``. Its extents then
+            have stored offsets in place of canonical ones.
     """
 
     role: str
@@ -110,6 +113,7 @@ class Source:
     objects: tuple[SourceObject, ...]
     extents: tuple[Extent, ...]
     factor: float | None = None
+    encoding: int | None = None
 
 
 class Run(NamedTuple):
@@ -185,6 +189,19 @@ class TaskOutput:
 
 
 @dataclass(frozen=True, slots=True)
+class Patch:
+    """The quantized step from the base to the new model.
+
+    Attributes:
+        spans: The patch's encodings. Spans that are not quantized hold the new model's bytes.
+        output: The patch's parts, with stored offsets.
+    """
+
+    spans: tuple[Span, ...]
+    output: TaskOutput
+
+
+@dataclass(frozen=True, slots=True)
 class ServerStep:
     """The base model and optimizer state of a task.
 
@@ -194,12 +211,14 @@ class ServerStep:
         vectors: The previous state, in the order of the method's ``vectors``, or empty if it is
             all zeros. Extents refer to each vector's own data section.
         outputs: The destination of each new state vector, in the same order.
+        patch: The patch to write, or None. With one, the last state vector is the residual.
     """
 
     content: str
     base: Source
     vectors: tuple[Source, ...]
     outputs: tuple[TaskOutput, ...]
+    patch: Patch | None = None
 
 
 class Noise(NamedTuple):

@@ -12,6 +12,7 @@ from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.clipping import Clipped
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.task.checks import check, check_measure, check_server, check_treatments
+from gradsharding_reducer.task.encodings import Span
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,
@@ -24,6 +25,7 @@ from gradsharding_reducer.task.fields import (
     Method,
     Noise,
     Part,
+    Patch,
     Run,
     ServerStep,
     Source,
@@ -59,6 +61,7 @@ class ReduceTask:
             written, so they have no URL and no header.
         noise: Noise to add to the mean of clipped updates.
         treatments: One ``Treatment`` letter per run, or empty if all runs are combined.
+        encodings: The distinct span tables of the encoded updates.
     """
 
     round: str
@@ -77,6 +80,7 @@ class ReduceTask:
     measure: str | None = None
     noise: Noise | None = None
     treatments: str = ""
+    encodings: tuple[tuple[Span, ...], ...] = ()
 
     @property
     def work(self) -> AggregationMethod:
@@ -114,11 +118,18 @@ class ReduceTask:
             del document["treatments"]
         if not self.tuning.is_streamed:
             del document["tuning"]["is_streamed"]
+        if self.encodings:
+            document["encodings"] = [{"spans": spans} for spans in self.encodings]
+        else:
+            del document["encodings"]
         server = document.get("server")
+        if server and server["patch"] is None:
+            del server["patch"]
         server_sources = [server["base"], *server["vectors"]] if server else []
         for source in [*document["sources"], *server_sources]:
-            if source["factor"] is None:
-                del source["factor"]
+            for name in ("factor", "encoding"):
+                if source[name] is None:
+                    del source[name]
         return canonical_json(document)
 
     @staticmethod
@@ -174,6 +185,7 @@ def _task(reader: Reader) -> ReduceTask:
         measure=reader.string("measure") if reader.has("measure") else None,
         noise=_noise(reader.object("noise")) if reader.has("noise") else None,
         treatments=reader.string("treatments") if reader.has("treatments") else "",
+        encodings=_encodings(reader) if reader.has("encodings") else (),
     )
     reader.end()
     if task.measure is not None:
@@ -207,18 +219,43 @@ def _server(reader: Reader) -> ServerStep:
         raise reader.fail(
             f".content is {content!r:.80}; this reducer supports {', '.join(CONTENTS)}"
         )
-    outputs = []
-    for own in reader.objects("outputs"):
-        outputs.append(TaskOutput(_header(own), tuple(_part(r) for r in own.objects("parts"))))
-        own.end()
     step = ServerStep(
         content,
         _source(reader.object("base"), BASE),
         tuple(_source(r, STATE) for r in reader.objects("vectors")),
-        tuple(outputs),
+        tuple(map(_output, reader.objects("outputs"))),
+        _patch(reader.object("patch")) if reader.has("patch") else None,
     )
     reader.end()
     return step
+
+
+def _output(reader: Reader) -> TaskOutput:
+    output = TaskOutput(_header(reader), tuple(_part(r) for r in reader.objects("parts")))
+    reader.end()
+    return output
+
+
+def _patch(reader: Reader) -> Patch:
+    patch = Patch(_spans(reader), _output(reader.object("output")))
+    reader.end()
+    return patch
+
+
+def _encodings(reader: Reader) -> tuple[tuple[Span, ...], ...]:
+    tables = []
+    for own in reader.objects("encodings"):
+        tables.append(_spans(own))
+        own.end()
+    return tuple(tables)
+
+
+def _spans(reader: Reader) -> tuple[Span, ...]:
+    return reader.tuples("spans", _span, str, int, int, str, int)
+
+
+def _span(dtype: str, start: int, end: int, encoding: str, stored: int) -> Span:
+    return Span(intern(dtype), start, end, intern(encoding), stored)
 
 
 def _run(dtype: str, start: int, end: int) -> Run:
@@ -237,6 +274,7 @@ def _source(reader: Reader, role: str) -> Source:
         objects=tuple(objects),
         extents=reader.tuples("extents", Extent, int, int, int, int),
         factor=reader.number("factor") if reader.has("factor") else None,
+        encoding=reader.integer("encoding", 0) if reader.has("encoding") else None,
     )
     reader.end()
     if source.role not in ROLES:

@@ -1,0 +1,135 @@
+"""The encodings of floating-point tensors, and the offsets that follow from them. No numpy.
+
+A quantized tensor is a sequence of blocks: a little-endian F32 scale, then the codes of ``BLOCK``
+values. The last block is padded. A file's *stored* offsets count the aggregated tensors in canonical
+order, each in its encoding, without gaps. Spans map canonical offsets to them.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from operator import attrgetter
+from types import MappingProxyType
+from typing import TYPE_CHECKING, NamedTuple
+
+from gradsharding_reducer.dtypes import WIDTHS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+BLOCK = 256
+"""The number of values that share a scale."""
+
+SCALE_BYTES = 4
+
+INT8, INT4 = "int8", "int4"
+
+FLOATS = ("F16", "BF16", "F32", "F64")
+"""The dtypes that can stand for each other, from the narrowest range to the widest."""
+
+
+class Quantization(NamedTuple):
+    """The size of a block in bytes, and the largest magnitude of the codes that writers use."""
+
+    block_bytes: int
+    max_code: int
+
+
+QUANTIZATIONS: Mapping[str, Quantization] = MappingProxyType(
+    {
+        INT8: Quantization(SCALE_BYTES + BLOCK, 127),
+        INT4: Quantization(SCALE_BYTES + BLOCK // 2, 7),
+    }
+)
+
+_START, _END = attrgetter("start"), attrgetter("end")
+
+
+def stored_bytes(encoding: str, elements: int) -> int:
+    """Return the size of ``elements`` values in an encoding, which is a dtype or a quantization."""
+    if encoding in QUANTIZATIONS:
+        return -(-elements // BLOCK) * QUANTIZATIONS[encoding].block_bytes
+    return elements * WIDTHS[encoding]
+
+
+class Span(NamedTuple):
+    """A canonical byte range whose elements are stored in one encoding.
+
+    Attributes:
+        dtype: The output's dtype.
+        start: The canonical offset of the first element, which starts a block if it is quantized.
+        end: The canonical offset after the last element.
+        encoding: ``dtype`` for verbatim bytes, another of ``FLOATS``, or a key of ``QUANTIZATIONS``.
+        stored: The stored offset of the first element or block.
+    """
+
+    dtype: str
+    start: int
+    end: int
+    encoding: str
+    stored: int
+
+    @property
+    def elements(self) -> int:
+        """The number of values."""
+        return (self.end - self.start) // WIDTHS[self.dtype]
+
+    @property
+    def stored_end(self) -> int:
+        """The stored offset after the last element or block."""
+        return self.stored + stored_bytes(self.encoding, self.elements)
+
+    def stored_range(self, start: int, end: int) -> tuple[int, int]:
+        """Return the stored bytes, in whole blocks, that hold its part of ``[start, end)``."""
+        width = WIDTHS[self.dtype]
+        first = (max(start, self.start) - self.start) // width
+        last = (min(end, self.end) - self.start) // width
+        if self.encoding in QUANTIZATIONS:
+            first -= first % BLOCK
+        return (
+            self.stored + stored_bytes(self.encoding, first),
+            self.stored + stored_bytes(self.encoding, last),
+        )
+
+
+def spans_of(tensors: Iterable[tuple[str, int, int, str]]) -> tuple[Span, ...]:
+    """Lay out ``(dtype, start, end, encoding)`` of the aggregated tensors, in canonical order.
+
+    Adjacent tensors share a span unless padding lies between them. Empty tensors have none.
+    """
+    spans: list[Span] = []
+    for dtype, start, end, encoding in tensors:
+        if start == end:
+            continue
+        last = spans[-1] if spans else None
+        if (
+            last is not None
+            and (last.dtype, last.end, last.encoding) == (dtype, start, encoding)
+            and (encoding not in QUANTIZATIONS or last.elements % BLOCK == 0)
+        ):
+            spans[-1] = last._replace(end=end)
+        else:
+            spans.append(Span(dtype, start, end, encoding, last.stored_end if last else 0))
+    return tuple(spans)
+
+
+class StoredIndex:
+    """Maps canonical byte ranges to stored ones."""
+
+    def __init__(self, spans: Sequence[Span]) -> None:
+        self._spans = spans
+
+    def overlapping(self, start: int, end: int) -> Sequence[Span]:
+        """Return the spans that overlap the canonical range ``[start, end)``, unclipped."""
+        spans = self._spans
+        return spans[bisect_right(spans, start, key=_END) : bisect_left(spans, end, key=_START)]
+
+    def range(self, start: int, end: int) -> tuple[int, int]:
+        """Return the stored bytes that hold canonical ``[start, end)``; none if no span does."""
+        spans = self._spans
+        first, after = bisect_right(spans, start, key=_END), bisect_left(spans, end, key=_START)
+        if first < after:
+            low, _ = spans[first].stored_range(start, end)
+            return low, spans[after - 1].stored_range(start, end)[1]
+        at = spans[first].stored if first < len(spans) else spans[-1].stored_end if spans else 0
+        return at, at
