@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from gradsharding.api.fields import join_or
-from gradsharding.api.sections import AggregationSpec, OutputSpec, UpdatesSpec
+from gradsharding.api.sections import AggregationSpec, OutputSpec, UpdatesSpec, state_keys
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.task import WEIGHTS
+from gradsharding_reducer.task import DELTAS, WEIGHTS
 
 UNDER_UPDATES = "must not be under updates.prefix, where it would be read as an update"
 SAME_AS_OUTPUT = "must differ from output.key, because outputs are never overwritten"
@@ -14,6 +14,10 @@ ROUND_STORE_IS_DELETED = "objects under '<key>.round/' are deleted when the roun
 
 _BASE_METHODS = join_or(sorted(name for name, method in METHODS.items() if method.needs_base))
 _STATE_METHODS = join_or(sorted(name for name, method in METHODS.items() if method.vectors))
+INTEGER_METHODS = sorted(name for name, method in METHODS.items() if not method.takes("F32"))
+"""The methods that combine no floating-point tensors, and so take no base model."""
+
+ONLY_INTEGERS = f"must not be set for {join_or(INTEGER_METHODS)}, which combines only integers"
 
 
 def check_counts(updates: UpdatesSpec, aggregation: AggregationSpec) -> None:
@@ -62,12 +66,25 @@ def check_model(updates: UpdatesSpec, aggregation: AggregationSpec, output: Outp
         raise ResourceError(f"spec.updates.model.key {UNDER_UPDATES}")
 
 
+def check_patch(updates: UpdatesSpec, aggregation: AggregationSpec, output: OutputSpec) -> None:
+    """Require a base model and deltas for a patch. Raises ResourceError."""
+    if output.patch is None:
+        return
+    if aggregation.method in INTEGER_METHODS:
+        raise ResourceError(f"spec.output.patch {ONLY_INTEGERS}")
+    if aggregation.base is None or updates.content != DELTAS:
+        raise ResourceError(
+            "spec.output.patch requires aggregation.base and updates.content Deltas, because a "
+            "patch is the step from the base model"
+        )
+
+
 def check_base_and_state(
     updates: UpdatesSpec, aggregation: AggregationSpec, output: OutputSpec
 ) -> None:
     """Validate the base model and optimizer state fields. Raises ResourceError.
 
-    They must be set only if the method uses them, and their keys must not collide with the updates
+    They must be set only if the round uses them, and their keys must not collide with the updates
     or the outputs.
     """
     method = METHODS[aggregation.method]
@@ -80,22 +97,27 @@ def check_base_and_state(
             "spec.aggregation.base is required for clipping unless updates.content is Deltas, "
             "because the norm is measured from the base model"
         )
-    needs_base = method.needs_base or clips_models
-    if aggregation.base is not None and not needs_base:
+    if aggregation.base is not None and method.name in INTEGER_METHODS:
+        raise ResourceError(f"spec.aggregation.base {ONLY_INTEGERS}")
+    uses_base = method.needs_base or clips_models or updates.content == DELTAS
+    if aggregation.base is not None and not uses_base:
         raise ResourceError(
-            f"spec.aggregation.base applies only to {_BASE_METHODS}, or to clipping of Weights; "
+            f"spec.aggregation.base applies only to {_BASE_METHODS}, to clipping of Weights, or to "
+            f"Deltas; {actual}"
+        )
+    vectors = state_keys(aggregation, output, output.state_prefix or "").values()
+    if aggregation.state is not None and not vectors:
+        raise ResourceError(
+            f"spec.aggregation.state applies only to {_STATE_METHODS}, or with output.patch; "
             f"{actual}"
         )
-    if aggregation.state is not None and not method.vectors:
-        raise ResourceError(f"spec.aggregation.state applies only to {_STATE_METHODS}; {actual}")
-    if (output.state_prefix is not None) != bool(method.vectors):
+    if (output.state_prefix is not None) != bool(vectors):
         raise ResourceError(
-            f"spec.output.statePrefix must be set if and only if method is {_STATE_METHODS}; "
-            f"{actual}"
+            f"spec.output.statePrefix must be set if and only if method is {_STATE_METHODS}, or "
+            f"patch is set; {actual}"
         )
     if aggregation.base is not None and aggregation.base.key == output.key:
         raise ResourceError(f"spec.aggregation.base.key {SAME_AS_OUTPUT}")
-    vectors = aggregation.state_keys(output.state_prefix or "").values()
     for path, key in (
         ("spec.output.key", output.key),
         ("spec.aggregation.base.key", aggregation.base.key if aggregation.base else ""),

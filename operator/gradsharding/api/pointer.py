@@ -15,11 +15,14 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Any
 
+from gradsharding.api.sections import COMPRESSIONS
 from gradsharding.api.validation import MODELS
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.task import CONTENTS, canonical_json
 
 VERSION = 1
+COMPRESSED_VERSION = 2
+"""The version for a compressed series. A client that ignored the setting would upload weights."""
 MAX_BYTES = 64 << 10
 """Maximum size of a pointer. Readers can stop after this many bytes."""
 MAX_UNUSABLE = 500
@@ -107,7 +110,7 @@ class Pointer:
         min_count: Number of updates that the round requires.
         max_count: Number of updates that ends collection before the deadline, or None.
         deadline: Unix time at which collection ends, or None if no round is collecting.
-        content: What clients upload: ``Weights`` or ``Deltas``.
+        content: What clients' files hold unless they are marked: ``Weights`` or ``Deltas``.
         model: The model that clients start from. None if the series has no initial model and no
             round has succeeded yet.
         unusable: ETags of updates that an earlier attempt at this round could not use. Their
@@ -115,6 +118,10 @@ class Pointer:
         validation: The rules of the round that is collecting, or None if they are not published.
         config: Names of the config and tokenizer files next to the model's key, for a model whose
             manifest does not list them. They are untrusted: validate them before using them as paths.
+        compression: ``Int8`` or ``Int4`` if the rounds take marked deltas and write patches,
+            otherwise None.
+        buffers: For a compressed series, patterns of the normalization statistics, which are not
+            quantized. None selects the default names, and an empty tuple selects no tensors.
     """
 
     series: str
@@ -131,6 +138,8 @@ class Pointer:
     unusable: tuple[str, ...] = ()
     validation: Validation | None = None
     config: tuple[str, ...] = ()
+    compression: str | None = None
+    buffers: tuple[str, ...] | None = None
 
     def to_json(self) -> bytes:
         """Serialize the pointer.
@@ -138,7 +147,12 @@ class Pointer:
         Returns:
             The canonical JSON that is written to the store.
         """
-        document = {"version": VERSION, **asdict(self)}
+        version = VERSION if self.compression is None else COMPRESSED_VERSION
+        document = {"version": version, **asdict(self)}
+        if self.compression is None:
+            del document["compression"]
+        if self.compression is None or self.buffers is None:
+            del document["buffers"]
         rules = document.pop("validation")
         if rules is not None:
             document["validation"] = {name: value for name, value in rules.items() if value}
@@ -194,10 +208,10 @@ class Pointer:
             document = None
         if not isinstance(document, dict) or "version" not in document:
             raise ResourceError(f"{where} is not a series pointer: check the key")
-        if document["version"] != VERSION:
+        if document["version"] not in (VERSION, COMPRESSED_VERSION):
             raise ResourceError(
                 f"{where} has unsupported version {document['version']!r:.20}; this release reads "
-                f"version {VERSION}. Upgrade gradsharding."
+                f"versions {VERSION} and {COMPRESSED_VERSION}. Upgrade gradsharding."
             )
         try:
             return _pointer(document)
@@ -212,6 +226,8 @@ def _pointer(document: dict[str, Any]) -> Pointer:
     unusable = document.get("unusable", [])
     if not isinstance(unusable, list) or not all(isinstance(etag, str) for etag in unusable):
         raise ValueError("unusable must be a list of ETags")
+    is_compressed = document["version"] == COMPRESSED_VERSION
+    has_buffers = is_compressed and document.get("buffers") is not None
     return Pointer(
         series=_text(document, "series"),
         state=SeriesState(document["state"]),
@@ -222,7 +238,7 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         min_count=_count(document, "min_count"),
         max_count=None if document["max_count"] is None else _count(document, "max_count"),
         deadline=None if document["deadline"] is None else _seconds(document, "deadline"),
-        content=_content(document),
+        content=_choice(document, "content", CONTENTS),
         model=None
         if model is None
         else Model(
@@ -235,6 +251,8 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         unusable=tuple(unusable),
         validation=_validation(document.get("validation")),
         config=_config(document.get("config", [])),
+        compression=_choice(document, "compression", COMPRESSIONS) if is_compressed else None,
+        buffers=_patterns(document, "buffers") if has_buffers else None,
     )
 
 
@@ -284,11 +302,11 @@ def _etag(model: dict[str, Any]) -> str:
     return etag
 
 
-def _content(document: dict[str, Any]) -> str:
-    content = _text(document, "content")
-    if content not in CONTENTS:
-        raise ValueError(f"content must be {' or '.join(CONTENTS)}, not {content!r}")
-    return content
+def _choice(document: dict[str, Any], name: str, choices: Sequence[str]) -> str:
+    value = _text(document, name)
+    if value not in choices:
+        raise ValueError(f"{name} must be {' or '.join(choices)}, not {value!r}")
+    return value
 
 
 def _text(document: dict[str, Any], name: str) -> str:

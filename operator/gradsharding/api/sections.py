@@ -14,6 +14,18 @@ KEY_ORDER, ROTATING = SELECTIONS = ("KeyOrder", "Rotating")
 AUTO, ALWAYS, NEVER = METRICS_POLICIES = ("Auto", "Always", "Never")
 """When a round publishes its clients' metrics. Auto publishes them unless it adds noise."""
 
+INT8, INT4 = COMPRESSIONS = ("Int8", "Int4")
+"""The values of a round's ``output.patch`` and of a series' ``compression``.
+
+In lowercase, each is the name of a tensor encoding.
+"""
+
+RESIDUAL = "residual"
+"""The state vector in which a round with a patch keeps its quantization error."""
+
+PATCH_SUFFIX = ".patch"
+"""The suffix that turns a model's key into its patch's."""
+
 
 @dataclass(frozen=True, slots=True)
 class StoreSpec:
@@ -108,9 +120,10 @@ class NoiseSpec:
 class AggregationSpec:
     """The aggregation method, its weighting, and the policy for invalid updates.
 
-    In the resource, ``parameters`` are siblings of ``method``. ``base`` is set only if the method
-    or clipping needs it. Without ``state``, the optimizer starts from zeros. ``weights`` is set for
-    Explicit weighting and is keyed by update name: the object key without prefix and suffix.
+    In the resource, ``parameters`` are siblings of ``method``. ``base`` is set if the method or
+    clipping needs it, or if deltas are added to it. Without ``state``, every state vector starts
+    from zeros. ``weights`` is set for Explicit weighting and is keyed by update name: the object
+    key without prefix and suffix.
     """
 
     method: str
@@ -135,7 +148,7 @@ class AggregationSpec:
         return self.clipping.max_norm if self.clipping is not None else None
 
     def state_keys(self, prefix: str) -> dict[str, str]:
-        """Map each optimizer state vector to its object key under the prefix."""
+        """Map each of the optimizer's vectors to its key; see also ``RoundSpec.state_keys``."""
         return {name: f"{prefix}{name}.safetensors" for name in METHODS[self.method].vectors}
 
 
@@ -143,7 +156,7 @@ class AggregationSpec:
 class OutputSpec:
     """The location of the result.
 
-    ``state_prefix`` is set for methods with optimizer state. ``split`` is AsUpdates for a
+    ``state_prefix`` is set for optimizer state or a patch. ``split`` is AsUpdates for a
     multi-file result, in which case ``key`` names the index, or None for a single file.
     """
 
@@ -153,6 +166,21 @@ class OutputSpec:
     split: str | None = None
     config_from: str | None = None
     """A model folder in the same bucket whose config files are copied next to the result."""
+    patch: str | None = None
+    """One of ``COMPRESSIONS``, to quantize the step from the base and also write it as a patch."""
+
+    @property
+    def patch_key(self) -> str | None:
+        """The object key of the patch, or None if the round writes none."""
+        return None if self.patch is None else f"{self.key}{PATCH_SUFFIX}"
+
+
+def state_keys(aggregation: AggregationSpec, output: OutputSpec, prefix: str) -> dict[str, str]:
+    """Map each state vector to its key under the prefix: the optimizer's, then the residual."""
+    keys = aggregation.state_keys(prefix)
+    if output.patch is not None:
+        keys[RESIDUAL] = f"{prefix}{RESIDUAL}.safetensors"
+    return keys
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gradsharding.api import validation as names
-from gradsharding.api.constraints import SAME_AS_OUTPUT, UNDER_UPDATES
+from gradsharding.api.constraints import (
+    INTEGER_METHODS,
+    ONLY_INTEGERS,
+    SAME_AS_OUTPUT,
+    UNDER_UPDATES,
+)
 from gradsharding.api.fields import Fields
 from gradsharding.api.resource_file import resource_in_yaml
 from gradsharding.api.secrets import NO_SECRETS, FileSecrets
+from gradsharding.api.sections import COMPRESSIONS
 from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
 from gradsharding.errors import ResourceError
@@ -33,10 +39,13 @@ NUMBERED = (("updates", "prefix"), ("output", "key"), ("output", "statePrefix"))
 STOP, RETRY, SKIP = "Stop", "Retry", "Skip"
 MIN, MAX = "Min", "Max"
 _MAX_ROUNDS = 1_000_000
+STATE_SUFFIX = ".state/"
+"""Appended to the output key, this is the default state prefix of a compressed series."""
 
 IMMUTABLE = (
     "firstRound",
     "initialModel.key",
+    "compression",
     "template.updates.bucket",
     "template.updates.prefix",
     "template.updates.content",
@@ -53,12 +62,15 @@ IMMUTABLE = (
 NEEDS_NUMBER = f"must contain {NUMBER}, the placeholder for the round number"
 ONE_CONFIG = f"must not contain {NUMBER}: every round copies its config from the same folder"
 NO_MODEL = (
-    "must be Weights unless the method uses a base model, because an average of deltas is not a "
-    "model: use FedAvgM, which by default adds the average to the previous model"
+    "must be Weights unless the method uses a base model or spec.compression is set, because an "
+    "average of deltas is not a model: use FedAvgM, which by default adds the average to the "
+    "previous model"
 )
 INHERITED = "must not be set: each round starts from the output of the last successful round"
 CANNOT_CHANGE = "is immutable: restore it, or start a new series with other output keys"
 ONE_FILE = "must not be set: a series publishes each model as a single file"
+USE_COMPRESSION = "must not be set: use spec.compression, which also notifies the clients"
+COMPRESSION_NEEDS_MODEL = "is required for compression, because clients upload differences from it"
 USE_HISTORY = "must not be set: use spec.history to limit how many finished rounds are kept"
 
 
@@ -91,7 +103,8 @@ class SeriesSpec:
 
     ``initial_model`` is the key, in the output bucket, of the model that the first round starts
     from. If ``on_round_failure`` is Retry, a failed round is retried up to ``retries`` times. The
-    operator keeps the last ``history`` finished rounds in the cluster.
+    operator keeps the last ``history`` finished rounds in the cluster. With ``compression``, Int8
+    or Int4, the rounds add marked deltas to the previous model and write patches.
     """
 
     name: str
@@ -108,6 +121,7 @@ class SeriesSpec:
     """The Secrets in the resource's file. They are not part of the resource."""
     best: BestSpec | None = None
     retention: RetentionSpec | None = None
+    compression: str | None = None
 
     @property
     def last_round(self) -> int:
@@ -122,7 +136,21 @@ class SeriesSpec:
     @property
     def has_base(self) -> bool:
         """Whether the rounds compute their output from a base model."""
-        return _needs_base(self.template)
+        return self.compression is not None or _needs_base(self.template)
+
+    @property
+    def content(self) -> str:
+        """The meaning of a client's unmarked file, before any compression."""
+        return str(self.template["updates"].get("content") or WEIGHTS)
+
+    @property
+    def state_prefix(self) -> str | None:
+        """The prefix of the rounds' state, with its placeholder, or None if they have no state."""
+        output = self.template.get("output") or {}
+        prefix: str | None = output.get("statePrefix")
+        if prefix is None and self.compression is not None:
+            return f"{output.get('key')}{STATE_SUFFIX}"
+        return prefix
 
     @property
     def continued_round(self) -> int | None:
@@ -150,13 +178,13 @@ class SeriesSpec:
 
     def manifest(self, number: int, before: int | None) -> dict[str, Any]:
         """Build the resource for a round. ``before`` is the last successful round, or None."""
-        spec = _numbered(self.template, number)
-        method = _method(self.template)
-        last = None if before is None else _numbered(self.template, before)["output"]
+        template = _with_compression(self)
+        spec = _numbered(template, number)
+        last = None if before is None else _numbered(template, before)["output"]
         model = self.initial_model if last is None else last["key"]
         if self.has_base:
             spec["aggregation"]["base"] = {"key": model}
-            if last is not None and method is not None and method.vectors:
+            if last is not None and self.state_prefix is not None:
                 spec["aggregation"]["state"] = {"prefix": last["statePrefix"]}
         elif model is not None and isinstance(spec.get("updates"), dict):
             spec["updates"]["model"] = {"key": model}
@@ -208,6 +236,9 @@ def parse_series(document: object) -> SeriesSpec:
         template=template,
         best=_best(spec),
         retention=_retention(spec),
+        compression=spec.choice("compression", COMPRESSIONS, COMPRESSIONS[0])
+        if spec.given("compression")
+        else None,
     )
     _check(series)
     return series
@@ -215,7 +246,7 @@ def parse_series(document: object) -> SeriesSpec:
 
 _SPEC = (
     "rounds", "firstRound", "template", "initialModel", "onRoundFailure", "retries", "history",
-    "suspend", "pointer", "best", "retention",
+    "suspend", "pointer", "best", "retention", "compression",
 )  # fmt: skip
 
 
@@ -259,6 +290,7 @@ def _check(series: SeriesSpec) -> None:
         (template.section("updates", None), "model", INHERITED),
         (template, "ttlSecondsAfterFinished", USE_HISTORY),
         (template.section("output", None), "split", ONE_FILE),
+        (template.section("output", None), "patch", USE_COMPRESSION),
     ):
         if at.given(name):
             raise ResourceError(f"{at.path(name)} {message}")
@@ -279,6 +311,10 @@ def _check(series: SeriesSpec) -> None:
             "spec.initialModel is required for clipping of Weights, because the norm is measured "
             "from it"
         )
+    if series.compression is not None and method is not None and method.name in INTEGER_METHODS:
+        raise ResourceError(f"spec.compression {ONLY_INTEGERS}")
+    if series.compression is not None and series.initial_model is None:
+        raise ResourceError(f"spec.initialModel {COMPRESSION_NEEDS_MODEL}")
     _check_key_collisions(series)
     first, last = series.first_round, series.last_round
     try:
@@ -290,7 +326,7 @@ def _check(series: SeriesSpec) -> None:
         latest = series.round(last, first if last > first else None)
     except ResourceError as error:
         raise ResourceError(_with_template_path(f"{error}")) from None
-    if latest.updates.content == DELTAS and not METHODS[latest.aggregation.method].needs_base:
+    if latest.updates.content == DELTAS and not series.has_base:
         raise ResourceError(f"spec.template.updates.content {NO_MODEL}")
 
 
@@ -362,6 +398,22 @@ def _clips_models(template: Mapping[str, Any]) -> bool:
     content = (template.get("updates") or {}).get("content") or WEIGHTS
     clipping = (template.get("aggregation") or {}).get("clipping")
     return clipping is not None and content == WEIGHTS
+
+
+def _with_compression(series: SeriesSpec) -> Mapping[str, Any]:
+    """Return the template with the fields that ``compression`` implies."""
+    template = series.template
+    updates, output = template.get("updates"), template.get("output")
+    if series.compression is None:
+        return template
+    implied: dict[str, Any] = {"aggregation": template.get("aggregation") or {}}
+    # A missing section or an invalid content is left for the round's parser to report.
+    if updates is not None and updates.get("content") in (None, WEIGHTS):
+        implied["updates"] = {**updates, "content": DELTAS}
+    if output is not None:
+        prefix, patch = series.state_prefix, series.compression
+        implied["output"] = {**output, "statePrefix": prefix, "patch": patch}
+    return {**template, **implied}
 
 
 def _numbered(template: Mapping[str, Any], number: int) -> dict[str, Any]:

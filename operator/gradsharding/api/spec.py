@@ -18,6 +18,7 @@ from gradsharding.api.constraints import (
     check_base_and_state,
     check_counts,
     check_model,
+    check_patch,
 )
 from gradsharding.api.fields import Fields, join_or
 from gradsharding.api.platforms import DEFAULT as DEFAULT_PLATFORM
@@ -26,6 +27,7 @@ from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.sections import (
     ALWAYS,
     AUTO,
+    COMPRESSIONS,
     KEY_ORDER,
     METRICS_POLICIES,
     SELECTIONS,
@@ -37,6 +39,7 @@ from gradsharding.api.sections import (
     StoreSpec,
     TensorsSpec,
     UpdatesSpec,
+    state_keys,
 )
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.task import CONTENTS, MAX_WEIGHT, WEIGHTS, canonical_json
@@ -80,6 +83,10 @@ class RoundSpec:
         """Whether the manifest reports the clients' metrics, which noise does not protect."""
         policy = self.updates.metrics or AUTO
         return policy == ALWAYS or (policy == AUTO and self.aggregation.noise is None)
+
+    def state_keys(self, prefix: str) -> dict[str, str]:
+        """Map each state vector to its key under the prefix: the optimizer's, then the residual."""
+        return state_keys(self.aggregation, self.output, prefix)
 
     def digest(self) -> str:
         """Return the spec digest: 64 hex digits that identify what is computed and where it goes."""
@@ -157,6 +164,7 @@ def parse_round(document: object) -> RoundSpec:
     aggregation = read_aggregation(spec)
     output = _output(spec, updates)
     check_share(updates, aggregation)
+    check_patch(updates, aggregation, output)
     check_base_and_state(updates, aggregation, output)
     check_model(updates, aggregation, output)
     check_counts(updates, aggregation)
@@ -262,7 +270,7 @@ def _tensors(updates: Fields) -> TensorsSpec:
 
 def _output(spec: Fields, updates: UpdatesSpec) -> OutputSpec:
     at = spec.section(
-        "output", ("bucket", "key", "statePrefix", "split", "configFrom"), required=True
+        "output", ("bucket", "key", "statePrefix", "split", "configFrom", "patch"), required=True
     )
     output = OutputSpec(
         bucket=at.text("bucket", names.BUCKET),
@@ -270,6 +278,7 @@ def _output(spec: Fields, updates: UpdatesSpec) -> OutputSpec:
         state_prefix=at.text("statePrefix", names.PREFIX, None),
         split=at.choice("split", (AS_UPDATES,), AS_UPDATES) if at.given("split") else None,
         config_from=at.text("configFrom", names.PREFIX, None),
+        patch=at.choice("patch", COMPRESSIONS, COMPRESSIONS[0]) if at.given("patch") else None,
     )
     if output.key.endswith(names.INDEX_SUFFIX) != (output.split is not None):
         raise ResourceError(
@@ -277,8 +286,8 @@ def _output(spec: Fields, updates: UpdatesSpec) -> OutputSpec:
         )
     if output.split is not None and output.state_prefix is not None:
         raise ResourceError(
-            f"{at.path('split')} must not be set with statePrefix: methods with optimizer state "
-            "write a single file"
+            f"{at.path('split')} must not be set with statePrefix: rounds with optimizer state or "
+            "a patch write a single file"
         )
     if output.bucket == updates.bucket:
         if output.key.startswith(updates.prefix):
