@@ -12,11 +12,14 @@ CODE = ROOT / "operator" / "gradsharding"
 PAGE = ROOT / "docs" / "reference" / "rejections.md"
 
 SECTIONS = {
-    "Differences from the other updates or the base": ["formats/differences.py", "planning/vote.py", "formats/selection.py"],
+    "Differences from the other updates or the base": [
+        "formats/differences.py", "planning/vote.py", "planning/locating.py", "formats/selection.py",
+    ],
     "Deltas and configs": ["formats/content.py", "formats/model_config.py", "rounds/agreement.py"],
     "Weights": ["formats/num_examples.py", "rounds/compatibility.py"],
     "Any format": ["formats/header.py", "formats/json_text.py", "rounds/headers.py"],
     "Safetensors files": ["formats/safetensors.py"],
+    "Encoded updates": ["formats/encoding.py"],
     "NumPy files": ["formats/npy.py"],
     "Checkpoints of several files": ["formats/checkpoint.py", "formats/names.py", "rounds/candidates.py"],
     "Model folders": ["rounds/folders.py"],

@@ -150,6 +150,7 @@ def joined(headers: Sequence[UpdateHeader], index: Mapping[str, str] | None = No
 
     A metadata key is kept if all files that have it, and the ``index``, agree on its value.
     Raises UpdateError if they disagree on the number of examples, the content or the config.
+    Each file describes its own encoded tensors, so pass ``logical`` headers to keep those.
     """
     if len(headers) == 1 and not index:
         return headers[0]
@@ -164,7 +165,8 @@ def joined(headers: Sequence[UpdateHeader], index: Mapping[str, str] | None = No
         )
         start = tensors[-1].end if tensors else 0
     metadata = _merge_metadata([index or {}, *(header.metadata for header in headers)])
-    return UpdateHeader(files[0].data_start, tuple(tensors), metadata, tuple(files[1:]))
+    encodings = {name: one for header in headers for name, one in header.encodings.items()}
+    return UpdateHeader(files[0].data_start, tuple(tensors), metadata, tuple(files[1:]), encodings)
 
 
 def _merge_metadata(declared: Sequence[Mapping[str, str]]) -> dict[str, str]:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.formats.header import shown
+from gradsharding_reducer.task import has_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -34,10 +35,15 @@ class Kind(NamedTuple):
     examples: Iterable[str]
 
 
-def difference(actual: Iterable[TensorKind], expected: Iterable[TensorKind]) -> str | None:
+def difference(
+    actual: Iterable[TensorKind],
+    expected: Iterable[TensorKind],
+    exact: Collection[str] | None = None,
+) -> str | None:
     """Describe how ``actual`` differs from ``expected``, or return None if only the order does.
 
-    Names must be unique within each.
+    Names must be unique within each. If ``exact`` is given, one floating-point dtype may replace
+    another, except in the tensors that it names.
     """
     found = {name: (dtype, shape) for name, dtype, shape in actual}
     wanted = {name: (dtype, shape) for name, dtype, shape in expected}
@@ -73,8 +79,12 @@ def difference(actual: Iterable[TensorKind], expected: Iterable[TensorKind]) -> 
             )
     pairs = {name: names.get(name, name) for name in wanted if names.get(name, name) in found}
     kinds += _shapes({name: (found[to][1], wanted[name][1]) for name, to in pairs.items()})
-    kinds += _dtypes({name: (found[to][0], wanted[name][0]) for name, to in pairs.items()})
-    return _message(kinds)
+    dtypes = {name: (found[to][0], wanted[name][0]) for name, to in pairs.items()}
+    for name, (own, other) in dtypes.items():
+        if exact is not None and name not in exact and has_state(own) and has_state(other):
+            dtypes[name] = other, other
+    kinds += _dtypes(dtypes)
+    return _message(kinds) or None
 
 
 def _renamed(

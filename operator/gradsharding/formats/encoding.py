@@ -8,8 +8,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
+from gradsharding.formats.content import CONTENT, is_marked_deltas
 from gradsharding.formats.header import byte_length, shown
-from gradsharding.formats.json_text import read_object
+from gradsharding.formats.json_text import read_versioned
+from gradsharding.formats.patch import PATCH
 from gradsharding_reducer.task import (
     BLOCK,
     FLOATS,
@@ -82,13 +84,7 @@ def encoded_tensors(header: UpdateHeader) -> dict[str, EncodedTensor]:
     text = header.metadata.get(ENCODING)
     if text is None:
         return {}
-    document = read_object(text.encode(), f"value of {ENCODING}")
-    version, rows = document.get("version"), document.get("tensors")
-    if type(version) is not int or version != VERSION:
-        raise UpdateError(
-            f"{ENCODING} has version {version!r:.20}, but this release reads version {VERSION}: "
-            "upgrade gradsharding, or save the update without an encoding"
-        )
+    rows = read_versioned(text, ENCODING, VERSION).get("tensors")
     if not isinstance(rows, dict):
         raise UpdateError(f'invalid {ENCODING}: expected an object under "tensors"')
     entries = {tensor.name: tensor for tensor in header.tensors}
@@ -101,7 +97,7 @@ def logical(header: UpdateHeader) -> UpdateHeader:
     Offsets still refer to the stored bytes, and ``encodings`` tells how to read those.
     """
     encoded = encoded_tensors(header)
-    if not encoded:
+    if ENCODING not in header.metadata:
         return header
     return replace(
         header,
@@ -118,28 +114,63 @@ def logical(header: UpdateHeader) -> UpdateHeader:
     )
 
 
+def as_update(header: UpdateHeader) -> UpdateHeader:
+    """Return the ``logical`` header of one file of an update. Raises UpdateError, also for a patch."""
+    if PATCH in header.metadata:
+        raise UpdateError(
+            "it is the patch of a round's output, not an update: send the model's weights or a delta"
+        )
+    return logical(header)
+
+
+def check_marked(header: UpdateHeader) -> None:
+    """Raise UpdateError if a logical header has quantized tensors but is not marked as deltas."""
+    quantizations = QUANTIZATIONS.keys() & header.encodings.values()
+    if quantizations and not is_marked_deltas(header.metadata):
+        raise UpdateError(
+            f"it has {min(quantizations)} tensors, but {CONTENT} in __metadata__ is not Deltas: "
+            "only deltas can be quantized, so save it with as_delta"
+        )
+
+
+def not_a_model(header: UpdateHeader) -> str | None:
+    """Explain why a file cannot serve as a model or state vector, or return None if it can."""
+    if PATCH in header.metadata:
+        return "it is a patch, not a model: use the full model that the same round wrote"
+    if header.encodings or ENCODING in header.metadata:
+        return "it is an encoded update, not a model: use a file that was saved without an encoding"
+    return None
+
+
 def _encoded(name: str, row: Any, entry: TensorEntry | None) -> EncodedTensor:
-    where = f"invalid {ENCODING} of tensor {shown(name)}"
     if entry is None:
-        raise UpdateError(f"{where}: the file has no such tensor")
+        raise UpdateError(f"{ENCODING} describes tensor {shown(name)}, which is not in the file")
     match row:
         case [str(encoding), str(dtype), list(shape)] if encoding in ENCODINGS:
             pass
         case _:
             raise UpdateError(
-                f"{where}: expected [encoding, dtype, shape] with one of {', '.join(ENCODINGS)}"
+                f"invalid encoding of tensor {shown(name)}: expected [encoding, dtype, shape] "
+                f"with one of {', '.join(ENCODINGS)}"
             )
     dtypes = _WIDER_THAN_BF16 if encoding == BF16 else FLOATS
     if dtype not in dtypes:
-        raise UpdateError(f"{where}: {encoding} encodes {', '.join(dtypes)}, not {shown(dtype)}")
+        raise UpdateError(
+            f"invalid encoding of tensor {shown(name)}: {encoding} encodes {', '.join(dtypes)}, "
+            f"not {shown(dtype)}"
+        )
     byte_length(dtype, shape, name)
     if encoding in QUANTIZATIONS and math.prod(shape) < BLOCK:
-        raise UpdateError(f"{where}: {encoding} requires at least {BLOCK} elements")
+        raise UpdateError(
+            f"invalid encoding of tensor {shown(name)}: {encoding} requires at least {BLOCK} "
+            "elements"
+        )
     encoded = EncodedTensor(encoding, dtype, tuple(shape))
     if encoded.stored != (entry.dtype, entry.shape):
         stored_dtype, stored_shape = encoded.stored
         raise UpdateError(
-            f"{where}: {encoding} of shape {shape} is stored as {stored_dtype} "
-            f"{list(stored_shape)}, but the file has {entry.dtype} {list(entry.shape)}"
+            f"invalid encoding of tensor {shown(name)}: {encoding} of shape {shape} is stored as "
+            f"{stored_dtype} {list(stored_shape)}, but the file has {entry.dtype} "
+            f"{list(entry.shape)}"
         )
     return encoded

@@ -48,3 +48,17 @@ def read_object(text: bytes, what: str) -> dict[str, Any]:
         raise UpdateError(f"the {what} contains a number with too many digits") from None
     assert isinstance(document, dict)  # it starts with a brace
     return document
+
+
+def read_versioned(text: str, key: str, version: int) -> dict[str, Any]:
+    """Parse the JSON object in a metadata value. Raises UpdateError unless it has ``version``."""
+    document = read_object(text.strip().encode(errors="surrogatepass"), f"value of {key}")
+    found = document.get("version")
+    if type(found) is not int:
+        raise UpdateError(f'invalid {key}: expected an integer under "version"')
+    if found != version:
+        raise UpdateError(
+            f"{key} has version {found!s:.20}, but this release reads version {version}: "
+            "upgrade gradsharding"
+        )
+    return document

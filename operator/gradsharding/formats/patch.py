@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.json_text import read_object
+from gradsharding.formats.json_text import read_versioned
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -17,6 +18,10 @@ PATCH = "gradsharding.patch"
 VERSION = 1
 
 _PREFIX = 8
+
+# Clients put the key into a URL and the ETag into a request header.
+_KEY = re.compile(r"[^\x00\ud800-\udfff]{1,1024}")
+_ETAG = re.compile(r"[ -~]{1,1024}")
 
 
 class PatchTarget(NamedTuple):
@@ -41,14 +46,9 @@ def patch_target(metadata: Mapping[str, str]) -> PatchTarget:
     """Parse the metadata of a patch. Raises UpdateError."""
     if PATCH not in metadata:
         raise UpdateError(f"the file is not a patch: its __metadata__ has no {PATCH}")
-    document = read_object(metadata[PATCH].encode(), f"value of {PATCH}")
-    version = document.get("version")
-    if type(version) is not int or version != VERSION:
-        raise UpdateError(
-            f"{PATCH} has version {version!r:.20}, but this release reads version {VERSION}: "
-            "upgrade gradsharding"
-        )
-    match document:
-        case {"base": {"key": str(key), "etag": str(etag)}, "header": str(text)} if text.isascii():
+    match read_versioned(metadata[PATCH], PATCH, VERSION):
+        case {"base": {"key": str(key), "etag": str(etag)}, "header": str(text)} if (
+            _KEY.fullmatch(key) and _ETAG.fullmatch(etag) and text.isascii()
+        ):
             return PatchTarget(key, etag, len(text).to_bytes(_PREFIX, "little") + text.encode())
     raise UpdateError(f"invalid {PATCH}: expected the base's key and etag, and an ASCII header")

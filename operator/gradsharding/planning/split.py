@@ -43,12 +43,12 @@ def split_as(
 
     The first update breaks ties.
     """
-    order = [tensor[:3] for tensor in layout.tensors]
+    order = [tensor.name for tensor in layout.tensors]
     votes: Counter[tuple[int, ...]] = Counter()
     known: dict[int, bool] = {}  # headers with equal tensors share one tuple
     for header in headers:
         if id(header.tensors) not in known:
-            known[id(header.tensors)] = [tensor[:3] for tensor in header.tensors] == order
+            known[id(header.tensors)] = [tensor.name for tensor in header.tensors] == order
         if known[id(header.tensors)]:
             votes[_borders(header)] += 1
     chosen = max(votes, key=votes.__getitem__) if votes else ()

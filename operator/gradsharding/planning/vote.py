@@ -1,7 +1,8 @@
 """Choose a round's tensor layout by majority vote of its updates.
 
 A plurality is not enough: if two layouts have equal support, either could be the mistake, and key
-order is no basis for deciding.
+order is no basis for deciding. Floating-point dtypes mix, so they get a separate vote, which
+rejects no update.
 """
 
 from __future__ import annotations
@@ -12,20 +13,26 @@ from typing import TYPE_CHECKING
 
 from gradsharding.formats import shown
 from gradsharding.formats.differences import TensorKind, difference
+from gradsharding.formats.tensor_roles import quantized
 from gradsharding.planning.layout import TensorLayout
+from gradsharding_reducer.task import FLOATS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from gradsharding.formats import TensorEntry, UpdateHeader
 
 MAX_LISTED = 3
 """Maximum layouts in a message, and maximum keys listed for each."""
 
+_ANY_FLOAT = "float"
+
+Order = tuple[TensorKind, ...]
+
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Updates with the same tensor names, dtypes and shapes, in any order.
+    """Updates with the same tensor names and shapes and compatible dtypes, in any order.
 
     ``difference`` compares them with the largest group (the first in a tie), where it is empty.
     """
@@ -91,9 +98,10 @@ class ConfigTie:
 def canonical_layout(headers: Mapping[str, UpdateHeader]) -> TensorLayout | Disagreement:
     """Find the majority layout of the headers, which are given by object key.
 
-    The first vote is on the set of (name, dtype, shape). The winners then vote on the data order,
-    with ties going to the bytewise smallest key. No update is rejected for its order. Raises
-    ValueError if there are no headers.
+    The first vote is on the set of (name, dtype, shape), in which all floating-point dtypes count
+    as one. The winners then vote on the data order, with ties going to the bytewise smallest key,
+    and on each tensor's dtype. No update is rejected for its order. Raises ValueError if there are
+    no headers.
     """
     if not headers:
         raise ValueError("at least one header is required")
@@ -102,24 +110,59 @@ def canonical_layout(headers: Mapping[str, UpdateHeader]) -> TensorLayout | Disa
     for key in sorted(headers):  # code points sort as their UTF-8 bytes do
         tensors = headers[key].tensors
         shared.setdefault(id(tensors), (tensors, []))[1].append(key)
-    votes: dict[frozenset[TensorKind], Counter[tuple[TensorKind, ...]]] = {}
+    votes: dict[frozenset[TensorKind], Counter[Order]] = {}
+    variants: dict[frozenset[TensorKind], Counter[Order]] = {}
     keys: dict[frozenset[TensorKind], list[str]] = {}
     for tensors, clients in shared.values():
-        order = tuple(tensor[:3] for tensor in tensors)
+        own = tuple(tensor[:3] for tensor in tensors)
+        if len(shared) == 1:
+            return TensorLayout.of(own)
+        order = comparable(own)
         kinds = frozenset(order)
         votes.setdefault(kinds, Counter())[order] += len(clients)
+        variants.setdefault(kinds, Counter())[own] += len(clients)
         keys.setdefault(kinds, []).extend(clients)
     # The dicts are ordered by first object key, and max() and sorted() keep the first in a tie.
     largest = max(votes, key=lambda kinds: len(keys[kinds]))
     orders = votes[largest]
-    order = max(orders, key=orders.__getitem__)
+    chosen = _with_dtypes(max(orders, key=orders.__getitem__), variants[largest])
     if 2 * len(keys[largest]) > len(headers):
-        return TensorLayout.of(order)
-    groups = []
+        return TensorLayout.of(chosen)
+    groups, exact = [], quantized(chosen)
     for kinds in sorted(votes, key=lambda kinds: -len(keys[kinds])):
-        differs = "" if kinds is largest else difference(next(iter(votes[kinds])), order) or ""
-        groups.append(Group(tuple(sorted(keys[kinds])), differs))
+        differs = (
+            None if kinds is largest else difference(next(iter(variants[kinds])), chosen, exact)
+        )
+        groups.append(Group(tuple(sorted(keys[kinds])), differs or ""))
     return Disagreement(tuple(groups))
+
+
+def comparable(tensors: Iterable[TensorKind]) -> Order:
+    """Replace the dtypes that mix with one placeholder. Those of a quantized model do not mix."""
+    kinds = tuple(tensors)
+    exact = quantized(kinds)
+    return tuple(
+        (name, _ANY_FLOAT if dtype in FLOATS and name not in exact else dtype, shape)
+        for name, dtype, shape in kinds
+    )
+
+
+def _with_dtypes(order: Order, variants: Counter[Order]) -> Order:
+    """Give each placeholder the dtype of more than half of the updates, or else the widest."""
+    votes: Counter[tuple[str, str]] = Counter()
+    for tensors, updates in variants.items():
+        for name, dtype, _ in tensors:
+            votes[name, dtype] += updates
+    total = variants.total()
+
+    def elected(name: str) -> str:
+        used = [dtype for dtype in reversed(FLOATS) if votes[name, dtype]]
+        return next((dtype for dtype in used if 2 * votes[name, dtype] > total), used[0])
+
+    return tuple(
+        (name, elected(name) if dtype == _ANY_FLOAT else dtype, shape)
+        for name, dtype, shape in order
+    )
 
 
 def _list_keys(keys: Sequence[str]) -> str:

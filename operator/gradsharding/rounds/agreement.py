@@ -12,7 +12,7 @@ from gradsharding.formats import shown
 from gradsharding.formats.content import floating_only, wrong_content
 from gradsharding.formats.model_config import encoded
 from gradsharding.formats.tensor_roles import quantized
-from gradsharding.planning.vote import ConfigTie
+from gradsharding.planning.vote import ConfigTie, comparable
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collected import Rejection, Update
 from gradsharding_reducer.task import DELTAS, WEIGHTS
@@ -26,6 +26,11 @@ if TYPE_CHECKING:
 _MAX_BALLOTS = 8
 """Bounds the cost of a config vote. Fields that are still disputed afterwards count as ties."""
 
+UNMARKED = (
+    "it is not marked as Deltas, which a compressed round requires: save it with as_delta, or send "
+    "it with join or Federation"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ContentRules:
@@ -34,13 +39,18 @@ class ContentRules:
     content: str = WEIGHTS
     has_base: bool = False
     has_model: bool = False
+    requires_mark: bool = False
+    """Set with ``output.patch``, where a client that missed the setting would send weights."""
 
     @staticmethod
     def of(spec: RoundSpec) -> ContentRules:
         """Return the rules of a round."""
         updates = spec.updates
         return ContentRules(
-            updates.content, spec.aggregation.base is not None, updates.model is not None
+            updates.content,
+            spec.aggregation.base is not None,
+            updates.model is not None,
+            spec.output.patch is not None,
         )
 
     @property
@@ -56,11 +66,13 @@ def reject_other_content(updates: Sequence[Update], rules: ContentRules) -> list
     cause = ""
     if rules.is_open:
         cause = f"{votes[expected]} of {votes.total()} marked updates hold {expected}"
-    return [
-        Rejection(update.key, update.etag, reason)
-        for update in updates
-        if (reason := wrong_content(update.content, expected, cause))
-    ]
+    rejections = []
+    for update in updates:
+        if update.content is None and rules.requires_mark:
+            rejections.append(Rejection(update.key, update.etag, UNMARKED))
+        elif reason := wrong_content(update.content, expected, cause):
+            rejections.append(Rejection(update.key, update.etag, reason))
+    return rejections
 
 
 def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], dict[str, str]]:
@@ -99,7 +111,7 @@ def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], 
 
 
 def _kinds(tensors: Sequence[TensorEntry]) -> frozenset[Any]:
-    return frozenset(tensor[:3] for tensor in tensors)
+    return frozenset(comparable(tensor[:3] for tensor in tensors))
 
 
 def content_warnings(

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.content import marked_content
+from gradsharding.formats.encoding import check_marked
 from gradsharding.formats.metrics import marked_metrics
 from gradsharding.formats.model_config import encoded, marked_meaning
 from gradsharding.formats.num_examples import read_num_examples
@@ -250,6 +251,7 @@ class Collector:
                 most=self._max_num_examples,
             )
             content = marked_content(header.metadata)
+            check_marked(header)
             meaning = marked_meaning(header.metadata)
             if candidate.configs:  # a loader would use these, whatever the header specifies
                 meaning = (meaning or {}) | self._reader.meaning(candidate)

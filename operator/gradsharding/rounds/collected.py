@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from gradsharding_reducer.task import Extent
+from gradsharding_reducer.task import Extent, Span
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,7 +22,7 @@ class Update:
     """One client's update with a valid header: a single object, or ``files`` and their index.
 
     A multi-file update has the key of its index. ``num_examples`` is None if it is missing or
-    invalid. ``header.metadata`` is filtered by ``passthrough``.
+    invalid. ``header`` is logical, and its metadata is filtered by ``passthrough``.
     """
 
     key: str
@@ -52,11 +52,16 @@ class Rejection:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """An update that matches the layout, with its weight and the extents of its canonical bytes."""
+    """An update that matches the layout, with its weight and the extents of its canonical bytes.
+
+    If it is not stored in the layout's dtypes, it has ``spans``, and the extents are in their stored
+    offsets. Updates with equal encodings share one tuple.
+    """
 
     update: Update
     weight: int
     extents: tuple[Extent, ...]
+    spans: tuple[Span, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from gradsharding.api.aggregation import EXPLICIT
 from gradsharding.errors import UpdateError
 from gradsharding.formats.names import has_library_name, name_of
-from gradsharding.planning.layout import TensorLayout, pieces, placed
+from gradsharding.planning.layout import TensorLayout, placed
+from gradsharding.planning.locating import Located, locate
 from gradsharding.planning.vote import Disagreement, canonical_layout
 from gradsharding.rounds.agreement import (
     ContentRules,
@@ -23,9 +24,8 @@ from gradsharding.rounds.collected import Accepted, Collected, Rejection, Update
 from gradsharding.rounds.folders import CHECKPOINT
 
 if TYPE_CHECKING:
-    from gradsharding.formats import TensorEntry
     from gradsharding.rounds.expected_model import ExpectedModel
-    from gradsharding_reducer.task import Extent
+    from gradsharding_reducer.task import Span
 
 NOT_NAMED = "it has no entry in spec.aggregation.weights"
 SAME_NAME = (
@@ -110,22 +110,20 @@ def match_updates(
         reasons = {key: layout.reason(group) for group in layout.groups for key in group.keys}
         without(Rejection(update.key, update.etag, reasons[update.key]) for update in updates)
         return Collected(len(checked), None, (), rejections(), layout)
-    # Updates that share one tensor tuple are compared once, however many there are.
-    distinct = {id(update.header.tensors): update.header.tensors for update in updates}
-    fits = {identity: _fit(layout, tensors) for identity, tensors in distinct.items()}
+    fits = _fits(layout, updates)
     updates = without(
         Rejection(update.key, update.etag, f"compared with the base, {fit}" if given else fit)
         for update in updates
-        if isinstance(fit := fits[id(update.header.tensors)], str)
+        if isinstance(fit := fits[update.key], str)
     )
     outvoted, tie = reject_other_configs(updates)
     updates = without(outvoted)
     if tie is not None and not updates:
         return Collected(len(checked), None, (), rejections(), tie)
     accepted = tuple(
-        Accepted(update, wanted.weight(update) or 1, placed(extents, update.header))
+        Accepted(update, wanted.weight(update) or 1, placed(fit.extents, update.header), fit.spans)
         for update in updates
-        if not isinstance(extents := fits[id(update.header.tensors)], str)
+        if not isinstance(fit := fits[update.key], str)
     )
     warnings = (*content_warnings(updates, content, dropped), *expected.warnings(layout, updates))
     return Collected(len(checked), layout, accepted, rejections(), warnings=warnings)
@@ -151,8 +149,22 @@ def _weighted(
     return [checked(found) for found in inspected]
 
 
-def _fit(layout: TensorLayout, tensors: tuple[TensorEntry, ...]) -> tuple[Extent, ...] | str:
-    try:
-        return pieces(layout, tensors)
-    except UpdateError as error:
-        return str(error)
+def _fits(layout: TensorLayout, updates: Sequence[Update]) -> dict[str, Located | str]:
+    """Locate the layout in each update, or describe the difference, by key.
+
+    Updates that share their tensors and encodings are compared once, however many there are.
+    """
+    tables: dict[tuple[Span, ...], tuple[Span, ...]] = {}
+    known: dict[tuple[int, int], Located | str] = {}
+    fits = {}
+    for update in updates:
+        header = update.header
+        identity = id(header.tensors), id(header.encodings or None)
+        if identity not in known:
+            try:
+                extents, spans = locate(layout, header)
+                known[identity] = Located(extents, tables.setdefault(spans, spans))
+            except UpdateError as error:
+                known[identity] = str(error)
+        fits[update.key] = known[identity]
+    return fits

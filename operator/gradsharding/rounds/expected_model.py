@@ -14,6 +14,7 @@ from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateEr
 from gradsharding.formats import format_of, npy, safetensors, shown
 from gradsharding.formats.content import is_marked_deltas
 from gradsharding.formats.differences import unrelated
+from gradsharding.formats.encoding import not_a_model
 from gradsharding.formats.model_config import CONFIG_FILES, difference
 from gradsharding.planning.participant import UpdateObject
 from gradsharding.planning.selection import Selection
@@ -77,6 +78,12 @@ class ExpectedModel:
 
     def warnings(self, layout: TensorLayout, updates: Sequence[Update]) -> Iterator[ModelWarning]:
         """Yield a warning if the accepted updates differ from the model, or from the config."""
+        if updates and self._header is not None and (why := not_a_model(self._header)):
+            yield ModelWarning(
+                WarningCode.MODEL_MISMATCH,
+                f"the updates are not compared with spec.updates.model {shown(self._key or '')}, "
+                f"because {why}",
+            )
         if updates and (changes := self._changes(layout)):
             yield ModelWarning(
                 WarningCode.MODEL_MISMATCH,
@@ -112,7 +119,9 @@ class ExpectedModel:
     @cached_property
     def _shapes(self) -> dict[str, tuple[int, ...]]:
         """The model's shapes by tensor name. Empty if it is unknown."""
-        return {} if self._header is None else {one.name: one.shape for one in self._header.tensors}
+        if self._header is None or not_a_model(self._header):
+            return {}
+        return {one.name: one.shape for one in self._header.tensors}
 
     @cached_property
     def _header(self) -> UpdateHeader | None:

@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, NamedTuple
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FORMATS, Format, TensorEntry, UpdateHeader
 from gradsharding.formats.checkpoint import INTERPRETED
+from gradsharding.formats.encoding import as_update
 from gradsharding.planning.layout import passthrough
 
 IN_PLACE_BYTES = 64 * 1024
@@ -39,6 +40,7 @@ class _Response(NamedTuple):
     data_start: int = 0
     tensors: Sequence[Sequence[Any]] = ()
     metadata: Sequence[tuple[str, str]] = ()
+    encodings: Sequence[tuple[str, str]] = ()
 
 
 class _Process:
@@ -100,13 +102,13 @@ def end() -> None:
 
 
 def parse_in_subprocess(reader: Format, header: bytes, object_size: int) -> UpdateHeader:
-    """Parse a header like ``reader.parse``. Raises UpdateError.
+    """Parse an update's header with ``reader.parse`` and ``as_update``. Raises UpdateError.
 
     Long headers lose the metadata that no round would pass on.
     """
     format_ = next((name for name, known in _READERS.items() if known is reader), None)
     if len(header) <= IN_PLACE_BYTES or format_ is None:
-        return reader.parse(header, object_size)
+        return as_update(reader.parse(header, object_size))
     response = _process.send((format_, header, object_size))
     if response.error:
         raise UpdateError(response.error)
@@ -114,17 +116,20 @@ def parse_in_subprocess(reader: Format, header: bytes, object_size: int) -> Upda
         TensorEntry(name, dtype, tuple(shape), start, end)
         for name, dtype, shape, start, end in response.tensors
     )
-    return UpdateHeader(response.data_start, tensors, dict(response.metadata))
+    return UpdateHeader(
+        response.data_start, tensors, dict(response.metadata), (), dict(response.encodings)
+    )
 
 
 def _parse(name: str, header: bytes, object_size: int) -> _Response:
     try:
-        parsed = _READERS[name].parse(header, object_size)
+        parsed = as_update(_READERS[name].parse(header, object_size))
     except UpdateError as error:
         return _Response(str(error))
     interpreted = {key: parsed.metadata[key] for key in INTERPRETED if key in parsed.metadata}
     kept = {**passthrough(parsed.metadata), **interpreted}
-    return _Response("", parsed.data_start, parsed.tensors, tuple(kept.items()))
+    encodings = tuple(parsed.encodings.items())
+    return _Response("", parsed.data_start, parsed.tensors, tuple(kept.items()), encodings)
 
 
 def serve(requests: BinaryIO, responses: BinaryIO, idle_seconds: float = IDLE_SECONDS) -> None:

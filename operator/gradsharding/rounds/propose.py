@@ -63,6 +63,7 @@ def propose(
                 a.weight,
                 a.extents,
                 files=a.update.files,
+                spans=a.spans,
                 metrics=a.update.metrics if spec.publishes_metrics else (),
             )
             for a in chosen

@@ -534,7 +534,7 @@ def test_equal_tensors_are_kept_once(bucket):
     assert len(collector._headers._shared) == 2
     bucket.delete([f"u/{i}.safetensors" for i in range(1, 5)])
     assert len(collector.collect().accepted) == 1
-    assert [tensors[0].name for tensors in collector._headers._shared] == ["x"]
+    assert [one.tensors[0].name for one in collector._headers._shared] == ["x"]
 
 
 def test_metadata_of_accepted_updates_merges(bucket):
