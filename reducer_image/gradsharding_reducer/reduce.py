@@ -17,10 +17,12 @@ from gradsharding_reducer.cancellation import Cancellation
 from gradsharding_reducer.failures import Refused
 from gradsharding_reducer.feeding import Feeder
 from gradsharding_reducer.findings import Findings
+from gradsharding_reducer.patching import PatchWriter
 from gradsharding_reducer.ranges import Ring
 from gradsharding_reducer.s3_client import Channel, RetryPolicy
 from gradsharding_reducer.sources import Sources
 from gradsharding_reducer.task import (
+    BLOCK,
     DELTAS,
     MAX_GAP,
     STATE,
@@ -37,12 +39,13 @@ from gradsharding_reducer.tiles import MEASURED_ELEMENTS
 from gradsharding_reducer.upload import Uploader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from gradsharding_reducer.allowed_origins import AllowedOrigins
     from gradsharding_reducer.blocks import Block
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.methods.base import MeasuringFold, ServerFold
+    from gradsharding_reducer.patching import PatchingFold
 
 _NO_OUTPUT = np.empty(0, np.uint8)
 """The output buffer of a block that produces no output."""
@@ -124,6 +127,8 @@ class _Invocation:
         self._outputs = [] if task.measure else [TaskOutput(task.header, task.parts)]
         if task.server is not None:
             self._outputs += task.server.outputs
+            self._outputs += [task.server.patch.output] if task.server.patch else []
+        self._patch: PatchWriter | None = None
         self._index = StateIndex(task.runs)
         self._reads_state = any(source.role == STATE for source in task.read)
         self._parts: list[PartResult] = []
@@ -167,7 +172,7 @@ class _Invocation:
         task, sources = self._task, self._task.read
         range_bytes = task.tuning.range_bytes
         max_elements = self._method.most_elements(range_bytes)
-        tile = MEASURED_ELEMENTS if task.measure else 1
+        tile = MEASURED_ELEMENTS if task.measure else BLOCK if self._method.patches else 1
         plan = [
             [
                 block
@@ -198,6 +203,8 @@ class _Invocation:
         self._fold = self._method.fold(
             weights, task.method.parameters, self._buffers.fold, self._findings
         )
+        if task.server is not None and task.server.patch is not None:
+            self._patch = PatchWriter(task.server.patch, cast("PatchingFold", self._fold))
         if task.treatments:
             self._fold = BypassFold(task, self._fold, self._buffers.fold, self._findings)
         fills = self._sources.fills(all_blocks, vectors)
@@ -257,14 +264,8 @@ class _Invocation:
                 held = feeder.add_sources(block, end - start)
             if self._settle() and not self._in_time(part.end - block.end, size):
                 return False
-            model, *vectors = self._output_slices(number, block, bodies)
             with self._stage("fold"):
-                if block.is_copied:
-                    model[:] = np.frombuffer(held[0], np.uint8, len(model))
-                else:
-                    if self._task.server is not None and not self._task.measure:
-                        self._pass_base_and_state(block, held, model, vectors)
-                    self._fold.finish(model)
+                self._finish(block, held, *self._output_slices(number, block, bodies))
             for slot in held:
                 ring.release(slot)
         self._settle()  # in case the part has no blocks
@@ -284,6 +285,20 @@ class _Invocation:
             )
         return True
 
+    def _finish(self, block: Block, held: list[memoryview], model: Bytes, *others: Bytes) -> None:
+        """Write a block's bytes of the model and of the other outputs."""
+        if block.is_copied:
+            model[:] = np.frombuffer(held[0], np.uint8, len(model))
+            return
+        step = self._task.server
+        if step is not None and not self._task.measure:
+            self._pass_base_and_state(block, held, model, others[: len(step.outputs)])
+        if self._patch is not None:
+            self._patch.prepare(block, others[-1])
+        self._fold.finish(model)
+        if self._patch is not None:
+            self._patch.copy(block, model, others[-1])
+
     def _state_range(self, block: Block) -> tuple[int, int]:
         """Return the byte range of a state vector that corresponds to a block."""
         assert self._task.server is not None
@@ -299,8 +314,10 @@ class _Invocation:
         if not bodies:
             return [_NO_OUTPUT]
         spans = [(block.start, block.end)]
-        if len(bodies) > 1:
-            spans += [self._state_range(block)] * (len(bodies) - 1)
+        if self._method.vectors:
+            spans += [self._state_range(block)] * len(self._method.vectors)
+        if self._patch is not None:
+            spans.append(self._patch.stored_range(block))
         places = []
         for output, body, (start, end) in zip(self._outputs, bodies, spans, strict=True):
             at = output.header_bytes(number) + start - output.parts[number].start
@@ -308,7 +325,7 @@ class _Invocation:
         return places
 
     def _pass_base_and_state(
-        self, block: Block, held: list[memoryview], model: Bytes, results: list[Bytes]
+        self, block: Block, held: list[memoryview], model: Bytes, results: Sequence[Bytes]
     ) -> None:
         """Pass the block's base and previous state to the fold, and copy its gaps to ``model``."""
         step = self._task.server

@@ -36,3 +36,15 @@ NOISE_ELEMENTS = 32 * 1024
 
 NOISE_BYTES = 3 << 20
 """The peak memory for generating a block's noise."""
+
+QUANTIZING_ROWS = 4
+"""The float64 rows of a step's tile that account for the allocations of numpy's quantizer."""
+
+
+def step_bytes(vectors: int, patches: bool = False, gathers: bool = False) -> int:
+    """Return the memory of a step whose optimizer has this many state vectors.
+
+    It has a row each for the base, for intermediate values and for every vector. A patch adds the
+    residual and the quantizer's rows, and a gathering method adds a row for its aggregate.
+    """
+    return (2 + vectors + patches * (1 + QUANTIZING_ROWS) + gathers) * 8 * STEP_ELEMENTS

@@ -25,6 +25,9 @@ Value = int | float | str | bool
 STATE_DTYPE = "F32"
 """The dtype of optimizer state, regardless of the model's dtypes."""
 
+RESIDUAL = "residual"
+"""The name of the state vector that holds the part of a step that a patch could not represent."""
+
 MAX_GROUP = 8
 """The most updates per pass of a ``GroupFold``. Larger groups are hardly faster."""
 
@@ -226,6 +229,10 @@ class AggregationMethod(ABC):
     """The supported element types, or None for all."""
     needs_base: ClassVar[bool] = False
     """Whether the method needs the previous model. Its fold must then be a ``ServerFold``."""
+    takes_base: ClassVar[bool] = False
+    """Whether its result can be added to a base. It must then implement ``stepped_fold``."""
+    patches: ClassVar[bool] = False
+    """Whether it writes a patch as its last output. Only the result of ``work_of`` can."""
     steps: ClassVar[bool] = False
     """Whether it is a server optimizer. It must then implement ``unstepped_fold``."""
     takes_clipping: ClassVar[bool] = False
@@ -341,6 +348,22 @@ class AggregationMethod(ABC):
         """
         raise NotImplementedError
 
+    def stepped_fold(
+        self,
+        weights: Sequence[int],
+        factors: Sequence[float] | None,
+        parameters: Mapping[str, Value],
+        memory: FoldMemory,
+        findings: Findings,
+        patches: bool,
+    ) -> ServerFold:
+        """Create the fold that adds its result to the base. Called only if ``takes_base`` is set.
+
+        The arguments are those of ``clipped_fold``, with None for no clipping. The scratch memory
+        includes ``tiles.step_bytes``. With ``patches``, the fold must be a ``PatchingFold``.
+        """
+        raise NotImplementedError
+
     def unstepped_fold(
         self,
         weights: Sequence[int],
@@ -414,8 +437,8 @@ class AggregationMethod(ABC):
 
     @property
     def outputs(self) -> int:
-        """The number of outputs: the model and each state vector."""
-        return 1 + len(self.vectors)
+        """The number of outputs: the model, each state vector and any patch."""
+        return 1 + len(self.vectors) + self.patches
 
     def ranges(self, sources: int) -> int:
         """Return the number of ranges held at once for a block, excluding prefetched ones."""

@@ -70,6 +70,7 @@ class Clipped(AggregationMethod):
         self.takes_weights: bool = method.takes_weights  # type: ignore[misc]
         self.vectors: tuple[str, ...] = method.vectors  # type: ignore[misc]
         self.steps: bool = method.steps  # type: ignore[misc]
+        self.patches: bool = method.patches  # type: ignore[misc]
         self.needs_base: bool = from_base  # type: ignore[misc]
 
     def memory(self, sources: int) -> Memory:

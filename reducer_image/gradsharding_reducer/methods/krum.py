@@ -11,21 +11,18 @@ import math
 from abc import abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
-from gradsharding_reducer.methods.base import AggregationMethod, Floor, Memory, Parameter, Shape
+from gradsharding_reducer.methods.base import AggregationMethod, Floor, Memory, Parameter
 from gradsharding_reducer.methods.mean import WeightedMean
 from gradsharding_reducer.methods.measurements import pairs
-from gradsharding_reducer.tiles import (
-    ROW_ELEMENTS,
-    ROWS_BYTES,
-    SCRATCH_BYTES,
-    WINDOW_BYTES,
-)
+from gradsharding_reducer.methods.sorting import SortingMethod
+from gradsharding_reducer.tiles import WINDOW_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.methods.base import Fold, FoldMemory, Value
+    from gradsharding_reducer.methods.base import FoldMemory, Value
+    from gradsharding_reducer.methods.folds.gather import GatherFold
 
 MAX_UPDATES = 256
 """The update limit of methods that compare all pairs, whose work grows quadratically."""
@@ -113,20 +110,17 @@ class Krum(MultiKrum):
         return 1
 
 
-class Bulyan(_ByScore):
+class Bulyan(_ByScore, SortingMethod):
     """An unweighted mean around the median of the ``n - 2 * byzantine`` lowest-scoring updates.
 
     For each element, the ``2 * byzantine`` values farthest from the median are dropped.
     """
 
     name = "Bulyan"
-    shape = Shape.GATHER
-    takes_weights = False
     parameters = (BYZANTINE,)
 
     def memory(self, sources: int) -> Memory:
-        rows = SCRATCH_BYTES + ROWS_BYTES + 2 * 8 * ROW_ELEMENTS
-        return Memory(accumulator=0, scratch=rows + WINDOW_BYTES)
+        return Memory(accumulator=0, scratch=super().memory(sources).scratch + WINDOW_BYTES)
 
     def fold(
         self,
@@ -134,7 +128,7 @@ class Bulyan(_ByScore):
         parameters: Mapping[str, Value],
         memory: FoldMemory,
         findings: Findings,
-    ) -> Fold:
+    ) -> GatherFold:
         from gradsharding_reducer.methods.folds.around_median import AroundMedianFold  # loads numpy
 
         left_out = 2 * int(parameters["byzantine"])

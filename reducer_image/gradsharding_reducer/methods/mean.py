@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.methods.base import Fold, FoldMemory, Value
+    from gradsharding_reducer.methods.base import Fold, FoldMemory, ServerFold, Value
 
 
 class WeightedMean(AggregationMethod):
@@ -20,6 +20,7 @@ class WeightedMean(AggregationMethod):
     shape = Shape.STREAMING
     takes_weights = True
     takes_clipping = True
+    takes_base = True
 
     def memory(self, sources: int) -> Memory:
         return Memory(accumulator=8, scratch=SCRATCH_BYTES)
@@ -46,6 +47,19 @@ class WeightedMean(AggregationMethod):
         from gradsharding_reducer.methods.folds.clipped_mean import ClippedMeanFold  # loads numpy
 
         return ClippedMeanFold(weights, factors, memory, findings)
+
+    def stepped_fold(
+        self,
+        weights: Sequence[int],
+        factors: Sequence[float] | None,
+        parameters: Mapping[str, Value],
+        memory: FoldMemory,
+        findings: Findings,
+        patches: bool,
+    ) -> ServerFold:
+        from gradsharding_reducer.methods.folds.server_step import ServerStepFold  # loads numpy
+
+        return ServerStepFold(weights, None, memory, findings, factors=factors, patches=patches)
 
 
 class FedAvg(WeightedMean):

@@ -7,25 +7,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gradsharding_reducer.methods.base import AggregationMethod, Memory, Shape
-from gradsharding_reducer.tiles import ROW_ELEMENTS, ROWS_BYTES, SCRATCH_BYTES
+from gradsharding_reducer.methods.sorting import SortingMethod
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.methods.base import Fold, FoldMemory, Value
+    from gradsharding_reducer.methods.base import FoldMemory, Value
+    from gradsharding_reducer.methods.folds.gather import GatherFold
 
 
-class FedMedian(AggregationMethod):
+class FedMedian(SortingMethod):
     """The unweighted median. For an even count, it is the mean of the two middle values."""
 
     name = "FedMedian"
-    shape = Shape.GATHER
-    takes_weights = False
-
-    def memory(self, sources: int) -> Memory:
-        return Memory(accumulator=0, scratch=SCRATCH_BYTES + ROWS_BYTES + 2 * 8 * ROW_ELEMENTS)
 
     def fold(
         self,
@@ -33,7 +28,7 @@ class FedMedian(AggregationMethod):
         parameters: Mapping[str, Value],
         memory: FoldMemory,
         findings: Findings,
-    ) -> Fold:
+    ) -> GatherFold:
         from gradsharding_reducer.methods.folds.median import MedianFold  # loads numpy
 
         return MedianFold(len(weights), memory, findings)

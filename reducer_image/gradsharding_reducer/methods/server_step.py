@@ -12,14 +12,14 @@ from abc import abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
 from gradsharding_reducer.methods.base import AggregationMethod, Memory, Parameter, Shape
-from gradsharding_reducer.tiles import SCRATCH_BYTES, STEP_ELEMENTS
+from gradsharding_reducer.tiles import SCRATCH_BYTES, step_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import Fold, FoldMemory, ServerFold, Value
-    from gradsharding_reducer.methods.folds.server_step import Optimizer
+    from gradsharding_reducer.methods.folds.optimizers import Optimizer
 
 
 def _is_positive(value: Value) -> bool:
@@ -51,13 +51,13 @@ class _ServerMethod(AggregationMethod):
     shape = Shape.STREAMING
     takes_weights = True
     takes_clipping = True
+    takes_base = True
     needs_base = True
     steps = True
     vectors: ClassVar[tuple[str, ...]] = ("momentum", "variance")
 
     def memory(self, sources: int) -> Memory:
-        rows = 2 + len(self.vectors)
-        return Memory(accumulator=8, scratch=SCRATCH_BYTES + rows * 8 * STEP_ELEMENTS)
+        return Memory(accumulator=8, scratch=SCRATCH_BYTES + step_bytes(len(self.vectors)))
 
     def fold(
         self,
@@ -66,10 +66,7 @@ class _ServerMethod(AggregationMethod):
         memory: FoldMemory,
         findings: Findings,
     ) -> Fold:
-        from gradsharding_reducer.methods.folds.server_step import ServerStepFold  # loads numpy
-
-        optimizer = self._optimizer(parameters)
-        return ServerStepFold(weights, optimizer, len(self.vectors), memory, findings)
+        return self.stepped_fold(weights, None, parameters, memory, findings, False)
 
     def clipped_fold(
         self,
@@ -79,11 +76,22 @@ class _ServerMethod(AggregationMethod):
         memory: FoldMemory,
         findings: Findings,
     ) -> Fold:
+        return self.stepped_fold(weights, factors, parameters, memory, findings, False)
+
+    def stepped_fold(
+        self,
+        weights: Sequence[int],
+        factors: Sequence[float] | None,
+        parameters: Mapping[str, Value],
+        memory: FoldMemory,
+        findings: Findings,
+        patches: bool,
+    ) -> ServerFold:
         from gradsharding_reducer.methods.folds.server_step import ServerStepFold  # loads numpy
 
         optimizer = self._optimizer(parameters)
         return ServerStepFold(
-            weights, optimizer, len(self.vectors), memory, findings, factors=factors
+            weights, optimizer, memory, findings, factors=factors, patches=patches
         )
 
     def unstepped_fold(
@@ -95,10 +103,10 @@ class _ServerMethod(AggregationMethod):
         findings: Findings,
     ) -> ServerFold:
         from gradsharding_reducer.methods.folds.clipped_mean import ClippedMeanFold  # loads numpy
-        from gradsharding_reducer.methods.folds.server_step import Identity, ServerStepFold
+        from gradsharding_reducer.methods.folds.server_step import ServerStepFold
 
         if deltas:
-            return ServerStepFold(weights, Identity(), 0, memory, findings, factors=factors)
+            return ServerStepFold(weights, None, memory, findings, factors=factors)
         # The base plus its difference from the mean would not have the mean's bits.
         return ClippedMeanFold(weights, factors, memory, findings)
 
@@ -119,7 +127,7 @@ class FedAvgM(_ServerMethod):
     )
 
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer:
-        from gradsharding_reducer.methods.folds.server_step import Momentum
+        from gradsharding_reducer.methods.folds.optimizers import Momentum
 
         return Momentum(
             float(parameters["serverLearningRate"]),
@@ -139,7 +147,7 @@ class FedAdagrad(_ServerMethod):
     )
 
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer:
-        from gradsharding_reducer.methods.folds.server_step import Adagrad
+        from gradsharding_reducer.methods.folds.optimizers import Adagrad
 
         return Adagrad(*_adaptive({**parameters, "beta2": 0.0}))
 
@@ -156,7 +164,7 @@ class FedAdam(_ServerMethod):
     )
 
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer:
-        from gradsharding_reducer.methods.folds.server_step import Adam
+        from gradsharding_reducer.methods.folds.optimizers import Adam
 
         return Adam(*_adaptive(parameters))
 
@@ -173,7 +181,7 @@ class FedYogi(_ServerMethod):
     )
 
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer:
-        from gradsharding_reducer.methods.folds.server_step import Yogi
+        from gradsharding_reducer.methods.folds.optimizers import Yogi
 
         return Yogi(*_adaptive(parameters))
 

@@ -7,19 +7,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gradsharding_reducer.methods.base import (
-    AggregationMethod,
-    Memory,
-    Parameter,
-    Shape,
-)
-from gradsharding_reducer.tiles import ROW_ELEMENTS, ROWS_BYTES, SCRATCH_BYTES
+from gradsharding_reducer.methods.base import Parameter
+from gradsharding_reducer.methods.sorting import SortingMethod
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.methods.base import Fold, FoldMemory, Value
+    from gradsharding_reducer.methods.base import FoldMemory, Value
+    from gradsharding_reducer.methods.folds.gather import GatherFold
 
 
 def trimmed(beta: Value, sources: int) -> int:
@@ -36,19 +32,14 @@ def _is_share(value: Value) -> bool:
     return not isinstance(value, str) and 0 <= value < 0.5
 
 
-class FedTrimmedAvg(AggregationMethod):
+class FedTrimmedAvg(SortingMethod):
     """The unweighted mean after dropping ``floor(beta * n)`` of n values from each end."""
 
     name = "FedTrimmedAvg"
-    shape = Shape.GATHER
-    takes_weights = False
     parameters = (
         # The default matches flwr.server.strategy.FedTrimmedAvg.
         Parameter("beta", _is_share, "a number from 0 to below 0.5", default=0.2),
     )
-
-    def memory(self, sources: int) -> Memory:
-        return Memory(accumulator=0, scratch=SCRATCH_BYTES + ROWS_BYTES + 2 * 8 * ROW_ELEMENTS)
 
     def fold(
         self,
@@ -56,7 +47,7 @@ class FedTrimmedAvg(AggregationMethod):
         parameters: Mapping[str, Value],
         memory: FoldMemory,
         findings: Findings,
-    ) -> Fold:
+    ) -> GatherFold:
         from gradsharding_reducer.methods.folds.trimmed_mean import TrimmedMeanFold  # loads numpy
 
         cut = trimmed(parameters["beta"], len(weights))

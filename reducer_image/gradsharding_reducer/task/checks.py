@@ -20,6 +20,7 @@ from gradsharding_reducer.task.fields import (
     Treatment,
     Tuning,
 )
+from gradsharding_reducer.task.patch_checks import check_patch
 from gradsharding_reducer.task.state_index import StateIndex, has_state
 from gradsharding_reducer.task.stretches import stretches
 from gradsharding_reducer.tiles import MEASURED_BYTES, MEASURED_ELEMENTS
@@ -97,9 +98,9 @@ def check_measure(measure: str, tuning: Tuning, reader: Reader) -> None:
 
 
 def check_server(task: Task, reader: Reader) -> None:
-    """Check that the method has its base, and that state parts are aligned with the model's.
+    """Check that the method has its base, and that all outputs' parts are aligned with the model's.
 
-    The model's parts and runs must already be validated. Raises ContractError.
+    The model's parts, runs and treatments must already be validated. Raises ContractError.
     """
     method, step, runs, parts = task.method, task.server, task.runs, task.parts
     wanted = task.work
@@ -111,6 +112,8 @@ def check_server(task: Task, reader: Reader) -> None:
     if step is None:
         return
     _check_extents("server.base", step.base.extents, parts[0].start, parts[-1].end, reader)
+    if step.patch is not None and not wanted.patches:
+        raise reader.fail(".server.patch requires Deltas and a pass that aggregates")
     if len(step.outputs) != len(wanted.vectors):
         raise reader.fail(f".server.outputs: {method.name} requires {len(wanted.vectors)}")
     if step.vectors and len(step.vectors) != len(wanted.vectors):
@@ -121,6 +124,11 @@ def check_server(task: Task, reader: Reader) -> None:
     for i, vector in enumerate(step.vectors):
         own = step.outputs[i].parts
         _check_extents(f"server.vectors[{i}]", vector.extents, own[0].start, own[-1].end, reader)
+    if step.patch is not None:
+        _check_output(
+            "server.patch.output", len(step.outputs) + 1, step.patch.output, parts, reader
+        )
+        check_patch(step.patch, runs, task.treatments, parts, reader)
 
 
 def check_treatments(task: Task, reader: Reader) -> None:
@@ -140,13 +148,19 @@ def check_treatments(task: Task, reader: Reader) -> None:
             )
 
 
+def _check_output(
+    where: str, number: int, output: TaskOutput, parts: Sequence[Part], reader: Reader
+) -> None:
+    if [part.number for part in output.parts] != [part.number for part in parts]:
+        raise reader.fail(f".{where}.parts do not match the model's part numbers")
+    _check_parts(f".{where}", output.parts, output.header, number, reader)
+
+
 def _check_state(
     number: int, output: TaskOutput, parts: Sequence[Part], index: StateIndex, reader: Reader
 ) -> None:
     where = f"server.outputs[{number - 1}]"
-    if [part.number for part in output.parts] != [part.number for part in parts]:
-        raise reader.fail(f".{where}.parts do not match the model's part numbers")
-    _check_parts(f".{where}", output.parts, output.header, number, reader)
+    _check_output(where, number, output, parts, reader)
     if output.parts[0].start != output.parts[0].start // 4 * 4:
         raise reader.fail(f".{where}.parts start inside an element")
     for own, models in zip(output.parts, parts, strict=True):

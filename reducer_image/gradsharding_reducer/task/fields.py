@@ -135,7 +135,7 @@ class Part:
     """One part of an output's multipart upload.
 
     Attributes:
-        output: 0 for the model, and from 1 for the state vectors.
+        output: 0 for the model, from 1 for the state vectors, and the next number for a patch.
         number: The S3 part number, from 1.
         start: The offset of the part's first byte in the output's data section.
         end: The offset after its last byte.

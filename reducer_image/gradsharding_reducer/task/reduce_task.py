@@ -9,13 +9,14 @@ from sys import intern
 from gradsharding_reducer.document import VERSION, Reader, canonical_json
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.methods.clipping import Clipped
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
+from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task.checks import check, check_measure, check_server, check_treatments
 from gradsharding_reducer.task.encodings import Span
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,
+    DELTAS,
     MAX_WEIGHT,
     ROLES,
     STATE,
@@ -84,12 +85,18 @@ class ReduceTask:
 
     @property
     def work(self) -> AggregationMethod:
-        """The measurement or method to apply to each block, including any clipping."""
+        """The measurement or method to apply to each block, including the round's options."""
         if self.measure is not None:
             return MEASUREMENTS[self.measure]
-        method = METHODS[self.method.name]
-        factors = [source.factor for source in self.sources if source.factor is not None]
-        return Clipped(method, factors, self.server is not None, self.noise) if factors else method
+        step = self.server
+        return work_of(
+            METHODS[self.method.name],
+            factors=[source.factor for source in self.sources if source.factor is not None],
+            noise=self.noise,
+            has_base=step is not None,
+            deltas=step is not None and step.content == DELTAS,
+            patches=step is not None and step.patch is not None,
+        )
 
     @property
     def order(self) -> tuple[int, ...]:
@@ -191,8 +198,8 @@ def _task(reader: Reader) -> ReduceTask:
     if task.measure is not None:
         check_measure(task.measure, tuning, reader)
     check(task, reader)
-    check_server(task, reader)
     check_treatments(task, reader)
+    check_server(task, reader)
     return task
 
 

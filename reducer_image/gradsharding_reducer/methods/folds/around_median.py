@@ -16,7 +16,7 @@ import numpy as np
 
 from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
-from gradsharding_reducer.methods.folds.gather import GatherFold
+from gradsharding_reducer.methods.folds.gather import GatherFold, Target
 from gradsharding_reducer.tiles import ROW_ELEMENTS, WINDOW_BYTES
 
 if TYPE_CHECKING:
@@ -53,10 +53,8 @@ class AroundMedianFold(GatherFold):
     def _averaged(self) -> Window:
         return Window(self._sources - self._left_out, is_nearest=True)
 
-    def _combine(
-        self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int
-    ) -> None:
-        count, length = self._sources, len(out)
+    def _combine(self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int) -> None:
+        count, length = self._sources, len(out.values)
         used = self._window[: (count + _EXTRA_ROWS) * length]
         values = used.reshape(count + _EXTRA_ROWS, length)
         *in_order, median, total, low, first = values
@@ -86,4 +84,4 @@ class AroundMedianFold(GatherFold):
             np.add(total, np.where(inside, value, 0.0), out=total)
         np.divide(total, float(kept), out=total)
         self._report_overflow(kind, total, rows, offset)
-        kind.narrow(total, out, self._scratch)
+        out.kind.narrow(total, out.values, self._scratch)

@@ -11,7 +11,7 @@ other than 0 or 1. Booleans have no mean, and hence no median for an even count,
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,10 @@ from gradsharding_reducer.findings import FaultKind
 from gradsharding_reducer.kernels import sorted_mean
 from gradsharding_reducer.kernels.rows import Rows
 from gradsharding_reducer.methods.folds import selection
-from gradsharding_reducer.tiles import ROW_ELEMENTS, ROWS_BYTES, SCRATCH_BYTES
+from gradsharding_reducer.methods.folds.mean import Piece
+from gradsharding_reducer.methods.folds.step import Stepper
+from gradsharding_reducer.shared_infinity import Infinities
+from gradsharding_reducer.tiles import ROW_ELEMENTS, ROWS_BYTES, SCRATCH_BYTES, STEP_ELEMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,6 +35,18 @@ if TYPE_CHECKING:
     from gradsharding_reducer.elements import Bytes, Doubles
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import FoldMemory, Segment
+    from gradsharding_reducer.patching import Quantized
+
+
+class Target(NamedTuple):
+    """The destination of results: elements of the output, or F64 to leave them unrounded."""
+
+    kind: Elements
+    values: NDArray[Any]
+
+    def tile(self, start: int, length: int) -> Target:
+        """Return at most ``length`` elements from ``start`` on."""
+        return Target(self.kind, self.values[start : start + length])
 
 
 class TileValidator:
@@ -85,6 +100,8 @@ class GatherFold(ABC):
         self._segments: Sequence[Segment] = ()
         self._data: list[Bytes] = []
         self._library = kernels.library()
+        self._stepper: Stepper | None = None
+        self._aggregate: Doubles = np.empty(0)
 
     @property
     @abstractmethod
@@ -92,45 +109,90 @@ class GatherFold(ABC):
         """The sorted values whose mean ``_combine`` computes."""
 
     @abstractmethod
-    def _combine(
-        self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int
-    ) -> None:
+    def _combine(self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int) -> None:
         """Combine the tile at canonical byte ``offset``, given one row per source, into ``out``.
 
         ``_rows`` is memory for sorting, and ``_wide`` has two float64 rows.
         """
 
+    def add_step(self, memory: Bytes, patches: bool) -> None:
+        """Add the unrounded results of floats to the base. ``memory`` has ``tiles.step_bytes``."""
+        self._aggregate = memory[: 8 * STEP_ELEMENTS].view(np.float64)
+        self._stepper = Stepper(
+            None, memory[8 * STEP_ELEMENTS :], self._scratch, self._findings, patches=patches
+        )
+
     def begin(self, start: int, segments: Sequence[Segment]) -> None:
         self._start = start
         self._segments = segments
         self._data = []
+        if self._stepper is not None:
+            self._stepper.begin(segments)
 
     def add(self, source: int, data: Bytes) -> None:
         self._data.append(data)
 
+    def before(
+        self, deltas: bool, base: Bytes, vectors: Sequence[Bytes], results: Sequence[Bytes]
+    ) -> None:
+        assert self._stepper is not None
+        self._stepper.before(deltas, base, vectors, results)
+
+    def quantize_into(self, spans: Sequence[Quantized]) -> None:
+        assert self._stepper is not None
+        self._stepper.quantize_into(spans)
+
     def finish(self, out: Bytes) -> None:
         with np.errstate(all="ignore"):
-            for dtype, offset, _, count in self._segments:
+            for dtype, offset, element, count in self._segments:
                 kind = elements.of(dtype)
                 where = slice(offset, offset + count * kind.width)
                 results = out[where].view(kind.numpy)
                 rows = [data[where].view(kind.numpy) for data in self._data]
-                step = self._step(kind)
-                for start in self._tiles_for_numpy(kind, rows, results, step):
-                    tile = [row[start : start + step] for row in rows]
-                    at = self._start + offset + start * kind.width
-                    self._validator.validate(kind, tile, at)
-                    if kind.dtype.kind is Kind.BOOL:
-                        results[start : start + step] = tile[0]
-                    else:
-                        self._combine(kind, tile, results[start : start + step], at)
+                if self._stepper is not None and kind.dtype.is_float:
+                    piece = Piece(kind, where, element, self._start + offset)
+                    self._combine_and_step(self._stepper, piece, rows, results)
+                else:
+                    self._combine_tiles(kind, rows, Target(kind, results), self._start + offset)
         self._data = []
 
+    def _combine_and_step(
+        self, stepper: Stepper, piece: Piece, rows: list[NDArray[Any]], results: NDArray[Any]
+    ) -> None:
+        """Collect whole tiles of the step, since a sorted tile can be shorter than a patch's block."""
+        kind, wide = piece.kind, elements.of("F64")
+        for start in range(0, len(results), STEP_ELEMENTS):
+            here = slice(start, start + STEP_ELEMENTS)
+            out, offset = results[here], piece.offset + start * kind.width
+            aggregate = self._aggregate[: len(out)]
+            self._combine_tiles(kind, [row[here] for row in rows], Target(wide, aggregate), offset)
+            infinities = None
+            if wide.first_bad(aggregate, self._scratch) is not None:
+                infinities = Infinities(aggregate == np.inf, aggregate == -np.inf)
+                aggregate[~np.isfinite(aggregate)] = 0.0
+            stepper.step(piece, start, aggregate, out, infinities)
+            if infinities is not None:
+                infinities.put(out.view(kind.bits), kind.exponent)
+
+    def _combine_tiles(
+        self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int
+    ) -> None:
+        """Validate and combine the elements from canonical byte ``offset`` on."""
+        step = self._step(kind)
+        for start in self._tiles_for_numpy(kind, rows, out, step):
+            tile = [row[start : start + step] for row in rows]
+            at = offset + start * kind.width
+            self._validator.validate(kind, tile, at)
+            if kind.dtype.kind is Kind.BOOL:
+                out.values[start : start + step] = tile[0]
+            else:
+                self._combine(kind, tile, out.tile(start, step), at)
+
     def _tiles_for_numpy(
-        self, kind: Elements, rows: list[NDArray[Any]], results: NDArray[Any], step: int
+        self, kind: Elements, rows: list[NDArray[Any]], out: Target, step: int
     ) -> Iterator[int]:
         """Combine tiles with the kernel, and yield the first element of each that it declines."""
-        starts = range(0, len(results), step)
+        starts = range(0, len(out.values), step)
         fits = self._sources * sorted_mean.ROW_BYTES <= ROWS_BYTES
         if self._library is None or kind.dtype.name not in sorted_mean.DTYPES or not fits:
             yield from starts
@@ -140,10 +202,10 @@ class GatherFold(ABC):
         )
         native = Rows(kind.dtype.name, rows)
         for start in starts:
-            out = results[start : start + step]
-            means = self._wide[0, : len(out)]
+            results = out.values[start : start + step]
+            means = self._wide[0, : len(results)]
             if kernel.average(native, start, means):
-                kind.narrow(means, out, self._scratch)
+                out.kind.narrow(means, results, self._scratch)
             else:
                 yield start
 
@@ -152,11 +214,13 @@ class GatherFold(ABC):
     ) -> None:
         """Report a sum that overflowed float64, which only F64 inputs can cause.
 
-        An infinity in a source is not an overflow: it is either shared or a bad value.
+        An infinity in a source is not an overflow: it is either shared or a bad value. An overflow
+        becomes NaN, so that a step does not take it for a shared infinity.
         """
         if kind.width == 8 and kind.dtype.infinity is not None:
-            at = elements.first(np.isinf(result) & np.isfinite(rows[0]))
-            if at is not None:
+            overflows = np.isinf(result) & np.isfinite(rows[0])
+            if (at := elements.first(overflows)) is not None:
+                result[overflows] = np.nan
                 self._findings.add_fault(FaultKind.OVERFLOW, offset + at * kind.width)
 
     def _step(self, kind: Elements) -> int:

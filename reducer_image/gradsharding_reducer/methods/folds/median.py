@@ -14,7 +14,7 @@ import numpy as np
 
 from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
-from gradsharding_reducer.methods.folds.gather import GatherFold
+from gradsharding_reducer.methods.folds.gather import GatherFold, Target
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -29,15 +29,17 @@ class MedianFold(GatherFold):
     def _averaged(self) -> Window:
         return Window(len(selection.middle(self._sources)))
 
-    def _combine(
-        self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int
-    ) -> None:
+    def _combine(self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int) -> None:
         middle = selection.middle(self._sources)
         found = [bits.view(kind.numpy) for bits in selection.select(kind, rows, middle, self._rows)]
-        if len(found) == 1:
-            np.copyto(out, found[0])
+        if len(found) == 1 and out.kind is kind:
+            np.copyto(out.values, found[0])
             return
-        low, high = values = self._wide[:, : len(out)]
+        low, high = values = self._wide[:, : len(out.values)]
+        if len(found) == 1:
+            kind.widen(found[0], low, self._scratch)
+            out.kind.narrow(low, out.values, self._scratch)
+            return
         for value, wide in zip(found, values, strict=True):
             kind.widen(value, wide, self._scratch)
         mean = np.add(low, high, out=self._scratch.wide[: len(low)])
@@ -49,4 +51,4 @@ class MedianFold(GatherFold):
             np.multiply(values, 0.5, out=values)
             np.add(low, high, out=mean, where=beyond)
         np.copyto(low, mean)  # ``narrow`` works in the scratch memory
-        kind.narrow(low, out, self._scratch)
+        out.kind.narrow(low, out.values, self._scratch)

@@ -15,7 +15,7 @@ import numpy as np
 
 from gradsharding_reducer.kernels.sorted_mean import Window
 from gradsharding_reducer.methods.folds import selection
-from gradsharding_reducer.methods.folds.gather import GatherFold
+from gradsharding_reducer.methods.folds.gather import GatherFold, Target
 from gradsharding_reducer.tiles import ROW_ELEMENTS
 
 if TYPE_CHECKING:
@@ -44,10 +44,8 @@ class TrimmedMeanFold(GatherFold):
     def _averaged(self) -> Window:
         return Window(len(self._kept))
 
-    def _combine(
-        self, kind: Elements, rows: list[NDArray[Any]], out: NDArray[Any], offset: int
-    ) -> None:
-        total, wide = self._wide[:, : len(out)]
+    def _combine(self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int) -> None:
+        total, wide = self._wide[:, : len(out.values)]
         in_order = selection.select_in_turn(kind, rows, self._kept, self._rows)
         kind.widen(next(in_order).view(kind.numpy), total, self._scratch)
         for bits in in_order:
@@ -55,4 +53,4 @@ class TrimmedMeanFold(GatherFold):
             np.add(total, wide, out=total)
         np.divide(total, float(len(self._kept)), out=total)
         self._report_overflow(kind, total, rows, offset)
-        kind.narrow(total, out, self._scratch)
+        out.kind.narrow(total, out.values, self._scratch)

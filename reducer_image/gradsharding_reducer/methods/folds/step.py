@@ -1,0 +1,241 @@
+"""The step from the base to the new model, which defines model, state and patch bit for bit.
+
+Everything between the first widening and the last rounding is float64, one numpy operation at a
+time: the change (the aggregate minus the base, or the aggregate itself if the updates are
+differences), the new state vectors, the step, and the base plus the step. Without an optimizer the
+step is the change. Each output is rounded once, so the step uses the unrounded state vectors.
+
+With clipping, the change of whole models is ``mean - base + rest * base``, with ``mean`` and
+``rest`` as defined in ``clipped_mean.py``. An infinity that all updates share is preserved, and its
+change counts as zero. The same applies to an infinity in the base if the updates are differences.
+
+With a patch, ``t = step + residual``. The new model is ``fl(base + dequantize(quantize(t)))`` in
+a quantized span and ``fl(base + t)`` elsewhere, and the new residual is ``fl32(t - (new - base))``.
+At a preserved infinity, ``t`` and the residual are zero. A client can only add finite values to its
+base, so an infinite base always stays, and a shared infinity over a finite base is the fault
+``Diverged`` in a quantized span.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from gradsharding_reducer import elements
+from gradsharding_reducer.findings import FaultKind
+from gradsharding_reducer.methods.base import STATE_DTYPE
+from gradsharding_reducer.quantization import dequantize, quantize
+from gradsharding_reducer.tiles import STEP_ELEMENTS
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from numpy.typing import NDArray
+
+    from gradsharding_reducer.elements import Bytes, Doubles, Elements, Flags, Scratch
+    from gradsharding_reducer.findings import Findings
+    from gradsharding_reducer.methods.base import Segment
+    from gradsharding_reducer.methods.folds.mean import Piece
+    from gradsharding_reducer.methods.folds.optimizers import Optimizer
+    from gradsharding_reducer.patching import Quantized
+    from gradsharding_reducer.shared_infinity import Infinities
+
+_START = attrgetter("start")
+
+
+class _Tile(NamedTuple):
+    """Up to STEP_ELEMENTS floats: their canonical offset, state index, base and output."""
+
+    kind: Elements
+    offset: int
+    element: int
+    base: NDArray[Any]
+    out: NDArray[Any]
+
+    def state(self, vector: Bytes) -> NDArray[np.float32]:
+        """Return the tile's elements of a block's state vector."""
+        return vector[4 * self.element : 4 * (self.element + len(self.out))].view("<f4")
+
+
+class Stepper:
+    """Turns the unrounded aggregate of floats into the new model, the new state and the patch."""
+
+    def __init__(
+        self,
+        optimizer: Optimizer | None,
+        memory: Bytes,
+        scratch: Scratch,
+        findings: Findings,
+        *,
+        patches: bool = False,
+        rest: float = 0.0,
+    ) -> None:
+        """``memory`` has ``tiles.step_bytes``. ``rest`` is the base's share of a clipped mean."""
+        self._optimizer, self._patches, self._rest = optimizer, patches, rest
+        self._scratch, self._findings = scratch, findings
+        self._vectors = optimizer.vectors if optimizer else 0
+        rows = memory.view(np.float64).reshape(-1, STEP_ELEMENTS)
+        self._start, self._spare, *self._wide = rows[: 2 + self._vectors + patches]
+        self._state = elements.of(STATE_DTYPE)
+        self._deltas = False
+        self._base: Bytes = memory[:0]
+        self._old: Sequence[Bytes] = ()
+        self._new: Sequence[Bytes] = ()
+        self._spans: Sequence[Quantized] = ()
+        self._stateless_before: dict[int, int] = {}
+        """For each piece's first accumulator index, the number of stateless elements before it."""
+
+    def begin(self, segments: Sequence[Segment]) -> None:
+        """Start a block."""
+        self._stateless_before.clear()
+        stateless = 0
+        for dtype, _, element, count in segments:
+            self._stateless_before[element] = stateless
+            stateless += 0 if elements.of(dtype).dtype.is_float else count
+
+    def before(
+        self, deltas: bool, base: Bytes, vectors: Sequence[Bytes], results: Sequence[Bytes]
+    ) -> None:
+        """Implement ``ServerFold.before``."""
+        self._deltas, self._base, self._old, self._new = deltas, base, vectors, results
+
+    def quantize_into(self, spans: Sequence[Quantized]) -> None:
+        """Implement ``PatchingFold.quantize_into``."""
+        self._spans = spans
+
+    def step(
+        self,
+        piece: Piece,
+        start: int,
+        aggregate: Doubles,
+        out: NDArray[Any],
+        infinities: Infinities | None,
+    ) -> None:
+        """Write the new values of a piece's elements from ``start`` on to ``out``.
+
+        ``aggregate`` has zeros in place of the shared ``infinities``, and is overwritten. The caller
+        writes those infinities afterwards; the ones that must yield to the base are cleared. With a
+        patch, ``start`` must be a multiple of the quantization block.
+        """
+        kind = piece.kind
+        base = self._base[piece.where].view(kind.numpy)[start : start + len(out)]
+        element = piece.element + start - self._stateless_before[piece.element]
+        shared = infinities.plus | infinities.minus if infinities is not None else None
+        for at in range(0, len(out), STEP_ELEMENTS):
+            here = slice(at, at + STEP_ELEMENTS)
+            offset = piece.offset + (start + at) * kind.width
+            tile = _Tile(kind, offset, element + at, base[here], out[here])
+            kept = self._step(tile, aggregate[here], shared[here] if shared is not None else None)
+            if self._patches and kept is not None and infinities is not None:
+                infinities.plus[here][kept] = infinities.minus[here][kept] = False
+
+    def _step(self, tile: _Tile, change: Doubles, shared: Flags | None) -> Flags | None:
+        """Step one tile, and return where the base is infinite, if anywhere."""
+        kind, count = tile.kind, len(tile.out)
+        base = self._start[:count]
+        kind.widen(tile.base, base, self._scratch)
+        kept, frozen = None, shared
+        if kind.first_bad(tile.base, self._scratch) is not None:
+            self._check_base(tile, base, shared)
+            kept = np.isinf(base)
+            frozen = _either(frozen, ~np.isfinite(base))
+        frozen = _either(frozen, self._find_overflow(tile, change))
+        if not self._deltas:
+            np.subtract(change, base, out=change)
+            if self._rest:
+                np.add(change, np.multiply(base, self._rest, out=self._spare[:count]), out=change)
+        if frozen is not None:
+            change[frozen] = base[frozen] = 0.0
+        self._optimize(tile, change)
+        if self._patches:
+            if shared is not None and self._span(tile) is not None:
+                added = shared if kept is None else shared & ~kept
+                self._report(FaultKind.DIVERGED, tile, elements.first(added))
+            self._patch(tile, base, change, frozen)
+        else:
+            self._round(tile, kind, np.add(base, change, out=base), tile.out)
+        if kept is not None:
+            tile.out[kept] = tile.base[kept]
+        return kept
+
+    def _optimize(self, tile: _Tile, change: Doubles) -> None:
+        """Replace ``change`` with the optimizer's step, and write the optimizer's new state."""
+        if self._optimizer is None:
+            return
+        vectors = [self._previous(tile, number) for number in range(self._vectors)]
+        self._optimizer.step(change, vectors, self._spare[: len(change)])
+        for vector, new in zip(vectors, self._new[: self._vectors], strict=True):
+            self._round(tile, self._state, vector, tile.state(new))
+
+    def _patch(self, tile: _Tile, base: Doubles, step: Doubles, frozen: Flags | None) -> None:
+        """Write the model, the residual and any quantized blocks. Overwrites ``step``."""
+        wanted = np.add(step, self._previous(tile, self._vectors), out=step)
+        if frozen is not None:
+            wanted[frozen] = 0.0
+        sent = wanted
+        if (span := self._span(tile)) is not None:
+            encoding, blocks = span
+            blocks[:] = quantize(encoding, wanted)
+            sent = dequantize(encoding, blocks)[: len(wanted)]
+        new = np.add(base, sent, out=self._spare[: len(base)])
+        self._round(tile, tile.kind, new, tile.out)
+        tile.kind.widen(tile.out, new, self._scratch)
+        np.subtract(wanted, np.subtract(new, base, out=new), out=wanted)
+        self._round(tile, self._state, wanted, tile.state(self._new[-1]))
+
+    def _span(self, tile: _Tile) -> tuple[str, Bytes] | None:
+        """Return the tile's encoding and its blocks in the patch, or None if it is not quantized."""
+        index = bisect_right(self._spans, tile.offset, key=_START) - 1
+        if index < 0 or tile.offset >= self._spans[index].end:
+            return None
+        span = self._spans[index]
+        first = (tile.offset - span.start) // tile.kind.width
+        return span.encoding, span.blocks_of(first, len(tile.out))
+
+    def _round(self, tile: _Tile, kind: Elements, wide: Doubles, out: NDArray[Any]) -> None:
+        """Round the tile's model or state, and report a result that is not finite."""
+        kind.narrow(wide, out, self._scratch)
+        self._report(FaultKind.DIVERGED, tile, kind.first_bad(out, self._scratch))
+
+    def _find_overflow(self, tile: _Tile, aggregate: Doubles) -> Flags | None:
+        """Report and return where the aggregate itself overflowed. Only F64 inputs can."""
+        if tile.kind.width < 8:
+            return None
+        first = tile.kind.first_bad(aggregate, self._scratch)
+        self._report(FaultKind.OVERFLOW, tile, first)
+        return None if first is None else ~np.isfinite(aggregate)
+
+    def _check_base(self, tile: _Tile, base: Doubles, shared: Flags | None) -> None:
+        """Report a non-finite base value as a fault.
+
+        Exempt are elements where all updates share an infinity and, if the updates are
+        differences, infinities in the base, which are preserved.
+        """
+        faulty = np.isnan(base) if self._deltas else ~np.isfinite(base)
+        if shared is not None:
+            faulty &= ~shared
+        self._report(FaultKind.BASE_NOT_FINITE, tile, elements.first(faulty))
+
+    def _previous(self, tile: _Tile, number: int) -> Doubles:
+        """Widen a state vector of the previous round, or return zeros if there is none."""
+        vector: Doubles = self._wide[number][: len(tile.out)]
+        if not self._old:
+            vector.fill(0.0)
+            return vector
+        values = tile.state(self._old[number])
+        np.copyto(vector, values)
+        if (bad := self._state.first_bad(values, self._scratch)) is not None:
+            self._report(FaultKind.STATE_NOT_FINITE, tile, bad)
+            vector[~np.isfinite(vector)] = 0.0  # avoid a follow-on Diverged fault
+        return vector
+
+    def _report(self, kind: FaultKind, tile: _Tile, element: int | None) -> None:
+        if element is not None:
+            self._findings.add_fault(kind, tile.offset + element * tile.kind.width)
+
+
+def _either(a: Flags | None, b: Flags | None) -> Flags | None:
+    return b if a is None else a if b is None else a | b
