@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from operator import attrgetter
+from typing import NamedTuple
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.memory import Sizing
@@ -30,10 +31,13 @@ from gradsharding_reducer.task import (
     Header,
     Noise,
     Part,
+    Patch,
     ReduceTask,
     Run,
     ServerStep,
     Source,
+    Span,
+    StoredIndex,
     TaskOutput,
     Treatment,
     Tuning,
@@ -70,6 +74,7 @@ class TaskBuilder:
         runs = tuple(overlapping(plan.treated.runs, start, end))
         first = bisect_right(plan.treated.runs, start, key=_END)
         treatments = plan.treated.treatments[first : first + len(runs)]
+        encodings, places = _encodings(plan, start, end)
         task = ReduceTask(
             round=plan.round,
             revision=plan.revision,
@@ -81,10 +86,11 @@ class TaskBuilder:
                     UPDATE,
                     p.weight,
                     UpdateReader(self.updates, p.objects).sources(lifetime),
-                    clip(p.extents, start, end),
+                    clip(p.extents, place.start, place.end),
                     factor,
+                    place.encoding,
                 )
-                for p, factor in zip(plan.sources, factors, strict=True)
+                for p, factor, place in zip(plan.sources, factors, places, strict=True)
             ),
             runs=runs,
             parts=model.parts,
@@ -99,6 +105,7 @@ class TaskBuilder:
             noise=None if measuring else self._noise(plan),
             # Omitted if it changes nothing, since older reducers reject the field.
             treatments=treatments if treatments.strip(Treatment.COMBINED) else "",
+            encodings=encodings,
         )
         size = len(task.to_json())
         if size > MAX_TASK_BYTES:
@@ -125,11 +132,11 @@ class TaskBuilder:
     def _output(
         self, plan: Plan, output: int, parts: Sequence[PlannedPart], lifetime: timedelta
     ) -> TaskOutput:
-        """Presign parts of the model, a model file or a state vector. Each numbers them from 1."""
+        """Presign parts of the model, a model file or a companion. Each numbers them from 1."""
         key, upload, own, before = plan.output_key, plan.upload, output, 0
         if output:
-            vector = plan.vectors[output - 1]
-            key, upload = vector.key, vector.upload
+            companion = plan.companions[output - 1]
+            key, upload = companion.key, companion.upload
         elif plan.files:
             own, before = file_at(plan.files, parts[0].number), plan.parts_before(parts[0].number)
             key, upload = plan.files[own].key, plan.files[own].upload
@@ -153,7 +160,7 @@ class TaskBuilder:
         )
 
     def _server(self, plan: Plan, parts: Sequence[PlannedPart], lifetime: timedelta) -> ServerStep:
-        """Describe the base and state inputs, and the state outputs for the same parts."""
+        """Describe the base and state inputs, and the other outputs for the same parts."""
         step = plan.server
         assert step is not None
         vectors = () if plan.measuring else step.vectors
@@ -164,6 +171,11 @@ class TaskBuilder:
             extents = clip(before.extents, cut[0].start, cut[-1].end)
             return Source(role, 1, reader.sources(lifetime), extents)
 
+        patch = None
+        if (layout := plan.patch_layout) is not None:
+            spans = StoredIndex(layout.spans).overlapping(parts[0].start, parts[-1].end)
+            own = [layout.part(part) for part in parts]
+            patch = Patch(tuple(spans), self._output(plan, 1 + len(vectors), own, lifetime))
         return ServerStep(
             step.content,
             source(BASE, step.base, parts),
@@ -172,7 +184,32 @@ class TaskBuilder:
                 self._output(plan, number, states, lifetime)
                 for number in range(1, 1 + len(vectors))
             ),
+            patch,
         )
+
+
+class _SourceRange(NamedTuple):
+    """The range of a source's extents that a task reads, and the index of the source's spans."""
+
+    start: int
+    end: int
+    encoding: int | None = None
+
+
+def _encodings(
+    plan: Plan, start: int, end: int
+) -> tuple[tuple[tuple[Span, ...], ...], list[_SourceRange]]:
+    """Return the span tables for canonical ``[start, end)``, and the range of each source."""
+    tables: list[tuple[Span, ...]] = []
+    ranges: dict[int | None, _SourceRange] = {None: _SourceRange(start, end)}
+    for number, table in enumerate(plan.encodings.tables):
+        index = StoredIndex(table)
+        if spans := index.overlapping(start, end):
+            ranges[number] = _SourceRange(*index.range(start, end), len(tables))
+            tables.append(tuple(spans))
+        else:  # the task only copies from the base
+            ranges[number] = _SourceRange(0, 0)
+    return tuple(tables), [ranges[number] for number in plan.encodings.numbers]
 
 
 def budget(timeout_seconds: int) -> float:

@@ -38,9 +38,8 @@ def part_sizes(plan: Plan) -> dict[str, list[int]]:
     if plan.files:
         return {key: list(map(plan.part_bytes, parts)) for key, _, parts in _files(plan)}
     sizes = {plan.output_key: list(map(plan.part_bytes, plan.parts))}
-    for vector in plan.vectors:
-        first, *rest = _state_spans(plan, plan.parts)
-        sizes[vector.key] = [vector.header_length + first, *rest]
+    for output, companion in enumerate(plan.companions, 1):
+        sizes[companion.key] = plan.companion_sizes(output)
     return sizes
 
 

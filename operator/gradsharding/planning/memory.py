@@ -43,6 +43,9 @@ EXTENT_BYTES = 57
 RUN_BYTES = 60
 """A dtype run's contribution: 40 bytes in JSON, and a measured 240 resident while parsing."""
 
+SPAN_BYTES = 100
+"""A span's contribution: 60 bytes in JSON, and a measured 400 resident at most while parsing."""
+
 SEGMENT_BYTES = 400
 """Measured resident size of each run in the block that is being folded."""
 
@@ -143,7 +146,7 @@ def predict_peak(
             smaller accumulator, and narrower ones have shorter reads.
         run_density: Dtype runs per byte in the densest block, or 0 if they are negligible.
         method: The aggregation method or measurement.
-        bodies: Part bodies held, as a multiple of the model's. Optimizer state increases it.
+        bodies: Part bodies held, as a multiple of the model's. State and a patch increase it.
     """
     if task_bytes is None:
         task_bytes = (sources + 8) * PER_SOURCE

@@ -30,11 +30,13 @@ class Pace:
     """The speed of functions that read the same range of several ``objects``.
 
     ``calculated`` is their computation time, expressed as additional objects read with a whole CPU.
+    ``transferred`` is their stored size as a multiple of the range, if some are encoded.
     """
 
     platform: Capabilities
     objects: int
     calculated: int
+    transferred: float | None = None
 
     def least_timeout(self, memory_mib: int, length: int) -> int:
         """Return the shortest timeout of which a part of this length takes less than half."""
@@ -61,4 +63,8 @@ class Pace:
     def _readings(self, memory_mib: int) -> int:
         """Express the total work as a number of objects read at ``BYTES_PER_SECOND``."""
         reading = self.objects * BYTES_PER_SECOND / sure_rate(memory_mib, self.platform)
+        if self.transferred is not None:
+            # Fewer bytes save network time, but decoding is assumed to use the CPU time saved.
+            cpu = BYTES_PER_SECOND * CPU_SECONDS / self.platform.share(memory_mib)
+            reading = max(self.transferred, cpu * max(self.objects, self.transferred))
         return ceil(reading + self.calculated / self.platform.share(memory_mib))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -46,8 +46,13 @@ class Participant:
         """The update's objects, indexed by ``Extent.object``."""
         return self.files or (UpdateObject(self.key, self.etag, self.version_id),)
 
-    def to_json(self) -> dict[str, Any]:
-        """Serialize the participant for a stored plan."""
+    @property
+    def encoded_bytes(self) -> int | None:
+        """The stored size of its aggregated tensors, or None if it has the layout's dtypes."""
+        return self.spans[-1].stored_end if self.spans else None
+
+    def to_json(self, encoding: int | None = None) -> dict[str, Any]:
+        """Serialize the participant. ``encoding`` is the index of its spans in the stored plan."""
         return {
             "key": self.key,
             "etag": self.etag,
@@ -59,11 +64,12 @@ class Participant:
             **({} if self.is_chosen else {"is_chosen": False}),
             **({"files": [list(file) for file in self.files]} if self.files else {}),
             **({"metrics": [list(row) for row in self.metrics]} if self.metrics else {}),
+            **({} if encoding is None else {"encoding": encoding}),
         }
 
     @staticmethod
-    def from_json(row: Mapping[str, Any]) -> Participant:
-        """Parse a participant of a stored plan. Raises KeyError, TypeError or ValueError."""
+    def from_json(row: Mapping[str, Any], tables: Sequence[tuple[Span, ...]] = ()) -> Participant:
+        """Parse a participant, given the plan's spans. Raises LookupError, TypeError or ValueError."""
         return Participant(
             row["key"],
             row["etag"],
@@ -75,6 +81,7 @@ class Participant:
             row.get("is_chosen", True),
             tuple(UpdateObject(*file) for file in row.get("files", ())),
             tuple((name, float(value)) for name, value in row.get("metrics", ())),
+            tables[row["encoding"]] if "encoding" in row else (),
         )
 
 

@@ -7,24 +7,32 @@ its stored bytes. The output's header includes the digest, which identifies the 
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from gradsharding.errors import ModelWarning
-from gradsharding.planning import memory, noise
+from gradsharding.formats.patch import PatchTarget
+from gradsharding.planning import memory, noise, plan_json
+from gradsharding.planning.encodings import SpanTables, span_tables
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.output_header import output_header, output_metadata, padded
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.parts import PlannedPart
-from gradsharding.planning.server import PinnedInput, ServerPlan, StateVector, state_layout
+from gradsharding.planning.patch import PatchLayout, PatchParts
+from gradsharding.planning.server import (
+    PatchOutput,
+    PinnedInput,
+    ServerPlan,
+    StateVector,
+    state_layout,
+)
 from gradsharding.planning.split import OutputFile, file_at, file_layouts, index_text
 from gradsharding.planning.task_size import Tasks
 from gradsharding.planning.treatments import Treated, treated
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.methods.clipping import Clipped, factor
+from gradsharding_reducer.methods.clipping import factor
 from gradsharding_reducer.methods.measurements import (
     MEASUREMENTS,
     Distances,
@@ -32,17 +40,14 @@ from gradsharding_reducer.methods.measurements import (
     Norms,
     NormsFromBase,
 )
+from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task import (
     DELTAS,
     WEIGHTS,
-    ContractError,
     Method,
     Noise,
     StateIndex,
-    canonical_json,
 )
-
-PLAN_VERSION = 1
 
 
 @dataclass(frozen=True)
@@ -75,7 +80,7 @@ class Plan:
     max_weight_share: float | None = None
     """The cap on each participant's share of the total weight."""
     server: ServerPlan | None = None
-    """The base model and optimizer state, if the round needs them."""
+    """The base model, state vectors and patch, if the round has them."""
     max_norm: float | None = None
     """The clipping norm."""
     noise_multiplier: float | None = None
@@ -90,108 +95,12 @@ class Plan:
 
     def to_json(self) -> bytes:
         """Serialize the plan as canonical JSON."""
-        return canonical_json(
-            {
-                "version": PLAN_VERSION,
-                "round": self.round,
-                "revision": self.revision,
-                "spec_digest": self.spec_digest,
-                "method": {"name": self.method.name, "parameters": dict(self.method.parameters)},
-                "participants": [p.to_json() for p in self.participants],
-                "rejected": [list(row) for row in self.rejected],
-                "surplus": [list(row) for row in self.surplus],
-                "excluded": [list(row) for row in self.excluded],
-                "layout": self.layout.to_json(),
-                "metadata": dict(self.metadata),
-                "outputs": [
-                    {
-                        "key": self.output_key,
-                        "upload": self.upload,
-                        "header_length": self.header_length,
-                        "parts": [list(part) for part in self.parts],
-                    },
-                    *(
-                        {"key": v.key, "upload": v.upload, "header_length": v.header_length}
-                        for v in self.vectors
-                    ),
-                ],
-                "shards": [list(shard) for shard in self.shards],
-                "sizing": {
-                    "part_bytes": self.sizing.part_bytes,
-                    "range_bytes": self.sizing.range_bytes,
-                    "prefetch": self.sizing.prefetch,
-                    **({"is_streamed": True} if self.sizing.is_streamed else {}),
-                },
-                "uploads_lost": self.uploads_lost,
-                **({"ignored": dict(self.ignored)} if self.ignored else {}),
-                **({"tensors": dict(self.tensors)} if self.tensors else {}),
-                **({"max_weight_share": share} if (share := self.max_weight_share) else {}),
-                **({"server": self.server.to_json()} if self.server else {}),
-                **({} if self.max_norm is None else {"max_norm": self.max_norm}),
-                **({} if (z := self.noise_multiplier) is None else {"noise_multiplier": z}),
-                **({} if self.distances is None else {"distances": list(self.distances)}),
-                **({"split": [list(file) for file in self.split]} if self.split else {}),
-                **({"warnings": [w.to_json() for w in self.warnings]} if self.warnings else {}),
-                **({} if self.buffers is None else {"buffers": list(self.buffers)}),
-            }
-        )
+        return plan_json.serialize(self)
 
     @staticmethod
     def from_json(body: bytes) -> Plan:
         """Parse a stored plan. Raises ContractError if it is invalid or has another version."""
-        try:
-            document = json.loads(body)
-            if document["version"] != PLAN_VERSION:
-                raise ContractError(
-                    f"the stored plan has version {document['version']!r:.20}, "
-                    f"but this build supports version {PLAN_VERSION}"
-                )
-            method = Method(document["method"]["name"], document["method"]["parameters"])
-            if method.name not in METHODS:
-                raise ContractError(
-                    f"the stored plan uses the unsupported method {method.name!r:.40}"
-                )
-            refusal = METHODS[method.name].refusal(method.parameters)
-            if refusal is not None:
-                raise ContractError(f"the stored plan has invalid parameters: {refusal}")
-            output, *states = document["outputs"]
-            server, measured = document.get("server"), document.get("distances")
-            plan = Plan(
-                round=document["round"],
-                revision=document["revision"],
-                spec_digest=document["spec_digest"],
-                method=method,
-                participants=tuple(map(Participant.from_json, document["participants"])),
-                rejected=tuple(ExcludedUpdate(*row) for row in document["rejected"]),
-                surplus=tuple(ExcludedUpdate(*row) for row in document["surplus"]),
-                excluded=tuple(ExcludedUpdate(*row) for row in document["excluded"]),
-                layout=TensorLayout.from_json(document["layout"]),
-                metadata=document["metadata"],
-                output_key=output["key"],
-                upload=output["upload"],
-                header_length=output["header_length"],
-                parts=tuple(PlannedPart(*row) for row in output["parts"]),
-                shards=tuple((first, last) for first, last in document["shards"]),
-                sizing=memory.Sizing(**document["sizing"]),
-                uploads_lost=document["uploads_lost"],
-                ignored=document.get("ignored", {}),
-                tensors=document.get("tensors", {}),
-                max_weight_share=document.get("max_weight_share"),
-                server=ServerPlan.from_json(server, states) if server else None,
-                max_norm=document.get("max_norm"),
-                noise_multiplier=document.get("noise_multiplier"),
-                distances=tuple(map(float, measured)) if measured is not None else None,
-                split=tuple(OutputFile(*file) for file in document.get("split", ())),
-                warnings=tuple(map(ModelWarning.from_json, document.get("warnings", ()))),
-                buffers=tuple(document["buffers"]) if "buffers" in document else None,
-            )
-            if plan.digest != hashlib.sha256(body).hexdigest():
-                raise ContractError("the stored plan has fields that this build does not support")
-        except ContractError:
-            raise
-        except (ValueError, KeyError, TypeError, RecursionError) as error:
-            raise ContractError(f"cannot parse the stored plan: {type(error).__name__}") from None
-        return plan
+        return plan_json.parse(Plan, body)
 
     @cached_property
     def digest(self) -> str:
@@ -214,16 +123,23 @@ class Plan:
         """The operation that functions apply to each block."""
         if (measuring := self.measuring) is not None:
             return measuring
-        if (factors := self.factors) is not None:
-            unkeyed = None if self.sigma is None else Noise("", self.sigma)
-            return Clipped(self.aggregation, factors, self.server is not None, unkeyed)
-        return self.aggregation
+        return work_of(
+            self.aggregation,
+            factors=self.factors,
+            noise=None if self.sigma is None else Noise("", self.sigma),
+            has_base=self.server is not None,
+            deltas=self.server is not None and self.server.content == DELTAS,
+            patches=self.patch is not None,
+        )
 
     @cached_property
     def treated(self) -> Treated:
         """The runs of this revision's tasks, with their treatments."""
         has_base, has_noise = self.server is not None, self.sigma is not None
-        return treated(self.layout, self.work, has_base=has_base, has_noise=has_noise)
+        borders = self.patch_layout.borders if self.patch_layout else ()
+        return treated(
+            self.layout, self.work, has_base=has_base, has_noise=has_noise, borders=borders
+        )
 
     @cached_property
     def factors(self) -> tuple[float, ...] | None:
@@ -271,8 +187,30 @@ class Plan:
 
     @property
     def vectors(self) -> tuple[StateVector, ...]:
-        """The optimizer state vectors that are written with the model."""
+        """The state vectors that are written with the model. A patch's residual is the last."""
         return self.server.vectors if self.server else ()
+
+    @property
+    def patch(self) -> PatchOutput | None:
+        """The patch that is written with the model, if any."""
+        return self.server.patch if self.server else None
+
+    @property
+    def companions(self) -> tuple[StateVector | PatchOutput, ...]:
+        """The outputs from number 1 on, which share the model's part numbers."""
+        return self.server.written if self.server else ()
+
+    @cached_property
+    def patch_layout(self) -> PatchLayout | None:
+        """The layout of the patch. None without one, and in a measurement pass."""
+        if self.patch is None or self.measuring:
+            return None
+        return PatchLayout(self.layout, self.patch.encoding)
+
+    @cached_property
+    def encodings(self) -> SpanTables:
+        """The span tables of the sources."""
+        return span_tables(p.spans for p in self.sources)
 
     @property
     def files(self) -> tuple[OutputFile, ...]:
@@ -287,7 +225,7 @@ class Plan:
     def bytes_to_read(self) -> int:
         """Total bytes that all functions read."""
         combined = self.layout.bytes_combined
-        read = combined * len(self.sources)
+        read = sum(p.encoded_bytes or combined for p in self.sources)
         if self.work.needs_base:
             read += combined if self.measuring else self.layout.size
         if not self.measuring:
@@ -300,18 +238,16 @@ class Plan:
         """Upload IDs by key, in completion order: model or index last. Empty while measuring."""
         if self.measuring:
             return {}
-        vectors = {vector.key: vector.upload for vector in self.vectors}
+        companions = {one.key: one.upload for one in self.companions}
         files = {file.key: file.upload for file in self.split}
-        return vectors | files | {self.output_key: self.upload}
+        return companions | files | {self.output_key: self.upload}
 
     def with_uploads(self, uploads: Mapping[str, str]) -> Plan:
         """Return the plan with the given upload ID for each output key."""
         if not uploads:
             return self
-        server = self.server and replace(
-            self.server,
-            vectors=tuple(replace(v, upload=uploads[v.key]) for v in self.server.vectors),
-        )
+        own = [uploads[one.key] for one in self.companions]
+        server = self.server and self.server.with_each("upload", own)
         split = tuple(file._replace(upload=uploads[file.key]) for file in self.split)
         return replace(self, upload=uploads[self.output_key], server=server, split=split)
 
@@ -319,6 +255,18 @@ class Plan:
         """Map a part of the model to the corresponding bytes of a state vector."""
         index = self._state_index
         return PlannedPart(part.number, index.at(part.start), index.at(part.end))
+
+    def companion_part(self, output: int, part: PlannedPart) -> PlannedPart:
+        """Map a part of the model to the corresponding bytes of an output with a number above 0."""
+        if self.patch_layout is not None and output > len(self.vectors):
+            return self.patch_layout.part(part)
+        return self.state_part(part)
+
+    def companion_sizes(self, output: int) -> list[int]:
+        """Return the uploaded size of each part of an output with a number above 0."""
+        parts = (self.companion_part(output, part) for part in self.parts)
+        first, *rest = (part.end - part.start for part in parts)
+        return [self.companions[output - 1].header_length + first, *rest]
 
     @cached_property
     def _state_index(self) -> StateIndex:
@@ -352,7 +300,7 @@ class Plan:
             if self.measuring
             else [
                 self.files[0].key if self.files else self.output_key,
-                *(vector.key for vector in self.vectors),
+                *(one.key for one in self.companions),
             ],
             extents=[*(p.extents for p in self.sources), *(one.extents for one in self._before)],
             runs=self.treated.runs,
@@ -360,7 +308,16 @@ class Plan:
             header_bytes=self.header_length,
             method=self.work,
             sources=len(self.sources),
+            encodings=self.encodings,
+            patch=self._patch_parts(),
         )
+
+    def _patch_parts(self) -> PatchParts | None:
+        if self.patch_layout is None:
+            return None
+        others = map(self.companion_sizes, range(1, self.headers))
+        longest = [max(map(self.part_bytes, self.parts)), *map(max, others)]
+        return PatchParts(self.patch_layout.spans, self.parts, longest)
 
     @property
     def _before(self) -> tuple[PinnedInput, ...]:
@@ -402,15 +359,15 @@ class Plan:
         return memory.lower(sizing, steps, self.work)
 
     def header(self, output: int = 0) -> bytes:
-        """Build the header of the model, a state vector or a file, from the plan alone."""
-        outputs: tuple[Plan | StateVector, ...] = (self, *self.vectors)
+        """Build the header of the model, a companion or a file, from the plan alone."""
+        outputs: tuple[Plan | StateVector | PatchOutput, ...] = (self, *self.companions)
         length = (self.files or outputs)[output].header_length
         return padded(self._header(output, self.digest), length)
 
     @property
     def headers(self) -> int:
         """Number of outputs that have a header."""
-        return len(self.files) or 1 + len(self.vectors)
+        return len(self.files) or 1 + len(self.companions)
 
     def index(self) -> bytes:
         """Build the index of a multi-file output, from the plan alone."""
@@ -424,6 +381,11 @@ class Plan:
         layout, metadata = self.layout, self.metadata
         if self.files:
             layout = self._file_layouts[output]
+        elif self.server and self.patch_layout and output > len(self.vectors):
+            # Only equal parts pad the model's header, and a round with a patch has none.
+            base = self.server.base.object
+            target = PatchTarget(base.key, base.etag, self._header(0, digest))
+            return self.patch_layout.header(target, self._tag(digest), self.total_weight)
         elif output:
             layout, metadata = self.state_layout, self.vectors[output - 1].metadata
         return output_header(layout, metadata, self._tag(digest), self.total_weight)
@@ -439,11 +401,5 @@ class Plan:
             files = zip(self.files, lengths, strict=True)
             split = tuple(file._replace(header_length=length) for file, length in files)
             return replace(self, header_length=max(lengths), split=split)
-        server = self.server and replace(
-            self.server,
-            vectors=tuple(
-                replace(vector, header_length=length)
-                for vector, length in zip(self.vectors, lengths[1:], strict=True)
-            ),
-        )
+        server = self.server and self.server.with_each("header_length", lengths[1:])
         return replace(self, header_length=lengths[0], server=server)

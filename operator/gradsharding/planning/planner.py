@@ -24,6 +24,7 @@ from gradsharding.planning.metrics import with_bounded_metrics
 from gradsharding.planning.pace import BYTES_PER_SECOND
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.parts import PlannedPart, StateCut, cut, deal
+from gradsharding.planning.patch import Lengths, shortest_parts
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.server import ServerPlan
 from gradsharding.planning.split import OutputFile, file_layouts
@@ -203,12 +204,17 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     function = spec.function
     plan = _capped(plan)
     platform = declared(function.platform).capabilities
-    _check_dtypes(plan.aggregation, plan.layout)
+    _check_dtypes(plan.aggregation, plan.layout, has_patch=plan.patch is not None)
     plan = replace(plan, header_length=0) if plan.measuring else plan.with_header_lengths()
+    if plan.patch_layout is not None:
+        plan = replace(plan, parts=_cut_for_patch(plan, tuning))
     shards = shard_count(plan, spec, tuning)
     sizing = plan.tasks.sizing(
         function.memory_mib, shards, function.timeout_seconds, tuning, platform
     )
+    if plan.patch_layout is not None:
+        plan = replace(plan, sizing=sizing, shards=deal(len(plan.parts), shards))
+        return _within_length(plan, tuning.max_plan_bytes)
     state = None
     if plan.vectors and not plan.measuring:
         header = min(vector.header_length for vector in plan.vectors)
@@ -234,6 +240,22 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
             equal = _with_shards(equal, shards, function.memory_mib)
             plan = plan if equal.fitted(function.memory_mib) is None else equal
     return _within_length(plan, tuning.max_plan_bytes)
+
+
+def _cut_for_patch(plan: Plan, tuning: Tuning) -> tuple[PlannedPart, ...]:
+    """Partition the outputs of a pass that writes a patch. The sizing follows from these parts."""
+    assert plan.patch is not None
+    assert plan.patch_layout is not None
+    model = memory.least_part(plan.layout.size + plan.header_length, tuning.min_part)
+    if tuning.sizing is not None:
+        model = max(model, tuning.sizing.part_bytes)
+    state_header = min(vector.header_length for vector in plan.vectors)
+    return shortest_parts(
+        plan.patch_layout,
+        plan.treated.runs,
+        Lengths(model, tuning.min_part, tuning.min_part),
+        Lengths(plan.header_length, state_header, plan.patch.header_length),
+    )
 
 
 def _with_shards(plan: Plan, shards: int, memory_mib: int) -> Plan:
@@ -305,16 +327,17 @@ def _length(part: PlannedPart, header_length: int) -> int:
     return part.end - part.start + (header_length if part.number == 1 else 0)
 
 
-def _check_dtypes(method: AggregationMethod, layout: TensorLayout) -> None:
+def _check_dtypes(method: AggregationMethod, layout: TensorLayout, *, has_patch: bool) -> None:
     """Raise RoundFailed for unsupported dtypes before any function is invoked."""
     # A state vector without data is not a valid input, so no later round could resume from it.
-    if method.vectors and not any(
+    if (method.vectors or has_patch) and not any(
         has_state(run.dtype) and run.start < run.end for run in layout.runs
     ):
+        needing = method.name if method.vectors else "spec.output.patch"
         subject = "spec.updates.tensors selects" if layout.copied else "the model has"
         raise RoundFailed(
             Reason.METHOD_REFUSES_DTYPE,
-            f"{method.name} requires a non-empty floating-point tensor, but {subject} none",
+            f"{needing} requires a non-empty floating-point tensor, but {subject} none",
         )
     for tensor in layout.combined:
         if not method.takes(tensor.dtype):

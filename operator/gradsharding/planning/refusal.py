@@ -131,6 +131,17 @@ def too_small(
     )
 
 
+def patch_needs(memory_mib: int, needed: int, part: int, held: int, min_part: int) -> Refusal:
+    """Report that the parts of a round with a patch do not fit in memory."""
+    return Refusal(
+        Reason.METHOD_NEEDS_MEMORY,
+        f"each part of a patch but the last needs {_in_mib(min_part)}, so a function holds up to "
+        f"{_in_mib(part)} of the model, and {_in_mib(held)} with its state and the patch",
+        "memoryMiB", memory_mib, needed, MAX_MEMORY_MIB,
+        "use a base without large unselected tensors, or run the round without a patch",
+    )  # fmt: skip
+
+
 def method_needs(
     memory_mib: int, needed: int, method: AggregationMethod, sources: int, least_range: int
 ) -> Refusal:

@@ -1,4 +1,4 @@
-"""The base model and optimizer state in a plan.
+"""The base model, the state vectors and the patch in a plan.
 
 A state vector holds one F32 per floating-point element of the model. Its parts are split at the
 same elements as the model's, so that one function writes the same part of all outputs.
@@ -7,12 +7,21 @@ same elements as the model's, so that one function writes the same part of all o
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.participant import UpdateObject
-from gradsharding_reducer.task import DTYPES, STATE_DTYPE, STATE_WIDTH, Extent, Run, has_state
+from gradsharding_reducer.task import (
+    DTYPES,
+    QUANTIZATIONS,
+    STATE_DTYPE,
+    STATE_WIDTH,
+    ContractError,
+    Extent,
+    Run,
+    has_state,
+)
 
 VECTOR_METADATA = "gradsharding.state"
 """Metadata key of a state vector's name."""
@@ -52,12 +61,37 @@ class StateVector:
 
 
 @dataclass(frozen=True, slots=True)
+class PatchOutput:
+    """The destination of a patch. ``encoding`` is int8 or int4."""
+
+    encoding: str
+    key: str
+    upload: str = ""
+    header_length: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class ServerPlan:
-    """The base and state vectors of a round. ``content`` is Weights or Deltas."""
+    """The base, state vectors and patch of a round. ``content`` is Weights or Deltas."""
 
     content: str
     base: PinnedInput
     vectors: tuple[StateVector, ...]
+    patch: PatchOutput | None = None
+
+    @property
+    def written(self) -> tuple[StateVector | PatchOutput, ...]:
+        """The outputs other than the model, in the order of their numbers and their completion."""
+        return (*self.vectors, self.patch) if self.patch else self.vectors
+
+    def with_each(self, field: str, values: Sequence[Any]) -> ServerPlan:
+        """Return a copy in which one field of each output in ``written`` has the given value."""
+        vectors = tuple(
+            replace(vector, **{field: value})
+            for vector, value in zip(self.vectors, values, strict=False)
+        )
+        patch = self.patch and replace(self.patch, **{field: values[len(vectors)]})
+        return replace(self, vectors=vectors, patch=patch)
 
     @property
     def read(self) -> tuple[PinnedInput, ...]:
@@ -65,7 +99,7 @@ class ServerPlan:
         return (self.base, *(v.before for v in self.vectors if v.before is not None))
 
     def to_json(self) -> dict[str, Any]:
-        """Serialize everything except the vectors' destinations, which are among the outputs."""
+        """Serialize everything except the destinations, which are among the plan's outputs."""
         return {
             "content": self.content,
             "base": self.base.to_json(),
@@ -73,11 +107,20 @@ class ServerPlan:
                 {"name": v.name, "before": v.before.to_json() if v.before else None}
                 for v in self.vectors
             ],
+            **({"patch": self.patch.encoding} if self.patch else {}),
         }
 
     @staticmethod
     def from_json(document: Mapping[str, Any], outputs: Sequence[Mapping[str, Any]]) -> ServerPlan:
         """Parse the result of ``to_json``. ``outputs`` are the plan's, without the model."""
+        patch = None
+        if "patch" in document:
+            *outputs, last = outputs
+            if document["patch"] not in QUANTIZATIONS:
+                raise ContractError(
+                    f"the stored plan uses the unsupported patch encoding {document['patch']!r:.40}"
+                )
+            patch = PatchOutput(document["patch"], **last)
         return ServerPlan(
             document["content"],
             PinnedInput.from_json(document["base"]),
@@ -91,6 +134,7 @@ class ServerPlan:
                 )
                 for row, output in zip(document["state"], outputs, strict=True)
             ),
+            patch,
         )
 
 

@@ -33,6 +33,7 @@ from gradsharding.planning.refusal import (
     MAX_TIMEOUT_SECONDS,
     method_needs,
     more_memory,
+    patch_needs,
     too_short,
     too_slow,
     too_small,
@@ -41,6 +42,7 @@ from gradsharding.reason import Reason
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
 from gradsharding_reducer.methods.measurements import Measurement
+from gradsharding_reducer.task import BLOCK
 
 PREFERRED_PART = LADDER[0][0]
 """A part uploads while the first block of the next one is folded, so a one-block part hides its
@@ -96,11 +98,15 @@ def choose(
     method: AggregationMethod = METHODS[DEFAULT],
     bodies: float = 1.0,
     platform: Capabilities = DEFAULT_PLATFORM,
+    density: float | None = None,
+    patched_part: int | None = None,
 ) -> Sizing:
     """Choose the sizing for ``size`` bytes of data, ``shards`` functions and ``sources`` updates.
 
     All shards get the same number of parts. ``step`` counts out-of-memory kills, which lower
-    everything but the part size. ``min_part`` is the store's minimum part size.
+    everything but the part size. ``min_part`` is the store's minimum part size. ``density``
+    is the updates' mean stored size per canonical byte, if some are encoded. ``patched_part`` is
+    the part size of a round with a patch, which is not open to choice.
 
     Raises RoundFailed, with the setting that fixes it: ModelTooLarge, MemoryTooSmall,
     MethodNeedsMemory or TimeoutTooShort.
@@ -138,15 +144,19 @@ def choose(
         return min(max_prefetch(part_bytes, range_bytes), 1 + ceil(MAX_RANGE / range_bytes))
 
     room, total = usable(memory_mib), size + header_bytes
-    least = least_part(total, min_part)
+    least = patched_part or least_part(total, min_part)
     share = max(least, -(-total // shards))
     ladder = LADDERS[method.shape]
     tile_bytes = method.least_range_bytes if isinstance(method, Measurement) else 0
+    if patched_part:
+        tile_bytes = 8 * BLOCK
     needed = memory_for(peak(least, *ladder[-1]))
     refusals = []
 
     def pace_of(sources: int) -> Pace:
-        return Pace(platform, sources + method.beside, ceil(method.calculation(sources)))
+        transferred = None if density is None else sources * density + method.beside
+        calculated = ceil(method.calculation(sources))
+        return Pace(platform, sources + method.beside, calculated, transferred)
 
     pace = pace_of(sources)
     reading = min(least, size)  # the model may be smaller than a part
@@ -164,7 +174,10 @@ def choose(
         refusals.append(too_slow(memory_mib, quick, reading, sources))
     elif memory_mib < needed:
         needed = max(needed, quick)
-        if memory_for(peak(least, *LADDER[-1], METHODS[DEFAULT], 1.0)) <= memory_mib:
+        if patched_part:
+            held = round(body(least, header_bytes) * bodies)
+            refusals.append(patch_needs(memory_mib, needed, least, held, min_part))
+        elif memory_for(peak(least, *LADDER[-1], METHODS[DEFAULT], 1.0)) <= memory_mib:
             refusals.append(method_needs(memory_mib, needed, method, sources, least_range(method)))
         else:
             refusals.append(
@@ -178,7 +191,7 @@ def choose(
     # A measurement pass holds no part body, and longer parts give shorter responses.
     good = max(least, PREFERRED_PART) if bodies else share
     in_time = pace.longest(memory_mib, timeout_seconds / 2)
-    most = min(share, good, max(least, in_time))
+    most = patched_part or min(share, good, max(least, in_time))
     whole = aligned(share + 4095)
     rungs = [(most, *rung) for rung in ladder[:PREFERRED_RUNGS]] + [
         (least, *rung) for rung in ladder
@@ -186,7 +199,7 @@ def choose(
     part, read, _ = next(rung for rung in rungs if peak(*rung) <= room)
     if platform.requests_cost:
         longest = most
-        if bodies:
+        if bodies and not patched_part:
             # An interrupted part must be read again, so keep parts quick.
             timely = pace.longest(memory_mib, timeout_seconds / 8)
             longest = max(most, min(share, MAX_BILLED_PART, timely))
@@ -225,6 +238,9 @@ def choose(
             share=share, objects=pace.objects, outputs=method.outputs, bodies=bodies, memory_mib=memory_mib,
             processor=platform.share(memory_mib), timely=timeout_seconds / 2,
         )  # fmt: skip
+    elif patched_part:
+        read = _even(part, read, tile_bytes)
+        planned = Sizing(part, read, max_prefetch(part, read))
     elif most < share <= min(WHOLE_SHARD, in_time) and peak(share, whole, ladder[0][1]) <= room:
         planned = Sizing(share, whole, useful_prefetch(share, whole))
     else:

@@ -1,6 +1,6 @@
 """Estimate the size of a round's tasks, before and after partitioning.
 
-A task contains a URL per update and part, and the extents and dtype runs within its shard.
+A task contains a URL per update and part, and the extents, dtype runs and spans in its shard.
 ``Tasks.at_most`` gives an upper bound before partitioning, from which the sizing is chosen.
 ``Tasks.heaviest`` gives the actual maximum afterwards and never exceeds that bound.
 """
@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import quote
@@ -19,6 +19,8 @@ from urllib.parse import quote
 from gradsharding.api.platforms import DEFAULT_PLATFORM, Capabilities
 from gradsharding.errors import RoundFailed
 from gradsharding.planning import memory, refusal
+from gradsharding.planning.encodings import SpanTables, canonical_extents, max_density, max_width
+from gradsharding.planning.patch import PatchParts
 from gradsharding.planning.scatter import Scatter
 from gradsharding.planning.server import narrowing, widening
 from gradsharding.planning.sizes import choose
@@ -26,7 +28,7 @@ from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding_reducer import methods
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import DTYPES, STATE_WIDTH, Extent, Run
+from gradsharding_reducer.task import DTYPES, STATE_WIDTH, Extent, Run, Span, StoredIndex
 
 URL_BYTES = 700
 """Approximate size of a presigned URL. A session token makes it 1.4 kB, but compresses to a few
@@ -35,13 +37,14 @@ bytes."""
 USUAL_KEY = 100
 """Length of the URL-encoded key that ``URL_BYTES`` includes."""
 
-EXTENT_JSON, RUN_JSON = 50, 40
+EXTENT_JSON, RUN_JSON, SPAN_JSON = 50, 40, 60
 """Maximum bytes of JSON, for offsets of up to twelve digits. A run's includes its treatment."""
 
 MAX_TASK_BYTES = 16 << 20
 """The reducer's limit for an unpacked task."""
 
 _START = attrgetter("start")
+_NOT_ENCODED = SpanTables()
 
 
 class Load(NamedTuple):
@@ -51,6 +54,7 @@ class Load(NamedTuple):
     key_bytes: int
     extents: int
     runs: int
+    spans: int = 0
 
     @property
     def json_bytes(self) -> int:
@@ -60,6 +64,7 @@ class Load(NamedTuple):
             + self.key_bytes
             + self.extents * EXTENT_JSON
             + self.runs * RUN_JSON
+            + self.spans * SPAN_JSON
         )
 
     @property
@@ -71,6 +76,7 @@ class Load(NamedTuple):
             + self.key_bytes
             + self.extents * memory.EXTENT_BYTES
             + many * memory.RUN_BYTES
+            + self.spans * memory.SPAN_BYTES
         )
 
 
@@ -79,7 +85,7 @@ class Tasks:
     """The contents of a round's tasks: input keys and extents, output keys and dtype runs.
 
     ``size`` and ``header_bytes`` describe the output model. The first ``sources`` inputs are
-    updates.
+    updates, and ``encodings`` has their spans.
     """
 
     keys: Sequence[str]
@@ -90,9 +96,16 @@ class Tasks:
     header_bytes: int
     sources: int
     method: AggregationMethod = methods.METHODS[methods.DEFAULT]
+    encodings: SpanTables = _NOT_ENCODED
+    patch: PatchParts | None = None
 
     def at_most(self, shards: int, tuning: Tuning = DEFAULT) -> Load:
         """Bound the load of any task, for any part size. More shards never increase it."""
+        if self.patch is not None:  # the parts are known, and differ too much for the bound below
+            cut = self.patch.parts
+            count = -(-len(cut) // shards)
+            ranges = [(a.start, b.end) for a, b in zip(cut, cut[count - 1 :], strict=False)]
+            return self.heaviest(ranges, [count])
         total = self.size + self.header_bytes
         least = memory.least_part(total, self.min_part(tuning))
         parts = 1 + total // shards // least
@@ -106,6 +119,10 @@ class Tasks:
             parts,
             many + self._contiguous_count,
             _max_overlaps([run.start for run in self.runs], [run.end for run in self.runs], window),
+            sum(
+                _max_overlaps([span.start for span in spans], [span.end for span in spans], window)
+                for spans in self._tables
+            ),
         )
 
     def heaviest(self, shards: Sequence[tuple[int, int]], parts: Sequence[int]) -> Load:
@@ -126,7 +143,10 @@ class Tasks:
             - max(0, bisect_right(self.runs, start, key=_START) - 1)
             for start, end in shards
         )
-        return self._load(max(parts), max(accumulate(changes)) + self._contiguous_count, runs)
+        indexes = [StoredIndex(spans) for spans in self._tables]
+        spans = max(sum(len(index.overlapping(*shard)) for index in indexes) for shard in shards)
+        extents = max(accumulate(changes)) + self._contiguous_count
+        return self._load(max(parts), extents, runs, spans)
 
     def sizing(
         self,
@@ -140,8 +160,9 @@ class Tasks:
         load = self.at_most(shards, tuning)
         if load.json_bytes > MAX_TASK_BYTES:
             raise self._too_large(load, memory_mib, timeout_seconds, tuning, platform)
+        patched_part = None if self.patch is None else self.patch.longest[0]
         if tuning.sizing is not None:
-            return tuning.sizing
+            return replace(tuning.sizing, part_bytes=patched_part or tuning.sizing.part_bytes)
         return choose(
             memory_mib,
             size=self.size,
@@ -155,10 +176,14 @@ class Tasks:
             method=self.method,
             bodies=self.bodies,
             platform=platform,
+            density=self._density(patched_part or self.min_part(tuning)),
+            patched_part=patched_part,
         )
 
     def min_part(self, tuning: Tuning) -> int:
         """Return the smallest model part whose state parts also reach the store's minimum."""
+        if self.patch is not None:  # its parts are cut beforehand
+            return tuning.min_part
         return tuning.min_part * (narrowing(self.runs) if self.method.vectors else 1)
 
     @cached_property
@@ -169,6 +194,8 @@ class Tasks:
         """
         if not self.method.outputs:
             return 0.0
+        if self.patch is not None:
+            return sum(self.patch.longest) / memory.body(self.patch.longest[0], self.header_bytes)
         vectors = len(self.method.vectors)
         return 1.0 + vectors * max(1.0, widening(self.runs)) if vectors else 1.0
 
@@ -183,13 +210,38 @@ class Tasks:
 
     @property
     def width(self) -> int:
-        """The ``width`` for ``memory.predict_peak``: at least the state's, if a state is read."""
+        """The ``width`` for ``memory.predict_peak``: the state's, if a state or wider update is read.
+
+        Either fills a whole range with the elements of a shorter block.
+        """
         reads_state = self.beside > 1  # the first is the base
-        return max(self.element_width, STATE_WIDTH) if reads_state else self.element_width
+        is_widened = reads_state or self._update_width
+        return max(self.element_width, STATE_WIDTH) if is_widened else self.element_width
 
     def read_length(self, range_bytes: int) -> int:
-        """Return the length of one read. The accumulator shortens it for narrow elements."""
-        return min(range_bytes, self.method.most_elements(range_bytes) * self.element_width)
+        """Return the length of one block, which the accumulator and wider updates shorten."""
+        elements = self.method.most_elements(range_bytes)
+        if self._update_width:
+            elements = min(elements, range_bytes // self._update_width)
+        return min(range_bytes, elements * self.element_width)
+
+    @cached_property
+    def _update_width(self) -> int:
+        """The widest element that an update has in place of a narrower one, or 0."""
+        return max(map(max_width, self.encodings.tables), default=0)
+
+    def _density(self, part_bytes: int) -> float | None:
+        """Return the updates' mean bytes per byte of their densest part, if any is encoded."""
+        tables, numbers = self.encodings
+        if not tables:
+            return None
+        densities = [max_density(spans, part_bytes) for spans in tables]
+        return sum(1.0 if n is None else densities[n] for n in numbers) / len(numbers)
+
+    @property
+    def _tables(self) -> tuple[Sequence[Span], ...]:
+        """The span tables of the updates and of the patch."""
+        return (*self.encodings.tables, *([self.patch.spans] if self.patch else ()))
 
     @property
     def beside(self) -> int:
@@ -231,20 +283,21 @@ class Tasks:
                 "use fewer updates (spec.updates.maxCount), "
                 "or have all clients save their tensors in the same order"
             )
+        spans = f", {load.spans} encoded spans" if load.spans else ""
         return kind(
             Reason.TASK_TOO_LARGE,
             f"a task would be {load.json_bytes / refusal.MIB:.1f} MiB, over the limit of "
-            f"{MAX_TASK_BYTES >> 20} MiB ({self.sources} updates with {load.extents} extents, "
+            f"{MAX_TASK_BYTES >> 20} MiB ({self.sources} updates with {load.extents} extents{spans}, "
             f"{load.urls - len(self.keys)} parts and {load.runs} dtype runs); {remedy}",
         )
 
     def _fits_size_limit(self, shards: int, tuning: Tuning) -> bool:
         return self.at_most(shards, tuning).json_bytes <= MAX_TASK_BYTES
 
-    def _load(self, parts: int, extents: int, runs: int) -> Load:
+    def _load(self, parts: int, extents: int, runs: int, spans: int) -> Load:
         read, written = self._key_bytes
         urls = len(self.keys) + parts * len(self.output_keys)
-        return Load(urls, read + parts * written, extents, runs)
+        return Load(urls, read + parts * written, extents, runs, spans)
 
     @cached_property
     def _key_bytes(self) -> tuple[int, int]:
@@ -254,7 +307,12 @@ class Tasks:
     @cached_property
     def _fragmented(self) -> tuple[Sequence[Extent], ...]:
         """Extents of the inputs that have several. Rare if all clients use one tensor order."""
-        return tuple(update for update in self.extents if len(update) > 1)
+        tables, numbers = self.encodings
+        return tuple(
+            update if number is None else canonical_extents(update, tables[number])
+            for update, number in zip_longest(self.extents, numbers)
+            if len(update) > 1
+        )
 
     @cached_property
     def run_density(self) -> float:

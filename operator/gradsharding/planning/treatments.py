@@ -8,6 +8,8 @@ from gradsharding_reducer.methods.measurements import Distances, Measurement
 from gradsharding_reducer.task import Run, Treatment
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from gradsharding.planning.layout import TensorLayout
     from gradsharding_reducer.methods.base import AggregationMethod
 
@@ -20,7 +22,12 @@ class Treated(NamedTuple):
 
 
 def treated(
-    layout: TensorLayout, work: AggregationMethod, *, has_base: bool, has_noise: bool
+    layout: TensorLayout,
+    work: AggregationMethod,
+    *,
+    has_base: bool,
+    has_noise: bool,
+    borders: Collection[int] = (),
 ) -> Treated:
     """Split a layout's runs wherever the treatment changes.
 
@@ -29,6 +36,7 @@ def treated(
         work: The pass's measurement or method.
         has_base: Whether the round has a base model, even if this pass does not read it.
         has_noise: Whether the round adds noise, even if this pass does not.
+        borders: The offsets between tensors at which to split as well.
 
     Returns:
         The runs for the pass's parts and tasks. They cover the same bytes as ``layout.runs``.
@@ -44,7 +52,7 @@ def treated(
     special |= dict.fromkeys(
         layout.quantized, Treatment.IDENTICAL if compares else Treatment.FROZEN
     )
-    if not special:
+    if not special and not borders:
         return Treated(layout.runs)
     runs: list[Run] = []
     treatments: list[Treatment] = []
@@ -52,7 +60,8 @@ def treated(
         if start == end:
             continue
         treatment = special.get(name, Treatment.COMBINED)
-        if runs and (runs[-1].dtype, runs[-1].end, treatments[-1]) == (dtype, start, treatment):
+        last = (runs[-1].dtype, runs[-1].end, treatments[-1]) if runs else None
+        if last == (dtype, start, treatment) and start not in borders:
             runs[-1] = runs[-1]._replace(end=end)
         else:
             runs.append(Run(dtype, start, end))

@@ -5,15 +5,23 @@ The base model's header determines the layout of the round.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from gradsharding.api.sections import RESIDUAL
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
+from gradsharding.formats.encoding import not_a_model
 from gradsharding.planning.layout import TensorLayout, extents
 from gradsharding.planning.participant import UpdateObject
 from gradsharding.planning.selection import Selection, check_selected
-from gradsharding.planning.server import PinnedInput, ServerPlan, StateVector, state_layout
+from gradsharding.planning.server import (
+    PatchOutput,
+    PinnedInput,
+    ServerPlan,
+    StateVector,
+    state_layout,
+)
 from gradsharding.reason import Reason
 from gradsharding.rounds.output import MAX_HEADER, auxiliary_keys, read_output
 from gradsharding.rounds.update_reader import UpdateReader
@@ -64,7 +72,17 @@ def read_base_inputs(
     pinned = UpdateObject(info.key, info.etag, info.version_id)
     vectors = _state_vectors(bucket, spec, layout)
     pinned_base = PinnedInput(pinned, extents(whole, header))
-    return BaseInputs(layout, ServerPlan(spec.updates.content, pinned_base, vectors))
+    patch = None
+    if spec.output.patch and spec.output.patch_key:
+        patch = PatchOutput(spec.output.patch.lower(), spec.output.patch_key)
+    return BaseInputs(layout, ServerPlan(spec.updates.content, pinned_base, vectors, patch))
+
+
+def companion_keys(spec: RoundSpec) -> tuple[str, ...]:
+    """Return the keys that are committed with the model: its state vectors, then its patch."""
+    prefix = spec.output.state_prefix
+    states = spec.state_keys(prefix).values() if prefix else ()
+    return (*states, spec.output.patch_key) if spec.output.patch_key else tuple(states)
 
 
 def changed_since(bucket: Bucket, server: ServerPlan) -> RoundFailed | None:
@@ -82,7 +100,7 @@ def changed_since(bucket: Bucket, server: ServerPlan) -> RoundFailed | None:
 
 
 def occupied_key(bucket: Bucket, keys: Keys, known: Collection[str] = ()) -> str | None:
-    """Return the first state or model-file key that holds another writer's object.
+    """Return the first state, patch or model-file key that holds another writer's object.
 
     Keys in ``known`` are skipped.
     """
@@ -104,11 +122,15 @@ def _state_vectors(
 ) -> tuple[StateVector, ...]:
     if spec.output.state_prefix is None:  # the parser requires it for methods with state
         return ()
-    after = spec.aggregation.state_keys(spec.output.state_prefix)
+    after = spec.state_keys(spec.output.state_prefix)
     state = spec.aggregation.state
-    before = (
-        dict.fromkeys(after, None) if state is None else spec.aggregation.state_keys(state.prefix)
+    before: Mapping[str, str | None] = (
+        dict.fromkeys(after, None) if state is None else spec.state_keys(state.prefix)
     )
+    # An optimizer's state may come from a round without a patch, which left no residual.
+    residual = before.get(RESIDUAL)
+    if residual is not None and len(before) > 1 and bucket.stat(residual) is None:
+        before = {**before, RESIDUAL: None}
     expected = state_layout(layout)
     return tuple(
         StateVector(name, _pin_vector(bucket, before[name], expected), key, "", 0)
@@ -140,10 +162,13 @@ def _read_header(bucket: Bucket, info: ObjectInfo, reason: Reason) -> UpdateHead
     where = f"{bucket.name}/{info.key}"
     try:
         reader = UpdateReader(bucket, [UpdateObject(info.key, info.etag, info.version_id)])
-        return reader.header(0, info.size, MAX_HEADER)
+        header = reader.header(0, info.size, MAX_HEADER)
     except ObjectGone:
         raise RoundFailed(
             reason, f"{where} changed while it was being read: run the round again"
         ) from None
     except UpdateError as error:
         raise RoundFailed(reason, f"{where} cannot be read: {error}") from None
+    if why := not_a_model(header):
+        raise RoundFailed(reason, f"{where} cannot be used: {why}")
+    return header

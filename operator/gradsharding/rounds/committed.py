@@ -63,7 +63,9 @@ def stale_result_message(context: Context, document: Mapping[str, Any], writer: 
     lost = list(_lost(context.output, document))
     if lost:
         what, outputs = "its optimizer state is incomplete", "the model and state"
-        if context.keys.is_split:
+        if "patch" in document:
+            what, outputs = "its state or patch is incomplete", "the model, state and patch"
+        elif context.keys.is_split:
             what, outputs = "the checkpoint is incomplete", "the index and its files"
         return (
             f"{_model(context)} already exists, written by {writer}, but {what} (missing or "
@@ -92,11 +94,12 @@ def _abbreviate(keys: Sequence[str]) -> str:
 
 
 def _lost(output: Bucket, document: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the keys of committed vectors and files that are missing or were replaced.
+    """Yield the keys of committed vectors, patches and files that are missing or were replaced.
 
     Like the model, they are identified by header, since a restored copy may have another ETag.
     """
-    for row in (*document.get("state", ()), *document.get("files", ())):
+    patch = [document["patch"]] if "patch" in document else []
+    for row in (*document.get("state", ()), *patch, *document.get("files", ())):
         out = read_output(output, row["key"])
         if out is None or out.plan != plan_of(document):
             yield row["key"]

@@ -31,8 +31,8 @@ MAX_UNCLEAR = 5
 class Completing:
     """Complete the outputs of a revision whose outcome is Complete.
 
-    State vectors or model files are completed one by one and the model or index last, so a reader
-    that sees it can read the rest. Tracks ambiguous responses across reconciliations.
+    State vectors, the patch and model files are completed one by one and the model or index last, so
+    a reader that sees it can read the rest. Tracks ambiguous responses across reconciliations.
     """
 
     def __init__(self, context: Context) -> None:
@@ -150,11 +150,16 @@ class Completing:
         stored = self._context.output.list_parts(key, plan.uploads[key]) or {}
         if any(etag not in stored.get(part, ()) for part, etag in etags.items()):
             return None
+        remedy = (
+            "run the round without spec.output.patch, and a series without spec.compression"
+            if plan.patch
+            else "write tensors in order of decreasing dtype size and, with optimizer state, use "
+            "one float dtype and select all tensors"
+        )
         return RoundFailed(
             Reason.PARTS_REJECTED,
             f"this store requires equal part sizes, but the layout of {key} produces parts of "
-            f"{min(sizes[:-1]):,} to {max(sizes):,} bytes: write tensors in order of decreasing "
-            "dtype size and, with optimizer state, use one float dtype and select all tensors; "
+            f"{min(sizes[:-1]):,} to {max(sizes):,} bytes: {remedy}; "
             "or use a store that accepts unequal parts",
         )
 
@@ -260,8 +265,8 @@ class Completing:
 def _recorded(revision: Revision, key: str) -> Iterator[tuple[int, int, str]]:
     """Yield (number in the plan, number in the upload, ETag) for each recorded part of a key."""
     plan = revision.plan
-    vectors = [vector.key for vector in plan.vectors]
-    output = 1 + vectors.index(key) if key in vectors else 0
+    companions = [one.key for one in plan.companions]
+    output = 1 + companions.index(key) if key in companions else 0
     for number, etag in revision.state.etags(output).items():
         before = plan.parts_before(number)
         if not plan.files or plan.files[file_at(plan.files, number)].key == key:

@@ -79,9 +79,11 @@ class Revision:
 
 
 def state_exists(context: Context, key: str) -> RoundFailed:
-    """Build the failure for a state or model-file key that holds another writer's object."""
+    """Build the failure for a state, patch or model-file key that holds another writer's object."""
     where = f"{context.spec.output.bucket}/{key}"
-    field = "key" if context.keys.is_split else "statePrefix"
+    field = (
+        "key" if context.keys.is_split or key == context.spec.output.patch_key else "statePrefix"
+    )
     return RoundFailed(
         Reason.OUTPUT_EXISTS,
         f"{where} already exists: delete it, or choose a different spec.output.{field}",

@@ -14,7 +14,10 @@ SERIES_SUFFIX = ".series.json"
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys of round ``uid``, which writes the model ``output`` and the vectors ``states``."""
+    """The keys of round ``uid``, which writes the model ``output``.
+
+    ``states`` are the keys that are committed with it: its state vectors, then its patch.
+    """
 
     output: str
     uid: str
@@ -37,7 +40,7 @@ class Keys:
 
     @property
     def outputs(self) -> tuple[str, ...]:
-        """Keys of the state vectors, then the model. Files of a split output are in the plan."""
+        """Keys of ``states``, then the model. Files of a split output are in the plan."""
         return (*self.states, self.output)
 
     @property
@@ -60,7 +63,7 @@ class Keys:
         return f"{self.folder}{revision}/plan.json"
 
     def header(self, revision: int, output: int = 0) -> str:
-        """Return the key of an output's header. Numbers above 0 denote state vectors or files."""
+        """Return the key of an output's header. Numbers above 0 denote the other outputs."""
         return f"{self.folder}{revision}/header{output or ''}"
 
     def outcome(self, revision: int) -> str:

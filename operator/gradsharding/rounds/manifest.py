@@ -43,7 +43,7 @@ def participation_of(plan: Plan, drop: Sequence[ExcludedUpdate] = ()) -> dict[st
                 "etag": p.etag,
                 "version_id": p.version_id,
                 "weight": p.weight,
-                **_files(p),
+                **_storage(p),
                 **({} if p.own_weight is None else {"own_weight": p.own_weight}),
                 **({"score": scores[p.key]} if p.key in scores else {}),
                 **(
@@ -98,7 +98,7 @@ def _unchosen(
                 "etag": p.etag,
                 "version_id": p.version_id,
                 "weight": p.weight,
-                **_files(p),
+                **_storage(p),
                 "score": scores[p.key],
                 "reason": (
                     f"{plan.method.name} selected updates that are closer to each other: "
@@ -110,9 +110,13 @@ def _unchosen(
     }
 
 
-def _files(participant: Participant) -> dict[str, Any]:
-    """List the files of a multi-file update."""
-    return {"files": [file._asdict() for file in participant.files]} if participant.files else {}
+def _storage(participant: Participant) -> dict[str, Any]:
+    """List the files of a multi-file update, and the data size of an encoded one."""
+    files, size = participant.files, participant.encoded_bytes
+    return {
+        **({"files": [file._asdict() for file in files]} if files else {}),
+        **({} if size is None else {"bytes": size}),
+    }
 
 
 def no_participation(
@@ -194,12 +198,13 @@ def manifest(
                         "etag": _etag(written[v.key]),
                         "parts": _parts(reported),
                     }
-                    for v, reported in zip(plan.vectors, state.state, strict=True)
+                    for v, reported in zip(plan.vectors, state.state, strict=False)
                 ]
             }
             if plan.vectors
             else {}
         ),
+        **_patch(plan, state, written),
         **({"files": list(_files_written(plan, written))} if plan.files else {}),
         **({"config": list(config)} if config else {}),
         **({"metrics": metrics} if (metrics := mean_metrics(plan.sources)) else {}),
@@ -227,7 +232,23 @@ def failed_manifest(
         "attempts": [asdict(a) for a in attempts],
         "memory_mib": memory_mib,
         "state": [{} for _ in plan.vectors],
+        **({"patch": {"key": plan.patch.key}} if plan.patch else {}),
         "files": files,
+    }
+
+
+def _patch(plan: Plan, state: Progress, written: Mapping[str, ObjectInfo | None]) -> dict[str, Any]:
+    """Describe the patch, if the round wrote one."""
+    if plan.patch is None:
+        return {}
+    return {
+        "patch": {
+            "key": plan.patch.key,
+            "etag": _etag(written[plan.patch.key]),
+            "bytes": sum(plan.companion_sizes(len(plan.companions))),
+            "encoding": plan.patch.encoding,
+            "parts": _parts(state.state[-1]),
+        }
     }
 
 

@@ -41,7 +41,7 @@ def identify_output(bucket: Bucket, info: ObjectInfo) -> Output | None:
 
 
 def auxiliary_keys(bucket: Bucket, keys: Keys) -> Iterator[str]:
-    """Yield the keys completed before the model: state vectors, and existing split files."""
+    """Yield the keys completed before the model: state, patch and existing split files."""
     yield from keys.states
     if keys.is_split:
         yield from (info.key for info in bucket.list(keys.files) if keys.is_file(info.key))

@@ -47,7 +47,7 @@ class Progress:
     shards: int
     """Number of shards in the plan."""
     state: tuple[Mapping[int, PartResult], ...] = ()
-    """Part results of each state vector. One invocation writes a model part and its state parts."""
+    """Part results of each state vector, then of the patch. One invocation writes a part of all."""
 
     @property
     def complete(self) -> bool:
@@ -71,7 +71,7 @@ def progress(plan: Plan, digest: str, records: Iterable[ReduceResult]) -> Progre
         (numbered(plan, r) for r in records if r.plan == digest and is_within(plan, r)),
         key=lambda r: r.finished,
     )
-    count = 1 if plan.measuring else 1 + len(plan.vectors)
+    count = 1 if plan.measuring else 1 + len(plan.companions)
     outputs: list[dict[int, PartResult]] = [{} for _ in range(count)]
     bad: dict[int, tuple[int, BadKind]] = {}
     faults: dict[FaultKind, int] = {}
@@ -221,6 +221,14 @@ def fault_message(plan: Plan, faults: Mapping[FaultKind, int]) -> tuple[Reason, 
             (
                 f"the optimizer state contains a value that is not finite for {where}: omit "
                 "spec.aggregation.state to start from zeros"
+            ),
+        )
+    if kind is FaultKind.DIVERGED and not plan.aggregation.steps:
+        return (
+            Reason.DIVERGED,
+            (
+                f"adding the aggregate to the base model overflows in {where}: check that the "
+                "updates are deltas, and lower the clients' learning rate"
             ),
         )
     if kind is FaultKind.DIVERGED:

@@ -25,7 +25,12 @@ from gradsharding.errors import RoundFailed, StoreUnreachable
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
-from gradsharding.rounds.base_model import BaseInputs, occupied_key, read_base_inputs
+from gradsharding.rounds.base_model import (
+    BaseInputs,
+    companion_keys,
+    occupied_key,
+    read_base_inputs,
+)
 from gradsharding.rounds.cleanup import (
     clean_up,
     clear_round_store,
@@ -109,12 +114,7 @@ class Round:
         tuning: Tuning = DEFAULT,
         timing: Timing = DEFAULT_TIMING,
     ) -> None:
-        states = (
-            spec.aggregation.state_keys(spec.output.state_prefix)
-            if spec.output.state_prefix
-            else {}
-        )
-        keys = Keys(spec.output.key, uid, tuple(states.values()))
+        keys = Keys(spec.output.key, uid, companion_keys(spec))
         self.context = Context(
             spec, uid, updates, output, keys, RoundStore(output, keys), clock, tuning, timing, price
         )
