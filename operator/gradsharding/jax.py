@@ -39,6 +39,7 @@ def save_update(
     include: Sequence[str] = ("*",),
     exclude: Sequence[str] = (),
     as_delta: str | os.PathLike[str] | None = None,
+    encoding: Literal["bf16", "int8", "int4"] | None = None,
     content: Literal["Weights", "Deltas"] | None = None,
     chunk_bytes: int = CHUNK_BYTES,
 ) -> Path:
@@ -55,6 +56,9 @@ def save_update(
         as_delta: A model file, index or folder. If given, write the difference from it in each
             array's dtype, and mark the file as deltas. Integer, boolean and quantized arrays are
             written as plain values.
+        encoding: Store the large floating-point arrays of a delta as bfloat16, or quantize them in
+            blocks of 256 values. Requires ``as_delta`` or ``content="Deltas"``. Differences are
+            then taken in float64, and must be finite.
         content: Mark the file, so that a round that expects the other kind rejects it.
         chunk_bytes: How much to copy from a device at a time.
 
@@ -62,8 +66,8 @@ def save_update(
         The path of the file.
 
     Raises:
-        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` or
-            ``content`` mismatches.
+        UpdateError: An array cannot be aggregated, none is selected, an encoded delta is not
+            finite, or ``as_delta``, ``encoding`` or ``content`` mismatches.
     """
     arrays = chosen_arrays(_leaves(tree), include, exclude)
     for name, array in arrays.items():
@@ -74,6 +78,7 @@ def save_update(
         num_examples=num_examples,
         metrics=metrics,
         as_delta=as_delta,
+        encoding=encoding,
         content=content,
         chunk_bytes=chunk_bytes,
     )

@@ -23,11 +23,13 @@ from gradsharding.formats import shown
 from gradsharding.formats.metrics import metrics_mark
 from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.formats.serialize import check_no_mask, safetensors_layout
-from gradsharding.model_files.deltas import added_tensors, content_mark, plan_delta
+from gradsharding.model_files.deltas import added_tensors, check_encoding, content_mark, plan_delta
+from gradsharding.model_files.encoding import encoded_update
 from gradsharding.model_files.left_out import holds_values, warn_left_out
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import arrays_of
 from gradsharding.model_files.matching import matching_tensors, warn_if_partial
+from gradsharding.model_files.reading import stored_tensors
 from gradsharding.model_files.writing import (
     CHUNK_BYTES,
     TensorToWrite,
@@ -59,6 +61,7 @@ def save_update(
     include: Sequence[str] = ("*",),
     exclude: Sequence[str] = (),
     as_delta: str | os.PathLike[str] | None = None,
+    encoding: Literal["bf16", "int8", "int4"] | None = None,
     content: Literal["Weights", "Deltas"] | None = None,
     chunk_bytes: int = CHUNK_BYTES,
 ) -> Path:
@@ -75,6 +78,9 @@ def save_update(
         as_delta: A model file, index or folder. If given, write the difference from it in each
             array's dtype, and mark the file as deltas. Integer, boolean and quantized arrays are
             written as plain values.
+        encoding: Store the large floating-point arrays of a delta as bfloat16, or quantize them in
+            blocks of 256 values. Requires ``as_delta`` or ``content="Deltas"``. Differences are
+            then taken in float64, and must be finite.
         content: Mark the file, so that a round that expects the other kind rejects it.
         chunk_bytes: How much to copy at a time, where a copy is needed.
 
@@ -82,27 +88,37 @@ def save_update(
         The path of the file.
 
     Raises:
-        UpdateError: An array cannot be aggregated, none is selected, or ``as_delta`` or
-            ``content`` mismatches.
+        UpdateError: An array cannot be aggregated, none is selected, an encoded delta is not
+            finite, or ``as_delta``, ``encoding`` or ``content`` mismatches.
         ValueError: An array is masked.
     """
     mark = content_mark(content, as_delta=as_delta is not None)
+    check_encoding(encoding, mark)
     arrays = chosen_arrays(leaves(tree), include, exclude)
     for name, array in arrays.items():
         check_no_mask(array, name)
     layout = {name: (_dtype(array, name), array.shape) for name, array in arrays.items()}
     base: dict[str, NDArray[Any]] = {}
+    start = None
     if as_delta is not None:
         model = locate(as_delta)
-        base = arrays_of(model)
-        delta = plan_delta(as_delta, model, {name: one.shape for name, one in base.items()}, layout)
-        base = {name: base[name] for name in delta.differences}
-        arrays = {name: one for name, one in arrays.items() if name in base or name in delta.plain}
+        start = stored_tensors(model.headers)
+        shapes = {name: one.shape for name, one in start.items()}
+        delta = plan_delta(as_delta, model, shapes, layout)
+        if encoding is None:
+            base = {
+                name: one for name, one in arrays_of(model).items() if name in delta.differences
+            }
+        # An encoded delta has the base's order, so that a shard reads one range of it.
+        order = arrays if encoding is None else start
+        kept = delta.differences | delta.plain
+        arrays = {name: arrays[name] for name in order if name in kept}
     tensors = [
         TensorToWrite(name, *layout[name], _chunks(array, base.get(name), chunk_bytes))
         for name, array in arrays.items()
     ]
-    return write_update(path, tensors, num_examples, mark | metrics_mark(metrics))
+    stored, described = encoded_update(tensors, start, encoding)
+    return write_update(path, stored, num_examples, mark | metrics_mark(metrics) | described)
 
 
 def load_aggregate(

@@ -14,6 +14,7 @@ from zlib import crc32
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, format_of, safetensors, suffixes
+from gradsharding.formats.encoding import as_update, check_marked
 from gradsharding.formats.names import incomplete_reason
 from gradsharding.formats.num_examples import (
     NUM_EXAMPLES,
@@ -198,8 +199,9 @@ class ContentWithHeader(Content):
         self._original.check_unchanged()
 
 
-def with_metadata(content: Content, header: UpdateHeader, added: Mapping[str, str]) -> Content:
+def with_metadata(content: Content, added: Mapping[str, str]) -> Content:
     """Return a safetensors file with further entries in its ``__metadata__``."""
+    header = header_of(content, safetensors, HEADER_LIMIT)
     metadata = dict(sorted({**header.metadata, **added}.items()))
     return ContentWithHeader(
         content, safetensors.write(header.tensors, metadata), header.data_start
@@ -245,7 +247,7 @@ def content_of(
 def check_update(
     content: Content, key: str, num_examples: int | None, *, weighted: bool
 ) -> tuple[UpdateHeader, dict[str, str]]:
-    """Validate an update as a round does. Returns its header and the metadata of its object.
+    """Validate an update as a round does. Returns its logical header and its object's metadata.
 
     Raises:
         UpdateError: A round would reject the update, with the same message.
@@ -255,7 +257,8 @@ def check_update(
         raise UpdateError(f"invalid update key {key!r}: it must end with {suffixes()}")
     if (why := incomplete_reason(key)) is not None:
         raise why
-    header = header_of(content, format_, HEADER_LIMIT)
+    header = as_update(header_of(content, format_, HEADER_LIMIT))
+    check_marked(header)
     return header, weight_metadata(header.metadata, num_examples, weighted=weighted)
 
 

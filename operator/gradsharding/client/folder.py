@@ -30,6 +30,7 @@ from gradsharding.formats.checkpoint import (
     joined,
     parse_index,
 )
+from gradsharding.formats.encoding import as_update, check_marked
 from gradsharding.formats.header import check_header_length
 from gradsharding.formats.metrics import METRICS
 from gradsharding.formats.names import INDEX_NAME, INDEX_NAMES
@@ -159,10 +160,12 @@ def _open_checkpoint(
     files = {name: opened.enter_context(FileContent(paths[name])) for name in index.tensors}
     headers = headers_of(
         index,
-        lambda name, limit: header_of(files[name], safetensors, limit),
+        lambda name, limit: as_update(header_of(files[name], safetensors, limit)),
         HEADER_LIMIT - index_file.size,
     )
-    return {**files, INDEX_NAME: index_file}, joined(headers, index.metadata)
+    header = joined(headers, index.metadata)
+    check_marked(header)
+    return {**files, INDEX_NAME: index_file}, header
 
 
 def _with_metadata(index: bytes, added: Mapping[str, str]) -> bytes:

@@ -22,6 +22,7 @@ from gradsharding.formats import HEADER_LIMIT, TensorEntry, npy, safetensors
 from gradsharding.formats.checkpoint import check_complete, headers_of, joined, parse_index
 from gradsharding.formats.config_names import is_config_path, listed
 from gradsharding.formats.content import is_marked_deltas
+from gradsharding.formats.encoding import not_a_model
 from gradsharding.formats.header import check_header_length
 from gradsharding.formats.names import incomplete_reason
 from gradsharding.reason import WarningCode
@@ -207,6 +208,9 @@ def _single_file(model: InitialModel) -> Iterator[tuple[Content, Sequence[ModelW
             raise UpdateError(
                 "the file is marked as deltas: a series starts from a model's weights"
             )
+        for _, header in files:
+            if reason := not_a_model(header):
+                raise UpdateError(f"a series cannot start from {source}: {reason}")
         if model.weights.is_multi_file or model.metadata or is_npy:
             yield _MergedContent(files, {**metadata, **model.metadata}), warnings
         else:

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Validation
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, safetensors
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, safetensors, shown
 from gradsharding.formats.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.differences import difference, unrelated
 from gradsharding.formats.num_examples import NUM_EXAMPLES_OBJECT_METADATA, read_num_examples
 from gradsharding.formats.selection import TensorPatterns, check_selected
+from gradsharding.formats.tensor_roles import quantized
 from gradsharding.reason import WarningCode
+from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -63,7 +65,7 @@ def check_against_model(
     """Apply the rules of the pointer's round to an update, and return warnings.
 
     Args:
-        update: The update's header.
+        update: The update's logical header.
         pointer: The pointer of the collecting round.
         model: The header of the pointer's model, or None if it has none or it is unreadable.
         num_examples: The weight that is uploaded with the file.
@@ -102,7 +104,7 @@ def _validate(
     if rules.max_num_examples is not None:
         given = {} if num_examples is None else {NUM_EXAMPLES_OBJECT_METADATA: str(num_examples)}
         read_num_examples(update.metadata, given, most=rules.max_num_examples)
-    content = marked_content(update.metadata)
+    wrong = _wrong_content(update, pointer)
     model_config.marked_meaning(update.metadata)
     if not rules.checks_model:
         return
@@ -110,8 +112,8 @@ def _validate(
         names = {tensor.name for tensor in model.tensors}
         if reason := unrelated([tensor.name for tensor in tensors], names):
             raise UpdateError(reason)
-    if not _follows_deltas(rules, model) and (reason := wrong_content(content, pointer.content)):
-        raise UpdateError(reason)
+    if not _follows_deltas(rules, model) and wrong:
+        raise UpdateError(wrong)
     if model is not None and rules.has_base and (differs := _difference(update, model, patterns)):
         raise UpdateError(f"compared with the base, {differs}")
 
@@ -120,7 +122,7 @@ def _warnings(
     update: UpdateHeader, pointer: Pointer, model: UpdateHeader | None
 ) -> Iterator[ModelWarning]:
     rules = pointer.validation or Validation()
-    reason = wrong_content(marked_content(update.metadata), pointer.content)
+    reason = _wrong_content(update, pointer)
     if reason and not _follows_deltas(rules, model):
         yield ModelWarning(
             WarningCode.MIXED_CONTENT, f"round {pointer.round} may reject the update: {reason}"
@@ -147,6 +149,18 @@ def _warnings(
         )
 
 
+def _wrong_content(update: UpdateHeader, pointer: Pointer) -> str | None:
+    """In a compressed series, the pointer's ``content`` describes the files before encoding."""
+    content = marked_content(update.metadata)
+    if pointer.compression is None:
+        return wrong_content(content, pointer.content)
+    if content is None:
+        return (
+            "it is not marked as Deltas, which a compressed round requires: save it with as_delta"
+        )
+    return wrong_content(content, DELTAS)
+
+
 def _follows_deltas(rules: Validation, model: UpdateHeader | None) -> bool:
     """Check whether the series outputs means of deltas, so that the updates decide the content."""
     return not rules.has_base and model is not None and is_marked_deltas(model.metadata)
@@ -154,4 +168,11 @@ def _follows_deltas(rules: Validation, model: UpdateHeader | None) -> bool:
 
 def _difference(update: UpdateHeader, model: UpdateHeader, patterns: TensorPatterns) -> str | None:
     actual, expected = ([one[:3] for one in patterns.of(h.tensors)] for h in (update, model))
-    return difference(actual, expected)
+    exact = quantized(one[:3] for one in model.tensors)
+    differs = difference(actual, expected, exact)
+    if not differs and (names := [*filter(patterns.takes, exact & update.encodings.keys())]):
+        return (
+            f"tensor {shown(min(names))} belongs to a quantized layer and cannot be encoded: "
+            "save it as it is"
+        )
+    return differs

@@ -79,7 +79,7 @@ def upload(
         parallel: Number of parts in flight.
         progress: Callback receiving (bytes_done, total_bytes).
         check: Callback receiving the update's header before anything is sent. It may raise
-            UpdateError or return warnings.
+            UpdateError or return warnings. Encoded tensors have their decoded dtype and shape.
         owns_key: No other client uses this key. Otherwise a key that is named after the file or
             folder is checked for an upload from another path or machine.
 
@@ -158,7 +158,7 @@ def upload(
             # In the header, the weight needs no signature and does not prevent resuming.
             weight = {NUM_EXAMPLES: str(num_examples)} if metadata else {}
             unmarked = None if reported else (content, metadata)
-            content = with_metadata(content, header, config | reported | weight)
+            content = with_metadata(content, config | reported | weight)
             header, metadata = check_update(content, key, num_examples, weighted=weighted)
         inspect(header)
         done = send(

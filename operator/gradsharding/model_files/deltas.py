@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.content import CONTENT, marked_content
+from gradsharding.formats.encoding import ENCODINGS
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.model_files.left_out import warn_left_out
 from gradsharding_reducer.task import DELTAS, WEIGHTS
@@ -45,6 +46,20 @@ def content_mark(content: str | None, *, as_delta: bool, is_module: bool = False
         )
     certain = DELTAS if as_delta else WEIGHTS if is_module else content
     return {} if certain is None else {CONTENT: certain}
+
+
+def check_encoding(encoding: str | None, mark: Mapping[str, str]) -> None:
+    """Raise UpdateError for an unknown encoding, or one of a file that is not marked as deltas."""
+    if encoding is None:
+        return
+    if encoding not in ENCODINGS:
+        known = ", ".join(map(repr, ENCODINGS))
+        raise UpdateError(f"encoding is {shown(str(encoding))}; expected one of {known}, or None")
+    if mark.get(CONTENT) != DELTAS:
+        raise UpdateError(
+            f"encoding={encoding!r} applies only to deltas: set as_delta to the model that "
+            f"training started from, or content={DELTAS!r} if the tensors are deltas already"
+        )
 
 
 def plan_delta(
@@ -96,6 +111,11 @@ def added_tensors(
         raise UpdateError(f"{path} holds {content}: load it {fix}")
     if content != DELTAS:
         return frozenset(tensors if as_delta else ())
+    return differences_in(tensors)
+
+
+def differences_in(tensors: Layout) -> frozenset[str]:
+    """Return the tensors of a delta that are differences. The others hold plain values."""
     floats = frozenset(name for name, (dtype, _) in tensors.items() if _is_float(dtype))
     return floats - _quantized(tensors)
 

@@ -81,6 +81,23 @@ def exclusive_lock(path: Path) -> Iterator[None]:
                 return
 
 
+@contextmanager
+def replacing(path: Path) -> Iterator[BinaryIO]:
+    """Write a file that replaces ``path`` atomically and durably, unless the block raises."""
+    partial = path.with_name(f"{path.name}.partial")
+    file = partial.open("wb")
+    try:
+        with file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        with suppress(OSError):
+            partial.unlink()
+        raise
+    replace_file(partial, path)
+
+
 def replace_file(source: Path, target: Path) -> Path:
     """Rename a closed file over ``target`` atomically, and return ``target``.
 

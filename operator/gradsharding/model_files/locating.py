@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, checkpoint, format_of, suffixes
+from gradsharding.formats.encoding import check_marked, logical
 from gradsharding.formats.names import has_library_name, is_candidate, is_index, is_only_piece
+from gradsharding.formats.patch import PATCH
 from gradsharding.model_files.left_out import first_names
 
 if TYPE_CHECKING:
@@ -18,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class LocalModel(NamedTuple):
-    """The header of each file of a model, and the metadata on which they agree."""
+    """The logical header of each file of a model, and the metadata on which they agree."""
 
     headers: Mapping[Path, UpdateHeader]
     metadata: Mapping[str, str]
@@ -32,17 +34,19 @@ def locate(path: str | os.PathLike[str], default: Format | None = None) -> Local
         default: The format of a file with an unknown suffix. If None, such a file is rejected.
 
     Raises:
-        UpdateError: A file is invalid or incomplete, or the folder has no model or several.
+        UpdateError: A file is invalid or incomplete, is a patch, or the folder has no model or
+            several.
     """
     path = Path(path)
     if path.is_dir():
         path = _model_in(path)
     if is_index(path.name) or path.name.endswith(".index.json"):
         return _indexed(path)
-    format_ = format_of(path.name) or default
+    format_ = format_of(path.name.removesuffix(".patch")) or default  # for the error below
     if format_ is None:
         raise UpdateError(f"unsupported model file {path}: its name must end with {suffixes()}")
     header = _header(path, format_, HEADER_LIMIT)
+    check_marked(header)
     return LocalModel({path: header}, header.metadata)
 
 
@@ -74,11 +78,23 @@ def _indexed(path: Path) -> LocalModel:
         return _header(files[name], format_, limit)
 
     headers = checkpoint.headers_of(index, read, HEADER_LIMIT)
-    metadata = checkpoint.joined(headers, index.metadata).metadata
-    return LocalModel(dict(zip(files.values(), headers, strict=True)), metadata)
+    whole = checkpoint.joined(headers, index.metadata)
+    check_marked(whole)
+    return LocalModel(dict(zip(files.values(), headers, strict=True)), whole.metadata)
 
 
 def _header(path: Path, format_: Format, limit: int) -> UpdateHeader:
+    header = read_header(path, format_, limit)
+    if PATCH in header.metadata:
+        raise UpdateError(
+            f"{path} is a patch, which holds only the changes of a round: use the round's model, "
+            "whose key lacks the suffix .patch"
+        )
+    return logical(header)
+
+
+def read_header(path: Path, format_: Format, limit: int = HEADER_LIMIT) -> UpdateHeader:
+    """Parse the header of one file, as it is stored. Raises UpdateError."""
     size = path.stat().st_size
     with path.open("rb") as file:
         first = file.read(FRONT_BYTES)

@@ -19,7 +19,7 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     """Load the tensors of a model file as read-only, memory-mapped arrays.
 
     On Windows they are read into memory, because a mapped file could not be replaced by the next
-    download while any tensor is alive.
+    download while any tensor is alive. The encoded tensors of a delta are decoded into memory.
 
     Args:
         path: A ``.safetensors`` or ``.npy`` file, an index, or a folder with one of these.
@@ -28,7 +28,8 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
         The arrays by name.
 
     Raises:
-        UpdateError: The file is invalid, or uses bfloat16 and ml_dtypes is not installed.
+        UpdateError: The file is invalid or a patch, or uses bfloat16 and ml_dtypes is not
+            installed.
     """
     return arrays_of(locate(path))
 
@@ -37,14 +38,19 @@ def arrays_of(model: LocalModel) -> dict[str, NDArray[Any]]:
     """Map the tensors of all files of a model, as ``load`` does."""
     import numpy as np
 
+    from gradsharding.model_files.reading import decoded_tensors
+
     arrays: dict[str, NDArray[Any]] = {}
+    decoded = decoded_tensors(model.headers)
     for path, header in model.headers.items():
         data: NDArray[Any] = np.memmap(path, np.uint8, "r", header.data_start)
         if sys.platform == "win32":
             data = np.array(data)
             data.flags.writeable = False
         for one in header.tensors:
-            arrays[one.name] = data[one.start : one.end].view(_dtype(one.dtype)).reshape(one.shape)
+            values = decoded.get(one.name, data[one.start : one.end])
+            values.flags.writeable = False
+            arrays[one.name] = values.view(_dtype(one.dtype)).reshape(one.shape)
     return arrays
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fnmatch
 import math
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -13,10 +12,11 @@ from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.dtypes import IN_FILES
 from gradsharding.formats.header import unsupported
 from gradsharding.formats.num_examples import NUM_EXAMPLES, written
-from gradsharding.model_files.filesystem import replace_file
+from gradsharding.model_files.filesystem import replacing
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
+    import os
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 _Tensor = TypeVar("_Tensor")
@@ -92,21 +92,19 @@ def write_update(
         raise UpdateError(
             "nothing to write: include and exclude select no tensors, or only empty ones"
         )
-    header, path = _header(tensors, {"format": "pt", **weight, **(metadata or {})}), Path(path)
+    header, path = header_for(tensors, {"format": "pt", **weight, **(metadata or {})}), Path(path)
     if path.is_dir():
         raise UpdateError(f"{path} is a folder: specify a file name")
-    partial = path.with_name(f"{path.name}.partial")
-    with partial.open("wb") as file:
+    with replacing(path) as file:
         file.write(header)
         for tensor in tensors:
             for chunk in tensor.chunks:
                 file.write(chunk)
-        file.flush()
-        os.fsync(file.fileno())
-    return replace_file(partial, path)
+    return path
 
 
-def _header(tensors: Iterable[TensorToWrite], metadata: Mapping[str, str]) -> bytes:
+def header_for(tensors: Iterable[TensorToWrite], metadata: Mapping[str, str]) -> bytes:
+    """Serialize the header of tensors in this order. Raises UpdateError if it is too large."""
     entries, end = [], 0
     for name, dtype, shape, _ in tensors:
         start, end = end, end + math.prod(shape) * DTYPES[dtype]

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metrics import metrics_mark
-from gradsharding.model_files.deltas import content_mark
+from gradsharding.model_files.deltas import check_encoding, content_mark
+from gradsharding.model_files.encoding import encoded_update
 from gradsharding.model_files.writing import CHUNK_BYTES, is_chosen, is_entry_chosen, write_update
 from gradsharding.torch._loading import load
 from gradsharding.torch._saving import config_mark, tensors_to_write
@@ -41,6 +42,7 @@ def save_update(
     exclude: Sequence[str] = (),
     as_delta: str | os.PathLike[str] | None = None,
     like: str | os.PathLike[str] | None = None,
+    encoding: Literal["bf16", "int8", "int4"] | None = None,
     content: Literal["Weights", "Deltas"] | None = None,
     chunk_bytes: int = CHUNK_BYTES,
 ) -> Path:
@@ -69,6 +71,9 @@ def save_update(
             tensor's dtype, and mark the file as deltas. Integer, boolean and quantized tensors are
             written as plain values.
         like: A model file, index or folder whose tensor names to use.
+        encoding: Store the large floating-point tensors of a delta as bfloat16, or quantize them in
+            blocks of 256 values. Requires ``as_delta`` or ``content="Deltas"``. Differences are
+            then taken in float64, and must be finite.
         content: Mark a mapping's file, so that a round that expects the other kind rejects it.
             A module's file is always marked.
         chunk_bytes: How much to copy from a device at a time.
@@ -78,22 +83,26 @@ def save_update(
 
     Raises:
         UpdateError: A tensor cannot be aggregated, none is selected, it is unclear which entries
-            of a mapping are the weights, or ``as_delta``, ``like`` or ``content`` mismatches.
+            of a mapping are the weights, an encoded delta is not finite, or ``as_delta``, ``like``,
+            ``encoding`` or ``content`` mismatches.
     """
     is_delta = as_delta is not None
     if is_delta and like is not None:
         raise UpdateError("as_delta already determines the tensor names: remove like")
     state = state_to_save(model, partial(is_entry_chosen, include=include, exclude=exclude))
     mark = content_mark(content, as_delta=is_delta, is_module=state.module is not None)
-    tensors = tensors_to_write(
+    check_encoding(encoding, mark)
+    tensors, base = tensors_to_write(
         state,
         partial(is_chosen, include=include, exclude=exclude),
         as_delta if is_delta else like,
         chunk_bytes,
         as_delta=is_delta,
+        subtracts=encoding is None,
     )
     metadata = mark | config_mark(state) | metrics_mark(metrics)
-    write = partial(write_update, path, tensors, num_examples, metadata)
+    stored, described = encoded_update(tensors, base, encoding)
+    write = partial(write_update, path, stored, num_examples, metadata | described)
     mesh = largest_mesh(state.tensors.values())
     return write() if mesh is None else write_together(mesh, path, tensors, write)
 

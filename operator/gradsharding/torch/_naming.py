@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from gradsharding.torch._state import State
 
     Shapes = Mapping[str, tuple[int, ...]]
+
+_Tensor = TypeVar("_Tensor")
 
 _REMEMBERED = "_gradsharding_file_shapes"
 """The module attribute with the shapes in the loaded file. It holds only built-in types, so it
@@ -93,7 +95,7 @@ class Naming:
         return _unique(renamed + results)
 
 
-def unwrapped(file: Mapping[str, torch.Tensor], state: State) -> dict[str, torch.Tensor]:
+def unwrapped(file: Mapping[str, _Tensor], state: State) -> dict[str, _Tensor]:
     """Strip the wrappers that updates never have from a file's names.
 
     A name that the model has is kept, because it may have a real submodule called ``module``.
@@ -171,8 +173,8 @@ def _fitting(naming: Naming, state: State, file: Shapes) -> int:
     return equal + sum(len(one.sources) for one in naming.conversions)
 
 
-def _unique(pairs: Sequence[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
-    tensors: dict[str, torch.Tensor] = {}
+def _unique(pairs: Sequence[tuple[str, _Tensor]]) -> dict[str, _Tensor]:
+    tensors: dict[str, _Tensor] = {}
     for name, tensor in pairs:
         if name in tensors:
             raise UpdateError(

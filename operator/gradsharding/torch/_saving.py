@@ -10,6 +10,7 @@ from gradsharding.formats.model_config import CONFIG, encoded
 from gradsharding.model_files.deltas import plan_delta
 from gradsharding.model_files.left_out import warn_left_out
 from gradsharding.model_files.locating import locate
+from gradsharding.model_files.reading import stored_tensors
 from gradsharding.model_files.writing import TensorToWrite
 from gradsharding.torch._adapters import adapter_meaning
 from gradsharding.torch._libraries import library_model
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     import torch
 
+    from gradsharding.model_files.reading import StoredTensor
     from gradsharding.torch._state import State
 
 
@@ -33,8 +35,9 @@ def tensors_to_write(
     chunk_bytes: int,
     *,
     as_delta: bool,
-) -> list[TensorToWrite]:
-    """List the update's tensors in the order of their names.
+    subtracts: bool,
+) -> tuple[list[TensorToWrite], dict[str, StoredTensor] | None]:
+    """List the update's tensors in the order of their names, and the base that is left to subtract.
 
     The file ``like`` stays mapped only until the last chunk is read, so Windows can replace it.
 
@@ -43,7 +46,9 @@ def tensors_to_write(
         is_chosen: Whether to include a tensor, given its names.
         like: The model whose names to use. If None, the one that was loaded last.
         chunk_bytes: How much to copy from a device at a time.
-        as_delta: Subtract ``like``.
+        as_delta: Whether ``like`` is the base of a delta.
+        subtracts: Subtract the base here, in each tensor's dtype. Otherwise it is returned, and the
+            tensors have its order.
 
     Raises:
         UpdateError: A tensor cannot be aggregated, or ``like`` is invalid or mismatches.
@@ -70,16 +75,20 @@ def tensors_to_write(
         )
     layout = {name: (dtype_of(one, name), one.shape) for name, one in tensors.items()}
     base: dict[str, torch.Tensor] = {}
+    left = None
     if as_delta and like is not None and located is not None:
         delta = plan_delta(like, located, shapes, layout)
         base = {name: file[name] for name in delta.differences}
         tensors = {
             name: one for name, one in tensors.items() if name in base or name in delta.plain
         }
+        if not subtracts:
+            base, left = {}, unwrapped(stored_tensors(located.headers), state)
+            tensors = {name: tensors[name] for name in left if name in tensors}
     return [
         TensorToWrite(name, *layout[name], chunks(tensor, base.get(name), chunk_bytes))
         for name, tensor in tensors.items()
-    ]
+    ], left
 
 
 def config_mark(state: State) -> dict[str, str]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.dtypes import IN_MEMORY
+from gradsharding.model_files.reading import decoded_tensors
 from gradsharding.model_files.writing import dtype_in_files, pieces
 from gradsharding.torch._sharded import gathered, is_sharded
 
@@ -71,16 +72,19 @@ def chunks(
 
 
 def mapped(model: LocalModel) -> dict[str, torch.Tensor]:
-    """Memory-map the tensors of a model's files. They must not be modified."""
+    """Memory-map the tensors of a model's files, and decode encoded ones. Do not modify them."""
     import torch
 
     found: dict[str, torch.Tensor] = {}
+    decoded = decoded_tensors(model.headers)
     for path, header in model.headers.items():
         # A private mapping, because torch warns about a read-only one.
         size = path.stat().st_size
         whole = torch.from_file(str(path), shared=False, size=size, dtype=torch.uint8)
         for one in header.tensors:
             data = whole[header.data_start + one.start : header.data_start + one.end]
+            if one.name in decoded:
+                data = torch.from_numpy(decoded[one.name])
             dtype = getattr(torch, IN_MEMORY[one.dtype])
             if data.storage_offset() % dtype.itemsize:
                 data = data.clone()  # a view requires an aligned offset

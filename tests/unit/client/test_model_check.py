@@ -82,7 +82,7 @@ def verdict(bucket, spec):
     ("method", "updates", "tensors", "metadata", "keyword"),
     [
         ("FedAdam", {}, {"w": W}, {}, "missing.*'b'"),
-        ("FedAdam", {}, {"w": W.astype(np.float16), "b": B}, {}, "F16"),
+        ("FedAdam", {}, {"w": W.astype(np.int16), "b": B}, {}, "I16"),
         ("FedAdam", {}, {"w": W, "b": B}, DELTAS, "Deltas"),
         ("FedAdam", {"tensors": {"include": ["w"]}}, {"b": B}, {}, "matches no tensor"),
         ("FedAvg", {}, {"loss": B}, {}, "shares no tensor"),

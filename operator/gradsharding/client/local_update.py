@@ -1,0 +1,84 @@
+"""Present anything that ``upload`` accepts as a local model file, so that it can be encoded."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from gradsharding.client.content import content_of, header_of
+from gradsharding.client.conversion import converted, needs_conversion
+from gradsharding.client.model_folder import config_metadata, find_model
+from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats.names import incomplete_reason
+from gradsharding.formats.num_examples import NUM_EXAMPLES, read_num_examples, written
+from gradsharding.formats.num_examples import NUM_EXAMPLES_OBJECT_METADATA as OBJECT_WEIGHT
+from gradsharding.model_files.locating import locate
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from gradsharding.client.content import Update
+    from gradsharding.errors import ModelWarning
+
+
+class LocalUpdate(NamedTuple):
+    """An update on disk.
+
+    Attributes:
+        path: A safetensors or ``.npy`` file, or an index.
+        metadata: Entries to add to the file's: a folder's config, and the given weight.
+        warnings: What the file leaves out.
+        is_encoded: Whether it has encoded tensors already.
+    """
+
+    path: Path
+    metadata: Mapping[str, str]
+    warnings: tuple[ModelWarning, ...]
+    is_encoded: bool
+
+
+@contextmanager
+def local_update(update: Update, num_examples: float | None = None) -> Iterator[LocalUpdate]:
+    """Find the weights of an update. Tensors and checkpoints are written to a temporary file.
+
+    Raises:
+        UpdateError: The update is invalid, or its weight conflicts with ``num_examples``.
+    """
+    count = None if num_examples is None else int(written(num_examples))
+    metadata = {} if count is None else {NUM_EXAMPLES: str(count)}
+    warnings: list[ModelWarning] = []
+    with ExitStack() as stack:
+        if not isinstance(update, str | os.PathLike):
+            path = stack.enter_context(_saved(update))
+        elif (path := Path(update)).is_dir():
+            folder = find_model(path)
+            metadata |= config_metadata(path)
+            warnings += folder.warnings
+            path = folder.weights
+        if needs_conversion(path):
+            path, left_out = stack.enter_context(converted(path, count))
+            warnings += left_out
+        elif path.suffix != ".json" and (problem := incomplete_reason(path.name)) is not None:
+            raise problem
+        model = locate(path, safetensors)
+        if count is not None:
+            read_num_examples(model.metadata, {OBJECT_WEIGHT: str(count)})
+        is_encoded = any(header.encodings for header in model.headers.values())
+        yield LocalUpdate(path, metadata, tuple(warnings), is_encoded)
+
+
+@contextmanager
+def _saved(tensors: Update) -> Iterator[Path]:
+    """Write tensors without a weight, which ``content_of`` would default to 1."""
+    import tempfile  # imported here, so that importing the client stays fast
+
+    with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
+        path = Path(folder, "update.safetensors")
+        with content_of(tensors, path.name, None) as content, path.open("wb") as file:
+            header = header_of(content, safetensors, HEADER_LIMIT)
+            file.write(safetensors.write(header.tensors, safetensors.PYTORCH))
+            file.writelines(content.blocks(header.data_start, content.size))
+            content.check_unchanged()
+        yield path

@@ -1,0 +1,173 @@
+"""Turn a trainer's model file into a quantized delta, and keep the quantization error."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, BinaryIO
+
+import numpy as np
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import safetensors, shown
+from gradsharding.formats.content import CONTENT, marked_content
+from gradsharding.formats.differences import difference
+from gradsharding.formats.encoding import describe
+from gradsharding.formats.selection import NOTHING_SELECTED
+from gradsharding.formats.tensor_roles import quantized
+from gradsharding.model_files import floats
+from gradsharding.model_files.deltas import check_encoding
+from gradsharding.model_files.encoding import Difference, encode, encodings_of
+from gradsharding.model_files.filesystem import replacing
+from gradsharding.model_files.left_out import warn_left_out
+from gradsharding.model_files.locating import locate
+from gradsharding.model_files.reading import stored_tensors
+from gradsharding.model_files.writing import TensorToWrite, header_for, write_update
+from gradsharding_reducer.task import DELTAS, FLOATS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from gradsharding.formats.encoding import EncodedTensor
+    from gradsharding.model_files.reading import StoredTensor
+    from gradsharding_reducer.elements import Doubles
+
+
+class DamagedResidual(UpdateError):
+    """The residual file is invalid. Encoding without it loses only one delta's quantization error."""
+
+
+def encode_delta(
+    update: Path,
+    base: Path,
+    target: Path,
+    encoding: str,
+    *,
+    holds_deltas: bool = False,
+    buffers: Sequence[str] | None = None,
+    residual: Path | None = None,
+    next_residual: Path | None = None,
+    is_selected: Callable[[str], bool] = lambda _name: True,
+    metadata: Mapping[str, str] | None = None,
+) -> Path:
+    """Write ``update - base + residual`` as an encoded update, in bounded memory.
+
+    The result has the base's tensor order, so a shard reads one range of it. Equal inputs give
+    equal bytes. Each file appears atomically, and neither does after an UpdateError.
+
+    Args:
+        update: A model file, index or folder, in any floating-point dtypes. Its metadata is kept.
+            Integer tensors that the base lacks are left out, with a ``TensorsLeftOut`` warning.
+        base: The model that training started from.
+        target: The file to write.
+        encoding: ``int8``, ``int4`` or ``bf16``.
+        holds_deltas: Whether an unmarked update is already a difference from the base.
+        buffers: The round's ``aggregation.buffers``. Statistics are not encoded.
+        residual: The ``next_residual`` of the last delta that a round used. Tensors that it lacks
+            have none.
+        next_residual: The file that receives this delta's quantization error, as F32 tensors. It is
+            empty if no tensor is encoded.
+        is_selected: Whether the round aggregates the tensor with this name. Others are omitted.
+        metadata: Entries to add to the update's metadata.
+
+    Returns:
+        ``target``.
+
+    Raises:
+        DamagedResidual: ``residual`` is invalid.
+        UpdateError: Another file is invalid, the update does not match the base, or a difference
+            is not finite.
+    """
+    check_encoding(encoding, {CONTENT: DELTAS})
+    model = locate(update, safetensors)
+    if (content := marked_content(model.metadata)) is not None:
+        holds_deltas = content == DELTAS
+    start = stored_tensors(locate(base, safetensors).headers)
+    packed = quantized(one[:3] for one in start.values())
+    wanted = {name: one for name, one in start.items() if is_selected(name)}
+    found = {name: one for name, one in stored_tensors(model.headers).items() if is_selected(name)}
+    _check_fit(found, wanted, packed)
+    tensors: list[Difference | TensorToWrite] = [
+        # At least F32, so that the tensors that are too small to encode need no residual.
+        Difference(found[name].plain(), None if holds_deltas else one, _at_least_f32(one.dtype))
+        if one.dtype in FLOATS and name not in packed
+        else found[name].plain()
+        for name, one in wanted.items()
+    ]
+    encodings = encodings_of(tensors, encoding, start, buffers)
+    marks = {**model.metadata, **(metadata or {}), CONTENT: DELTAS, **describe(encodings)}
+    with ExitStack() as stack:
+        earlier = _read_residual(residual, encodings)
+        file = None if next_residual is None else stack.enter_context(replacing(next_residual))
+        if file is not None and encodings:
+            kept = (TensorToWrite(name, "F32", one.shape, ()) for name, one in encodings.items())
+            file.write(header_for(kept, {}))
+        feedback = _Residuals(earlier, file) if earlier or file is not None else None
+        # Sorted, because the safetensors library writes metadata in a random order.
+        return write_update(
+            target, encode(tensors, encodings, feedback), None, dict(sorted(marks.items()))
+        )
+
+
+def _at_least_f32(dtype: str) -> str:
+    return "F64" if dtype == "F64" else "F32"
+
+
+def _check_fit(
+    found: Mapping[str, StoredTensor], wanted: Mapping[str, StoredTensor], packed: Collection[str]
+) -> None:
+    """Raise UpdateError unless a round with this base accepts the tensors."""
+    if not wanted:
+        raise UpdateError(NOTHING_SELECTED)
+    codes = quantized(one[:3] for one in found.values())
+    extra = {
+        name
+        for name, one in found.items()
+        if name not in wanted and one.dtype not in FLOATS and name not in codes
+    }
+    actual = (one[:3] for name, one in found.items() if name not in extra)
+    if differs := difference(actual, (one[:3] for one in wanted.values()), packed):
+        raise UpdateError(
+            f"compared with the base, {differs}. Save the same tensors as the round's model has"
+        )
+    warn_left_out(sorted(extra), "which the round's model lacks")
+
+
+def _read_residual(
+    path: Path | None, encodings: Mapping[str, EncodedTensor]
+) -> dict[str, StoredTensor]:
+    if path is None or not path.stat().st_size:
+        return {}
+    try:
+        tensors = stored_tensors(locate(path, safetensors).headers)
+    except UpdateError as error:
+        raise DamagedResidual(f"the residual {path} is invalid ({error}): delete it") from None
+    return {
+        name: one
+        for name, one in tensors.items()
+        if name in encodings and (one.dtype, one.shape) == ("F32", encodings[name].shape)
+    }
+
+
+class _Residuals:
+    """Reads the earlier residual, and appends the next one to a file."""
+
+    def __init__(self, earlier: Mapping[str, StoredTensor], file: BinaryIO | None) -> None:
+        self._earlier, self._file = earlier, file
+
+    def earlier(self, name: str) -> Iterator[Doubles] | None:
+        return _finite(self._earlier[name]) if name in self._earlier else None
+
+    def keep(self, error: Doubles) -> None:
+        if self._file is not None:
+            self._file.write(floats.encoded(error, "F32"))
+
+
+def _finite(residual: StoredTensor) -> Iterator[Doubles]:
+    for values in residual.tiles():
+        if not np.isfinite(values).all():
+            raise DamagedResidual(
+                f"tensor {shown(residual.name)} of the residual {residual.path} is not finite: "
+                "delete the file"
+            )
+        yield values

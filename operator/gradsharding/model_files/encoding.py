@@ -1,0 +1,160 @@
+"""Subtract a base from streamed weights and encode the difference, with error feedback."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import numpy as np
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.formats.encoding import BF16, chosen_encodings, describe
+from gradsharding.formats.tensor_roles import statistics
+from gradsharding.model_files import floats
+from gradsharding.model_files.deltas import differences_in
+from gradsharding.model_files.writing import TensorToWrite
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+    from gradsharding.formats.encoding import EncodedTensor
+    from gradsharding.model_files.reading import StoredTensor
+    from gradsharding_reducer.elements import Doubles
+
+_MAX_F32 = float(np.finfo(np.float32).max)
+_MAX_VALUE = {
+    "F16": float(np.finfo(np.float16).max),
+    "BF16": (2 - 2.0**-7) * 2.0**127,
+    "F32": _MAX_F32,
+    "F64": float(np.finfo(np.float64).max),
+}
+_HOLDS_EXACTLY = {"F32": ("F16", "BF16"), "F64": ("F16", "BF16", "F32")}
+
+
+class Feedback(Protocol):
+    """Carries quantization error from one delta to the next."""
+
+    def earlier(self, name: str) -> Iterator[Doubles] | None:
+        """Return the tiles of a tensor's residual, or None if it has none."""
+
+    def keep(self, error: Doubles) -> None:
+        """Append a tile to the next residual. Encoded tensors arrive in the file's order."""
+
+
+class Difference(NamedTuple):
+    """A floating-point tensor of a delta.
+
+    Attributes:
+        values: The weights, or the deltas if there is no ``base``.
+        base: The tensor to subtract.
+        dtype: The dtype that the delta declares, and in which it is stored if it is not encoded.
+    """
+
+    values: TensorToWrite
+    base: StoredTensor | None
+    dtype: str
+
+
+def encodings_of(
+    tensors: Iterable[Difference | TensorToWrite],
+    encoding: str,
+    names: Collection[str],
+    buffers: Sequence[str] | None = None,
+) -> dict[str, EncodedTensor]:
+    """Select the differences to encode. ``names`` are the model's, and ``buffers`` the round's."""
+    kinds = (
+        (one.values.name, one.dtype, one.values.shape)
+        for one in tensors
+        if isinstance(one, Difference)
+    )
+    return chosen_encodings(kinds, encoding, statistics(names, buffers))
+
+
+def encode(
+    tensors: Iterable[Difference | TensorToWrite],
+    encodings: Mapping[str, EncodedTensor],
+    feedback: Feedback | None = None,
+) -> list[TensorToWrite]:
+    """Return the tensors as they are stored. Those that are not differences stay as they are.
+
+    Reading their chunks raises UpdateError for a difference that is not finite or overflows.
+    """
+    written = []
+    for one in tensors:
+        if not isinstance(one, Difference):
+            written.append(one)
+        elif (chosen := encodings.get(one.values.name)) is None:
+            written.append(
+                one.values._replace(dtype=one.dtype, chunks=_chunks(one, one.dtype, None))
+            )
+        else:
+            stored_as = "BF16" if chosen.encoding == BF16 else chosen.encoding
+            chunks = _chunks(one, stored_as, feedback)
+            written.append(TensorToWrite(one.values.name, *chosen.stored, chunks))
+    return written
+
+
+def encoded_update(
+    tensors: Sequence[TensorToWrite],
+    base: Mapping[str, StoredTensor] | None,
+    encoding: str | None,
+) -> tuple[Sequence[TensorToWrite], dict[str, str]]:
+    """Return the tensors and the metadata that ``save_update`` writes for an encoding.
+
+    With an encoding, ``tensors`` are weights from which ``base`` is subtracted, or deltas if it is
+    None. Without one, they are returned as they are.
+    """
+    if encoding is None:
+        return tensors, {}
+    differences = differences_in({one.name: (one.dtype, one.shape) for one in tensors})
+    delta = [
+        Difference(one, None if base is None else base[one.name], one.dtype)
+        if one.name in differences
+        else one
+        for one in tensors
+    ]
+    encodings = encodings_of(delta, encoding, base or [one.name for one in tensors])
+    return encode(delta, encodings), describe(encodings)
+
+
+def _chunks(tensor: Difference, stored_as: str, feedback: Feedback | None) -> Iterator[memoryview]:
+    name, dtype, shape, chunks = tensor.values
+    starts = None if tensor.base is None else _as_loaded(tensor.base, dtype)
+    residual = None if feedback is None else feedback.earlier(name)
+    limit = min(_MAX_VALUE[tensor.dtype], _MAX_VALUE.get(stored_as, _MAX_F32))
+    for number, values in enumerate(floats.tiles(chunks, dtype, math.prod(shape))):
+        start = None if starts is None else next(starts)
+        with np.errstate(all="ignore"):
+            delta = values if start is None else values - start
+            if residual is not None:
+                delta += next(residual)
+        if not (-limit <= delta.min() and delta.max() <= limit):
+            if start is not None:
+                delta[np.isinf(start) & (values == start)] = 0  # an unchanged mask, not NaN
+            _check_range(name, delta, limit, number * floats.TILE)
+        data = floats.encoded(delta, stored_as)
+        if feedback is not None:
+            feedback.keep(delta - floats.decoded(data, stored_as)[: len(delta)])
+        yield data
+
+
+def _as_loaded(base: StoredTensor, dtype: str) -> Iterator[Doubles]:
+    """Yield the base as a model of this dtype loaded it, so that an untrained model's delta is 0.
+
+    Otherwise the error of that rounding would replace the small steps that a wider base has kept.
+    """
+    is_exact = base.dtype == dtype or base.dtype in _HOLDS_EXACTLY.get(dtype, ())
+    for values in base.tiles():
+        yield values if is_exact else floats.decoded(floats.encoded(values, dtype), dtype)
+
+
+def _check_range(name: str, delta: Doubles, limit: float, offset: int) -> None:
+    (bad,) = np.nonzero(~(np.abs(delta) <= limit))
+    if len(bad):
+        value = float(delta[bad[0]])
+        problem = f"exceeds {limit:.3g}" if math.isfinite(value) else "is not finite"
+        raise UpdateError(
+            f"the delta of tensor {shown(name)} {problem} ({value:.3g} at element "
+            f"{offset + int(bad[0])}) and cannot be encoded: check whether training diverged"
+        )

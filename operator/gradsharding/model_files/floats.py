@@ -1,0 +1,72 @@
+"""Convert stored floats to float64 and back, a tile at a time, with the reducer's rounding."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from gradsharding_reducer import elements
+from gradsharding_reducer.quantization import dequantize, quantize
+from gradsharding_reducer.task import QUANTIZATIONS, stored_bytes
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from gradsharding_reducer.elements import Doubles
+
+TILE = 16 * 1024
+"""Elements per step: whole quantization blocks, whose temporaries fit the L2 cache."""
+
+
+def tiles(chunks: Iterable[memoryview], encoding: str, count: int) -> Iterator[Doubles]:
+    """Decode ``count`` values exactly, ``TILE`` at a time, into arrays that the caller may modify.
+
+    Args:
+        chunks: The stored bytes, split anywhere.
+        encoding: A dtype or a quantization.
+        count: The number of values, without padding.
+    """
+    for data in _regrouped(chunks, stored_bytes(encoding, TILE)):
+        yield decoded(data, encoding)[:count]
+        count -= TILE
+
+
+def decoded(data: memoryview, encoding: str) -> Doubles:
+    """Return the exact values of at most one tile, padding included."""
+    if encoding in QUANTIZATIONS:
+        return dequantize(encoding, np.frombuffer(data, np.uint8))
+    kind = elements.of(encoding)
+    stored = np.frombuffer(data, kind.numpy)
+    values = np.empty(len(stored))
+    with np.errstate(invalid="ignore"):
+        kind.widen(stored, values, elements.Scratch())
+    return values
+
+
+def encoded(values: Doubles, encoding: str) -> memoryview:
+    """Quantize at most one tile, or round it once to a floating-point dtype."""
+    if encoding in QUANTIZATIONS:
+        return quantize(encoding, values).data
+    kind = elements.of(encoding)
+    stored = np.empty(len(values), kind.numpy)
+    with np.errstate(all="ignore"):
+        kind.narrow(values, stored, elements.Scratch())
+    return stored.view(np.uint8).data
+
+
+def _regrouped(chunks: Iterable[memoryview], size: int) -> Iterator[memoryview]:
+    """Yield ``size`` bytes at a time and then the rest, copying only across chunk borders."""
+    carried = b""
+    for chunk in chunks:
+        start = min(len(chunk), -len(carried) % size)
+        carried += chunk[:start]
+        if len(carried) == size:
+            yield memoryview(carried)
+            carried = b""
+        end = len(chunk) - (len(chunk) - start) % size
+        for at in range(start, end, size):
+            yield chunk[at : at + size]
+        carried += chunk[end:]
+    if carried:
+        yield memoryview(carried)

@@ -1,0 +1,121 @@
+"""Read the tensors of a local model in chunks, and decode the encoded ones.
+
+Unlike a memory mapping, this keeps no pages resident. No file stays open between chunks, so Windows
+can replace or delete it after an error.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+from gradsharding.model_files import floats
+from gradsharding.model_files.writing import TensorToWrite
+from gradsharding_reducer.task import DTYPES, QUANTIZATIONS, stored_bytes
+
+if TYPE_CHECKING:
+    import os
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+    from gradsharding.formats import UpdateHeader
+    from gradsharding_reducer.elements import Bytes, Doubles
+
+_TILES_PER_READ = 16
+
+
+class StoredTensor(NamedTuple):
+    """A tensor in a file.
+
+    Attributes:
+        name: The tensor's name.
+        dtype: The dtype of its values.
+        shape: The shape of its values.
+        encoding: The dtype or quantization in which they are stored.
+        path: The file.
+        offset: The position of the first stored byte in the file.
+        version: Identifies the file's content when its header was read.
+    """
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    encoding: str
+    path: Path
+    offset: int
+    version: tuple[int, int]
+
+    @property
+    def bytes(self) -> int:
+        """The size of the values in the tensor's own dtype."""
+        return math.prod(self.shape) * DTYPES[self.dtype]
+
+    def stored(self) -> Iterator[memoryview]:
+        """Yield the stored bytes. Raises UpdateError if the file changes."""
+        end = self.offset + stored_bytes(self.encoding, math.prod(self.shape))
+        size = stored_bytes(self.encoding, floats.TILE * _TILES_PER_READ)
+        for at in range(self.offset, end, size):
+            with self.path.open("rb") as file:
+                file.seek(at)
+                data = file.read(min(size, end - at))
+            if len(data) < min(size, end - at) or _version(self.path.stat()) != self.version:
+                raise UpdateError(
+                    f"{self.path} changed while it was being read: finish writing it, then retry"
+                )
+            yield memoryview(data)
+
+    def tiles(self) -> Iterator[Doubles]:
+        """Yield the exact values. Raises UpdateError for a scale that is not finite."""
+        for values in floats.tiles(self.stored(), self.encoding, math.prod(self.shape)):
+            if self.encoding in QUANTIZATIONS and not np.isfinite(values).all():
+                raise UpdateError(
+                    f"tensor {shown(self.name)} in {self.path} has a scale that is not finite: "
+                    "the file is damaged"
+                )
+            yield values
+
+    def plain(self) -> TensorToWrite:
+        """Return the tensor in its own dtype, to be read on demand."""
+        chunks = (
+            self.stored()
+            if self.encoding == self.dtype
+            else (floats.encoded(values, self.dtype) for values in self.tiles())
+        )
+        return TensorToWrite(self.name, self.dtype, self.shape, chunks)
+
+    def read(self) -> Bytes:
+        """Return the bytes of all values in the tensor's own dtype."""
+        data, at = np.empty(self.bytes, np.uint8), 0
+        for chunk in self.plain().chunks:
+            data[at : at + len(chunk)] = np.frombuffer(chunk, np.uint8)
+            at += len(chunk)
+        return data
+
+
+def stored_tensors(headers: Mapping[Path, UpdateHeader]) -> dict[str, StoredTensor]:
+    """List the tensors of files in data order, given their logical headers."""
+    found = {}
+    for path, header in headers.items():
+        version = _version(path.stat())
+        for name, dtype, shape, start, _ in header.tensors:
+            encoding, offset = header.encodings.get(name, dtype), header.data_start + start
+            found[name] = StoredTensor(name, dtype, shape, encoding, path, offset, version)
+    return found
+
+
+def decoded_tensors(headers: Mapping[Path, UpdateHeader]) -> dict[str, Bytes]:
+    """Decode the encoded tensors of files into memory, as the bytes of their own dtypes."""
+    encoded = {path: header for path, header in headers.items() if header.encodings}
+    return {
+        name: one.read()
+        for name, one in stored_tensors(encoded).items()
+        if one.encoding != one.dtype
+    }
+
+
+def _version(state: os.stat_result) -> tuple[int, int]:
+    return state.st_size, state.st_mtime_ns
