@@ -74,6 +74,7 @@ nav:
       - reference/warnings.md
       - reference/rejections.md
       - reference/store-checks.md
+      - reference/formats.md
       - reference/manifest.md
       - reference/metrics.md
       - reference/limits.md

@@ -14,10 +14,13 @@ from fuzz.mutators import unpack_file
 
 from gradsharding.api.pointer import MAX_BYTES, Pointer
 from gradsharding.client.urls import UrlSet
-from gradsharding.formats import safetensors
+from gradsharding.errors import UpdateError
+from gradsharding.formats import patch, safetensors
 from gradsharding.formats.dtypes import IN_FILES
+from gradsharding.planning.layout import TensorLayout
+from gradsharding.planning.locating import locate
 from gradsharding.store import xml
-from gradsharding_reducer.task import CONTENTS, DTYPES
+from gradsharding_reducer.task import CONTENTS, DTYPES, stored_bytes
 
 MAX_MESSAGE = 2000
 
@@ -54,6 +57,31 @@ def safetensors_header(header, data):
     written = safetensors.write(header.tensors, header.metadata)
     again = safetensors.parse(written, len(written) + size - header.data_start)
     assert (again.tensors, again.metadata) == (header.tensors, header.metadata)
+
+
+def encoded_header(header, data):
+    """Offsets follow from the logical shapes, and a round locates exactly the file's data."""
+    end = 0
+    for name, dtype, shape, *offsets in header.tensors:
+        length = stored_bytes(header.encodings.get(name, dtype), math.prod(shape))
+        assert offsets == [end, end + length]
+        end += length
+    assert header.data_start + end == unpack_file(data)[1]
+    try:
+        extents, spans = locate(TensorLayout.of(one[:3] for one in header.tensors), header)
+    except UpdateError as error:
+        message(str(error))
+        return
+    assert extents == ((0, end, 0, 0),)
+    assert not spans or spans[-1].stored_end == end
+
+
+def patch_header(parsed, data):
+    target, header = parsed
+    encoded_header(header, data)
+    assert patch.patch_target(patch.describe(target)) == target
+    quote(target.base_key)
+    _header_value(target.base_etag)
 
 
 def npy_header(header, data):

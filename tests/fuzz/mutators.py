@@ -99,6 +99,21 @@ class Mutator:
         front = len(text).to_bytes(8, "little") + text
         return pack_file(front, len(front) + data_bytes)
 
+    def descriptions(self, data):
+        """Mutate the JSON text in one ``__metadata__`` value or, sometimes, the header around it."""
+        front, size = unpack_file(data)
+        match json.loads(front[8:]):
+            case {"__metadata__": dict(metadata)} as document if self._chance(0.8):
+                keys = [key for key, text in metadata.items() if str(text).startswith("{")]
+            case _:
+                keys = []
+        if not keys:
+            return self.safetensors(data)
+        key = self.random.choice(keys)
+        metadata[key] = self.json(str(metadata[key])).decode(errors="replace")
+        text = json.dumps(document).encode()
+        return pack_file(len(text).to_bytes(8, "little") + text, 8 + len(text) + size - len(front))
+
     def npy(self, data):
         """Mutate the literal, and correct the length prefix and the file size."""
         front, _ = unpack_file(data)

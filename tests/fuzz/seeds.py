@@ -16,9 +16,10 @@ from fuzz.mutators import pack_file
 from support.update_files import update
 
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
-from gradsharding.formats import FRONT_BYTES
+from gradsharding.formats import FRONT_BYTES, patch
 from gradsharding.formats.content import CONTENT
 from gradsharding.formats.dtypes import IN_FILES, IN_MEMORY
+from gradsharding.formats.encoding import EncodedTensor, describe
 from gradsharding.formats.model_config import CONFIG, encoded
 from gradsharding_reducer.task import (
     DTYPES,
@@ -85,6 +86,27 @@ def _front_and_tensors(file):
 def safetensors_headers():
     for front, tensors in map(_front_and_tensors, _safetensors_files()):
         yield pack_file(front, len(front) + max(one["data_offsets"][1] for one in tensors.values()))
+
+
+def _encoded_headers(metadata):
+    logical = {"w": ("F32", (3, 100)), "h": ("BF16", (256,)), "d": ("F64", (2, 1, 256))}
+    for chosen in ({"w": "int8"}, {"w": "int4", "h": "int4"}, {"h": "int8", "d": "bf16"}, {}):
+        rows = {name: EncodedTensor(one, *logical[name]) for name, one in chosen.items()}
+        stored = logical | {name: row.stored for name, row in rows.items()} | {"n": ("I64", ())}
+        tensors = {name: (dtype, DTYPES[dtype], shape) for name, (dtype, shape) in stored.items()}
+        file = update(metadata=metadata | describe(rows), **tensors)
+        yield pack_file(_front_and_tensors(file)[0], len(file))
+
+
+def encoded_headers():
+    return _encoded_headers(MARKS)
+
+
+def patch_headers():
+    model, _ = _front_and_tensors(update(w=("F32", 4, [3, 100])))
+    return _encoded_headers(
+        patch.describe(patch.PatchTarget("1/model.safetensors", '"e-1"', model))
+    )
 
 
 def npy_headers():

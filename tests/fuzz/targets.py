@@ -16,7 +16,7 @@ from fuzz import invariants, mutators, seeds
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.urls import UrlSet
 from gradsharding.errors import ResourceError, UpdateError
-from gradsharding.formats import HEADER_LIMIT, npy, safetensors
+from gradsharding.formats import HEADER_LIMIT, encoding, npy, patch, safetensors
 from gradsharding.formats.checkpoint import parse_index
 from gradsharding.formats.content import marked_content
 from gradsharding.formats.model_config import marked_meaning
@@ -88,6 +88,19 @@ def read_marks(parse, data):
     return marked_content(metadata), marked_meaning(metadata), read_num_examples(metadata, {})
 
 
+def read_update(data):
+    """Interpret the encoded tensors of an update, as a round does."""
+    header = encoding.as_update(read_header(safetensors, data))
+    encoding.check_marked(header)
+    return header
+
+
+def read_patch(data):
+    """Interpret the header of a patch, as a client does."""
+    header = read_header(safetensors, data)
+    return patch.patch_target(header.metadata), encoding.logical(header)
+
+
 read_safetensors = partial(read_header, safetensors)
 FORMATS = "operator/gradsharding/formats"
 REDUCER = "reducer_image/gradsharding_reducer"
@@ -106,6 +119,20 @@ TARGETS = {
         seeds.safetensors_headers,
         mutators.Mutator.safetensors,
         [f"{FORMATS}/safetensors.py", *HEADERS, *MARKS],
+    ),
+    "encoding": Target(
+        [Parser(read_update, invariants.encoded_header)],
+        UpdateError,
+        seeds.encoded_headers,
+        mutators.Mutator.descriptions,
+        [f"{FORMATS}/encoding.py", f"{FORMATS}/json_text.py", *HEADERS],
+    ),
+    "patch": Target(
+        [Parser(read_patch, invariants.patch_header)],
+        UpdateError,
+        seeds.patch_headers,
+        mutators.Mutator.descriptions,
+        [f"{FORMATS}/{name}.py" for name in ("patch", "encoding", "json_text")],
     ),
     "npy": Target(
         [Parser(partial(read_header, npy), invariants.npy_header)],

@@ -157,8 +157,8 @@ class Reason(StrEnum):
         "Fewer than `minCount` updates were usable at the deadline or after exclusions.",
         "The message shows the first rejection. `gradsharding plan` lists them all.")
     LAYOUTS_DISAGREE = "LayoutsDisagree", failure(
-        "At the deadline, no layout (tensor names, dtypes and shapes) was shared by more than half "
-        "of the updates.",
+        "At the deadline, no layout (tensor names, shapes and dtypes) was shared by more than half "
+        "of the updates. Floating-point dtypes may differ.",
         "Delete the incorrect updates. The message lists the layouts and their differences, also "
         "during collection.")
     INVALID_UPDATE = "InvalidUpdate", failure(
@@ -200,7 +200,8 @@ class Reason(StrEnum):
         "Increase `memoryMiB` to the value in the message, or use fewer updates.")
     BASE_UNUSABLE = "BaseUnusable", failure(
         "The `aggregation.base` model is missing, unreadable, changed during the round, has "
-        "invalid values, or has no tensor that `updates.tensors` selects. Also reported if "
+        "invalid values, is an encoded update or a patch, or has no tensor that `updates.tensors` "
+        "selects. Also reported if "
         "`output.configFrom` has no `config.json` or other entry point of a loader.",
         "Fix the object named in the message.")
     STATE_UNUSABLE = "StateUnusable", failure(
@@ -208,8 +209,9 @@ class Reason(StrEnum):
         "round, or belongs to another model.",
         "Fix the file, or remove `state` to start from zeros.")
     DIVERGED = "Diverged", failure(
-        "The optimizer step produced a value too large for its dtype.",
-        "Lower `serverLearningRate`.")
+        "The base plus the step or the aggregate is too large for its dtype, or the step is too "
+        "large for the state or the patch.",
+        "Lower `serverLearningRate`, clip the updates, or store the base in a wider dtype.")
     METHOD_REFUSES_DTYPE = "MethodRefusesDtype", failure(
         "The [method](../concepts/methods.md) does not support a tensor's dtype, such as floats "
         "in `ModularSum`.",
