@@ -1,5 +1,5 @@
 /* Means of each element's sorted values: the median, the trimmed mean and Bulyan's mean, with the
- * bits of their modules in methods/folds. For F16, BF16 and F32.
+ * bits of their modules in methods/folds.
  *
  * Values are sorted as integer keys (see selection.py), so -0.0 precedes 0.0 and ties are identical
  * bit patterns.
@@ -21,11 +21,13 @@ INLINE void store_bits(uint8_t *to, i32x8 x) { __builtin_memcpy(to, &x, sizeof x
 
 /* Convert bits to keys, or keys to bits. */
 INLINE i32x8 encode(int dtype, i32x8 x) {
+    if (dtype == F64) return x ^ (i32x8)(((i64x4)x < 0) & INT64_MAX);
     if (dtype == F32) return x ^ ((x >> 31) & INT32_MAX);
     return x ^ (i32x8)(((i16x16)x >> 15) & INT16_MAX);
 }
 
 INLINE i32x8 non_finite_bits(int dtype, i32x8 x) {
+    if (dtype == F64) return (i32x8)non_finite((f64x4)x);
     if (dtype == F32) return (x & 0x7F800000) == 0x7F800000;
     if (dtype == BF16) return (i32x8)(((i16x16)x & 0x7F80) == 0x7F80);
     return (i32x8)(((i16x16)x & 0x7C00) == 0x7C00);
@@ -33,6 +35,15 @@ INLINE i32x8 non_finite_bits(int dtype, i32x8 x) {
 
 /* Put the smaller key of each column in `low` and the larger in `high`. */
 INLINE void exchange(int dtype, uint8_t *low, uint8_t *high) {
+    if (dtype == F64) { /* neither instruction set has a minimum of 64-bit integers */
+        for (size_t at = 0; at < ROW; at += VECTOR) {
+            i64x4 a = (i64x4)load_bits(low + at), b = (i64x4)load_bits(high + at);
+            i64x4 swap = (a ^ b) & (a > b);
+            store_bits(low + at, (i32x8)(a ^ swap));
+            store_bits(high + at, (i32x8)(b ^ swap));
+        }
+        return;
+    }
 #if defined(__x86_64__)
     for (size_t at = 0; at < ROW; at += VECTOR) {
         __m256i a = (__m256i)load_bits(low + at), b = (__m256i)load_bits(high + at);
@@ -129,6 +140,8 @@ INLINE int combine(int dtype, const uint8_t *const *rows, size_t count, size_t s
             store_bits(keys + at, encode(dtype, load_bits(keys + at)));
         if (is_nearest) around_median(dtype, keys, count, kept, out + (i - start));
         else trimmed_mean(dtype, keys, first, kept, out + (i - start));
+        for (size_t at = 0; dtype == F64 && at < step; at += LANES) /* only these sums overflow */
+            if (any(non_finite(load(out + (i - start) + at)))) return 0;
     }
     return 1;
 }
@@ -137,11 +150,9 @@ INLINE int combine(int dtype, const uint8_t *const *rows, size_t count, size_t s
  * `end`, which must span at least ROW bytes. These are the values nearest to the median if
  * `is_nearest`, and otherwise the middle ones. `keys` has ROW bytes per update.
  *
- * Return 0, with `out` undefined, if a value is not finite.
+ * Return 0, with `out` undefined, if a value or a mean is not finite.
  */
 EXPORT int gs_sorted_mean(int dtype, const uint8_t *const *rows, size_t count, size_t start,
                           size_t end, size_t kept, int is_nearest, uint8_t *keys, double *out) {
-    if (dtype == F16) return combine(F16, rows, count, start, end, kept, is_nearest, keys, out);
-    if (dtype == BF16) return combine(BF16, rows, count, start, end, kept, is_nearest, keys, out);
-    return combine(F32, rows, count, start, end, kept, is_nearest, keys, out);
+    return FOR_DTYPE(dtype, combine, rows, count, start, end, kept, is_nearest, keys, out);
 }

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from gradsharding_reducer.kernels.rows import Rows
 
-DTYPES = frozenset({"F16", "BF16", "F32"})
+DTYPES = frozenset({"F16", "BF16", "F32", "F64"})
 ROW_BYTES = 256
 """The bytes of each update that the kernel sorts at once."""
 
@@ -52,7 +52,8 @@ class SortedMeanKernel:
     def average(self, rows: Rows, start: int, out: NDArray[np.float64]) -> bool:
         """Fill ``out`` with the means from element ``start`` on. The dtype must be in DTYPES.
 
-        Returns False, with ``out`` undefined, if a value is not finite or there are too few.
+        Returns False, with ``out`` undefined, if a value or mean is not finite, or if there are too
+        few.
         """
         end = start + len(out)
         rows.check(self._sources, start, end)

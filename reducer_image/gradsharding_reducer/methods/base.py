@@ -182,7 +182,7 @@ class ServerFold(Fold, Protocol):
         Args:
             deltas: Whether the updates are differences from the base rather than whole models.
             base: The block's bytes of the base model.
-            vectors: The previous state vectors. Empty if the state is all zeros.
+            vectors: The previous state vectors. Those missing at the end are all zeros.
             results: Buffers to which ``finish`` must write the new state vectors.
         """
 

@@ -116,7 +116,8 @@ def check_server(task: Task, reader: Reader) -> None:
         raise reader.fail(".server.patch requires Deltas and a pass that aggregates")
     if len(step.outputs) != len(wanted.vectors):
         raise reader.fail(f".server.outputs: {method.name} requires {len(wanted.vectors)}")
-    if step.vectors and len(step.vectors) != len(wanted.vectors):
+    # A series that turns compression on has the optimizer's state, but no residual yet.
+    if len(step.vectors) not in (0, len(wanted.vectors), len(wanted.vectors) - wanted.patches):
         raise reader.fail(f".server.vectors: {method.name} requires {len(wanted.vectors)} or none")
     index = StateIndex(runs)
     for number, output in enumerate(step.outputs, start=1):

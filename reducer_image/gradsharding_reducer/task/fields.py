@@ -209,7 +209,8 @@ class ServerStep:
         content: One of ``CONTENTS``.
         base: The model that the round starts from.
         vectors: The previous state, in the order of the method's ``vectors``, or empty if it is
-            all zeros. Extents refer to each vector's own data section.
+            all zeros. A residual of zeros may be omitted by itself. Extents refer to each vector's
+            own data section.
         outputs: The destination of each new state vector, in the same order.
         patch: The patch to write, or None. With one, the last state vector is the residual.
     """

@@ -14,6 +14,9 @@ a quantized span and ``fl(base + t)`` elsewhere, and the new residual is ``fl32(
 At a preserved infinity, ``t`` and the residual are zero. A client can only add finite values to its
 base, so an infinite base always stays, and a shared infinity over a finite base is the fault
 ``Diverged`` in a quantized span.
+
+The native kernel computes the same patch from finite values. Numpy does the rest, so faults have
+only one implementation.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ import numpy as np
 
 from gradsharding_reducer import elements
 from gradsharding_reducer.findings import FaultKind
+from gradsharding_reducer.kernels import patch as patch_kernel
 from gradsharding_reducer.methods.base import STATE_DTYPE
 from gradsharding_reducer.quantization import dequantize, quantize
 from gradsharding_reducer.tiles import STEP_ELEMENTS
@@ -59,6 +63,11 @@ class _Tile(NamedTuple):
         """Return the tile's elements of a block's state vector."""
         return vector[4 * self.element : 4 * (self.element + len(self.out))].view("<f4")
 
+    def after(self, count: int) -> _Tile:
+        """Return the tile without its first ``count`` elements."""
+        offset = self.offset + count * self.kind.width
+        return _Tile(self.kind, offset, self.element + count, self.base[count:], self.out[count:])
+
 
 class Stepper:
     """Turns the unrounded aggregate of floats into the new model, the new state and the patch."""
@@ -80,6 +89,7 @@ class Stepper:
         rows = memory.view(np.float64).reshape(-1, STEP_ELEMENTS)
         self._start, self._spare, *self._wide = rows[: 2 + self._vectors + patches]
         self._state = elements.of(STATE_DTYPE)
+        self._kernel = patch_kernel.load() if patches else None
         self._deltas = False
         self._base: Bytes = memory[:0]
         self._old: Sequence[Bytes] = ()
@@ -135,14 +145,17 @@ class Stepper:
     def _step(self, tile: _Tile, change: Doubles, shared: Flags | None) -> Flags | None:
         """Step one tile, and return where the base is infinite, if anywhere."""
         kind, count = tile.kind, len(tile.out)
-        base = self._start[:count]
-        kind.widen(tile.base, base, self._scratch)
-        kept, frozen = None, shared
-        if kind.first_bad(tile.base, self._scratch) is not None:
+        kept, frozen = None, _either(shared, self._find_overflow(tile, change))
+        is_finite = kind.first_bad(tile.base, self._scratch) is None
+        if self._kernel is not None and is_finite and frozen is None:
+            self._optimize(tile, change)
+            self._patch_natively(self._kernel, tile, change)
+            return None
+        base = self._widened_base(tile)
+        if not is_finite:
             self._check_base(tile, base, shared)
             kept = np.isinf(base)
             frozen = _either(frozen, ~np.isfinite(base))
-        frozen = _either(frozen, self._find_overflow(tile, change))
         if not self._deltas:
             np.subtract(change, base, out=change)
             if self._rest:
@@ -169,6 +182,20 @@ class Stepper:
         self._optimizer.step(change, vectors, self._spare[: len(change)])
         for vector, new in zip(vectors, self._new[: self._vectors], strict=True):
             self._round(tile, self._state, vector, tile.state(new))
+
+    def _widened_base(self, tile: _Tile) -> Doubles:
+        base: Doubles = self._start[: len(tile.out)]
+        tile.kind.widen(tile.base, base, self._scratch)
+        return base
+
+    def _patch_natively(self, kernel: patch_kernel.PatchKernel, tile: _Tile, step: Doubles) -> None:
+        """Do what ``_patch`` does, and leave the rest of the tile to it where the kernel stops."""
+        old = tile.state(self._old[-1]) if len(self._old) > self._vectors else None
+        residuals, name = tile.state(self._new[-1]), tile.kind.dtype.name
+        done = kernel.step(name, step, tile.base, old, tile.out, residuals, self._span(tile))
+        if done < len(step):
+            rest = tile.after(done)
+            self._patch(rest, self._widened_base(rest), step[done:], None)
 
     def _patch(self, tile: _Tile, base: Doubles, step: Doubles, frozen: Flags | None) -> None:
         """Write the model, the residual and any quantized blocks. Overwrites ``step``."""
@@ -222,7 +249,7 @@ class Stepper:
     def _previous(self, tile: _Tile, number: int) -> Doubles:
         """Widen a state vector of the previous round, or return zeros if there is none."""
         vector: Doubles = self._wide[number][: len(tile.out)]
-        if not self._old:
+        if number >= len(self._old):
             vector.fill(0.0)
             return vector
         values = tile.state(self._old[number])

@@ -17,7 +17,6 @@ from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.tiles import LEVELS, MEASURED_ELEMENTS, ROW_ELEMENTS, TILE
 
 FLOATS = ("F32", "BF16", "F16", "F64")
-SORTED = FLOATS[:3]
 FINITE = ("normal", "any bits", "subnormal", "zeros", "ties")
 STYLES = (*FINITE, "shared infinity", "infinity", "nan")
 DISTANCES = MEASUREMENTS["Distances"]
@@ -134,7 +133,7 @@ def test_norms_match_numpy(compare, dtype, style):
 
 
 @pytest.mark.parametrize("style", STYLES)
-@pytest.mark.parametrize("dtype", SORTED)
+@pytest.mark.parametrize("dtype", FLOATS)
 def test_sorted_means_match_numpy(compare, dtype, style):
     random = np.random.default_rng([FLOATS.index(dtype), STYLES.index(style)])
     for sources, length in [(1, 129), (2, 63), (3, ROW_ELEMENTS + 131), (4, 128), (20, 1001)]:
@@ -192,7 +191,7 @@ def distances_kernel(sources):
 
 
 @pytest.mark.parametrize("style", FINITE)
-@pytest.mark.parametrize("dtype", SORTED)
+@pytest.mark.parametrize("dtype", FLOATS[:3])  # sums of F64 can overflow
 def test_kernels_accept_finite_values(dtype, style):
     """A kernel that declined them would pass the comparisons with numpy."""
     bits = table(np.random.default_rng(0), dtype, style, 3, 4099)

@@ -1,0 +1,88 @@
+/* The model, residual and quantized blocks of a patched step, as defined in methods/folds/step.py.
+ *
+ * It completes whole blocks, stops at the first one with a value that is not finite, and returns the
+ * number of elements that it completed. The numpy fold takes over there and rewrites that block.
+ */
+#include "vector.h"
+
+enum { BLOCK = 256, SCALE_BYTES = 4, INT8_MAX_CODE = 127 };
+
+typedef int32_t codes_x4 __attribute__((vector_size(16)));
+
+INLINE f64x4 choose(i64x4 mask, f64x4 a, f64x4 b) {
+    return (f64x4)(((i64x4)a & mask) | ((i64x4)b & ~mask));
+}
+
+INLINE f64x4 larger(f64x4 a, f64x4 b) { return choose((i64x4)(a > b), a, b); }
+
+INLINE f64x4 smaller(f64x4 a, f64x4 b) { return choose((i64x4)(a < b), a, b); }
+
+INLINE double largest_magnitude(const double *values) {
+    f64x4 found[4] = {splat(0.0), splat(0.0), splat(0.0), splat(0.0)};
+    for (size_t i = 0; i < BLOCK; i += 4 * LANES)
+        for (size_t v = 0; v < 4; v++)
+            found[v] = larger((f64x4)((i64x4)load(values + i + v * LANES) & INT64_MAX), found[v]);
+    f64x4 all = larger(larger(found[0], found[1]), larger(found[2], found[3]));
+    return larger(larger(splat(all[0]), splat(all[1])), larger(splat(all[2]), splat(all[3])))[0];
+}
+
+/* Write the block of finite `values`, and store the values that it decodes to in `decoded`.
+ * If the scale overflows, those are all NaN. */
+INLINE void quantize(int max_code, const double *values, uint8_t *block, double *decoded) {
+    float scale = (float)(largest_magnitude(values) / max_code);
+    /* A scale of 0 means that all values are below 2^-142, so dividing by 1 gives codes of 0. */
+    f64x4 divisor = splat(scale == 0 ? 1.0 : scale), limit = splat(max_code);
+    /* Adding and subtracting this rounds to an integer, ties to even, and never gives -0.0. */
+    f64x4 shift = splat(0x1.8p52);
+    int32_t codes[BLOCK];
+    for (size_t i = 0; i < BLOCK; i += LANES) {
+        f64x4 code = (larger(smaller(load(values + i) / divisor, limit), -limit) + shift) - shift;
+        codes_x4 integers = __builtin_convertvector(code, codes_x4);
+        __builtin_memcpy(codes + i, &integers, sizeof integers);
+        store(decoded + i, code * splat(scale));
+    }
+    __builtin_memcpy(block, &scale, SCALE_BYTES);
+    uint8_t *packed = block + SCALE_BYTES;
+    if (max_code == INT8_MAX_CODE)
+        for (size_t i = 0; i < BLOCK; i++) packed[i] = (uint8_t)codes[i];
+    else
+        for (size_t i = 0; i < BLOCK / 2; i++)
+            packed[i] = (uint8_t)((codes[2 * i] & 15) | (codes[2 * i + 1] & 15) << 4);
+}
+
+INLINE size_t patch(int dtype, int max_code, const double *steps, const uint8_t *base,
+                    const uint8_t *old, uint8_t *model, uint8_t *residuals, uint8_t *blocks,
+                    size_t count) {
+    size_t block_bytes = SCALE_BYTES + (max_code == INT8_MAX_CODE ? BLOCK : BLOCK / 2);
+    size_t at = 0;
+    for (; at + BLOCK <= count; at += BLOCK) {
+        double wanted[BLOCK], decoded[BLOCK];
+        i64x4 bad = {0};
+        for (size_t i = 0; i < BLOCK; i += LANES) {
+            f64x4 t = load(steps + at + i) + (old ? widen(F32, old, at + i) : splat(0.0));
+            bad |= non_finite(t);
+            store(wanted + i, t);
+        }
+        if (any(bad)) break;
+        if (max_code) quantize(max_code, wanted, blocks + at / BLOCK * block_bytes, decoded);
+        const double *sent = max_code ? decoded : wanted;
+        for (size_t i = 0; i < BLOCK; i += LANES) {
+            f64x4 before = widen(dtype, base, at + i), sum = before + load(sent + i);
+            narrow(dtype, model, at + i, sum);
+            f32x4 residual = to_f32(load(wanted + i) - (widen(dtype, model, at + i) - before));
+            __builtin_memcpy(residuals + 4 * (at + i), &residual, sizeof residual);
+            /* A sum that rounds to infinity makes the residual infinite. */
+            bad |= non_finite(sum) | non_finite(to_f64(residual));
+        }
+        if (any(bad)) break;
+    }
+    return at;
+}
+
+/* Add `steps` and the `old` residuals, which may be null, to `base`. `max_code` is 127 or 7, or 0
+ * to skip the quantization and leave `blocks` unused. */
+EXPORT size_t gs_patch_step(int dtype, int max_code, const double *steps, const uint8_t *base,
+                            const uint8_t *old, uint8_t *model, uint8_t *residuals,
+                            uint8_t *blocks, size_t count) {
+    return FOR_DTYPE(dtype, patch, max_code, steps, base, old, model, residuals, blocks, count);
+}
