@@ -132,12 +132,20 @@ class ReduceTask:
         server = document.get("server")
         if server and server["patch"] is None:
             del server["patch"]
+        if server and not self.measure and self._adds_deltas():
+            # Older reducers reject this field. They would write a clipped mean without the base.
+            server["adds"] = True
         server_sources = [server["base"], *server["vectors"]] if server else []
         for source in [*document["sources"], *server_sources]:
             for name in ("factor", "encoding"):
                 if source[name] is None:
                     del source[name]
         return canonical_json(document)
+
+    def _adds_deltas(self) -> bool:
+        """Check whether a method that needs no base adds its result to one."""
+        has_deltas = self.server is not None and self.server.content == DELTAS
+        return has_deltas and not METHODS[self.method.name].needs_base
 
     @staticmethod
     def from_json(document: bytes | str) -> ReduceTask:
@@ -226,6 +234,8 @@ def _server(reader: Reader) -> ServerStep:
         raise reader.fail(
             f".content is {content!r:.80}; this reducer supports {', '.join(CONTENTS)}"
         )
+    if reader.has("adds") and not (reader.boolean("adds") and content == DELTAS):
+        raise reader.fail(f".adds must be true, and requires {DELTAS}")
     step = ServerStep(
         content,
         _source(reader.object("base"), BASE),

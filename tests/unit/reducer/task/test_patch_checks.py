@@ -1,5 +1,6 @@
 """A task's patch must match its method, runs and parts, and ``work_of`` declares what it needs."""
 
+import json
 from dataclasses import replace
 
 import pytest
@@ -69,6 +70,15 @@ def splitting_a_block(task):
 def test_task_rejects_inconsistent_patch(task, change, problem):
     with pytest.raises(ContractError, match=problem):
         ReduceTask.from_json(change(task).to_json())
+
+
+def test_added_base_has_a_field_that_older_reducers_reject(task):
+    plain = with_server(task, patch=None, outputs=())
+    assert json.loads(plain.to_json())["server"]["adds"] is True
+    assert ReduceTask.from_json(plain.to_json()) == plain
+    assert b"adds" not in replace(plain, method=MOMENTUM).to_json()
+    with pytest.raises(ContractError, match="adds"):
+        ReduceTask.from_json(plain.to_json().replace(b'"adds":true', b'"adds":false'))
 
 
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
