@@ -103,13 +103,32 @@ spec:
                   message: must end with '.safetensors.index.json' if and only if split is set
                   fieldPath: .output.key
                 - rule: "!has(self.output.split) || !has(self.output.statePrefix)"
-                  message: "must not be set with statePrefix: methods with optimizer state write a single file"
+                  message: "must not be set with statePrefix: rounds with optimizer state or a patch write a single file"
                   fieldPath: .output.split
                 - rule: >-
-                    has(self.output.statePrefix) == (has(self.aggregation.method)
+                    has(self.output.statePrefix) == (has(self.output.patch) || has(self.aggregation.method)
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
-                  message: must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi
+                  message: >-
+                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or patch is set
                   fieldPath: .output.statePrefix
+                - rule: >-
+                    !has(self.aggregation.state) || has(self.output.patch) || has(self.aggregation.method)
+                    && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                  message: >-
+                    applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or with output.patch
+                  fieldPath: .aggregation.state
+                - rule: >-
+                    !has(self.output.patch) || !has(self.aggregation.method) || self.aggregation.method != 'ModularSum'
+                  message: >-
+                    must not be set for ModularSum, which combines only integers
+                  fieldPath: .output.patch
+                - rule: >-
+                    !has(self.output.patch)
+                    || has(self.aggregation.base) && has(self.updates.content) && self.updates.content == 'Deltas'
+                  message: >-
+                    requires aggregation.base and updates.content Deltas, because a patch is the step from the base
+                    model
+                  fieldPath: .output.patch
                 - rule: >-
                     !has(self.aggregation.clipping) || has(self.aggregation.base)
                     || has(self.updates.content) && self.updates.content == 'Deltas'
@@ -118,10 +137,11 @@ spec:
                     base model
                   fieldPath: .aggregation.base
                 - rule: >-
-                    !has(self.aggregation.base) || !has(self.updates.content) || self.updates.content != 'Deltas'
+                    !has(self.aggregation.base) || has(self.aggregation.clipping)
+                    || has(self.updates.content) && self.updates.content == 'Deltas'
                     || has(self.aggregation.method)
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
-                  message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or to clipping of Weights
+                  message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, to clipping of Weights, or to Deltas
                   fieldPath: .aggregation.base
                 - rule: >-
                     !has(self.aggregation.method) || !(self.aggregation.method in ['Krum', 'MultiKrum'])
@@ -149,12 +169,15 @@ spec:
                     !has(self.output.statePrefix)
                     || !(self.output.key in [self.output.statePrefix + 'momentum.safetensors',
                     self.output.statePrefix + 'variance.safetensors'])
+                    && !(has(self.output.patch) && self.output.key == self.output.statePrefix + 'residual.safetensors')
                   message: must differ from the optimizer state files under output.statePrefix
                   fieldPath: .output.key
                 - rule: >-
                     !has(self.output.statePrefix) || !has(self.aggregation.base)
                     || !(self.aggregation.base.key in [self.output.statePrefix + 'momentum.safetensors',
                     self.output.statePrefix + 'variance.safetensors'])
+                    && !(has(self.output.patch)
+                    && self.aggregation.base.key == self.output.statePrefix + 'residual.safetensors')
                   message: must differ from the optimizer state files under output.statePrefix
                   fieldPath: .aggregation.base.key
                 - rule: >-
@@ -516,12 +539,9 @@ spec:
                     - rule: "!has(self.tau) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedYogi']"
                       message: applies only to FedAdagrad, FedAdam or FedYogi
                       fieldPath: .tau
-                    - rule: "!has(self.base) || has(self.clipping) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']"
-                      message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or to clipping of Weights
+                    - rule: "!has(self.base) || !has(self.method) || self.method != 'ModularSum'"
+                      message: must not be set for ModularSum, which combines only integers
                       fieldPath: .base
-                    - rule: "!has(self.state) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']"
-                      message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi
-                      fieldPath: .state
                     - rule: "!has(self.method) || !(self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']) || has(self.base)"
                       message: is required for FedAdagrad, FedAdam, FedAvgM or FedYogi
                       fieldPath: .base
@@ -606,8 +626,9 @@ spec:
                       type: object
                       description: >-
                         base is the model that the round starts from. FedAvgM, FedAdagrad, FedAdam, FedYogi and clipping
-                        of Weights require it. Every update must contain the base model's selected tensors. Unset means
-                        no base model.
+                        of Weights require it. With updates.content Deltas, any other method except ModularSum adds its
+                        result to the base. Every update must contain the base model's selected tensors. Unset means no
+                        base model.
                       required: [key]
                       properties:
                         key:
@@ -630,8 +651,8 @@ spec:
                     state:
                       type: object
                       description: >-
-                        state is the optimizer state from the previous round, for FedAvgM, FedAdagrad, FedAdam and
-                        FedYogi. Unset means all zeros.
+                        state is the previous round's state: the optimizer state of FedAvgM, FedAdagrad, FedAdam and
+                        FedYogi, and the residual of output.patch. Unset means all zeros.
                       required: [prefix]
                       properties:
                         prefix:
@@ -809,12 +830,19 @@ spec:
                           message: must not contain control characters
                         - rule: size(bytes(self)) <= 900
                           message: must be at most 900 bytes of UTF-8
+                    patch:
+                      type: string
+                      description: >-
+                        patch quantizes the step from the base model to 8 or 4 bits, and writes it to key plus .patch.
+                        The base and the patch reproduce the output bit for bit. It requires aggregation.base,
+                        statePrefix and updates that are marked as Deltas. Unset means no patch and no quantization.
+                      enum: [Int8, Int4]
                     statePrefix:
                       type: string
                       description: >-
-                        statePrefix is the folder for the new optimizer state, ending with a slash. FedAvgM writes
+                        statePrefix is the folder for the new state, ending with a slash. FedAvgM writes
                         momentum.safetensors there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors.
-                        Leave it unset for other methods.
+                        A round with a patch writes residual.safetensors. Leave it unset for other rounds.
                       maxLength: 900
                       x-kubernetes-validations:
                         - rule: self.endsWith('/')

@@ -17,14 +17,13 @@ import yaml
 from gradsharding.api.series import (
     INHERITED,
     NEEDS_NUMBER,
-    NO_MODEL,
     NUMBER,
     NUMBERED,
     ONE_CONFIG,
     ONE_FILE,
+    USE_COMPRESSION,
     USE_HISTORY,
 )
-from gradsharding_reducer.methods import METHODS
 
 ROOT = Path(__file__).resolve().parent.parent
 ROUNDS = ROOT / "crds" / "aggregationrounds.yaml"
@@ -36,9 +35,6 @@ END = "# End of the generated template."
 RULES = "x-kubernetes-validations"
 _INHERITED = ("aggregation.base", "aggregation.state", "updates.model")
 """Fields that the series sets for each round."""
-_BASE_METHODS = ", ".join(
-    f"'{name}'" for name, method in sorted(METHODS.items()) if method.needs_base
-)
 
 
 def template(crd: Mapping[str, Any]) -> dict[str, Any]:
@@ -54,21 +50,17 @@ def template(crd: Mapping[str, Any]) -> dict[str, Any]:
         rule
         for rule in schema[RULES]
         if not any(word in rule["rule"] for word in ("oldSelf", *_INHERITED))
+        # The series' own rules replace those that spec.compression affects.
+        and not ("patch" in rule["message"] or rule["fieldPath"] == ".output.patch")
     ] + [
         _forbid("ttlSecondsAfterFinished", USE_HISTORY),
         _forbid("output.split", ONE_FILE),
-        {
-            "rule": "!has(self.updates.content) || self.updates.content != 'Deltas' || "
-            "(has(self.aggregation) && has(self.aggregation.method) && "
-            f"self.aggregation.method in [{_BASE_METHODS}])",
-            "message": NO_MODEL,
-            "fieldPath": ".updates.content",
-        },
+        _forbid("output.patch", USE_COMPRESSION),
     ]
     fields = schema["properties"]
     aggregation = fields["aggregation"]
     aggregation[RULES] = [
-        rule for rule in aggregation[RULES] if rule.get("fieldPath") not in (".base", ".state")
+        rule for rule in aggregation[RULES] if rule.get("fieldPath") != ".base"
     ] + [_forbid("base", INHERITED), _forbid("state", INHERITED)]
     fields["updates"][RULES].append(_forbid("model", INHERITED))
     for section, name in (path.split(".") for path in _INHERITED):
@@ -79,6 +71,9 @@ def template(crd: Mapping[str, Any]) -> dict[str, Any]:
         }
     fields["ttlSecondsAfterFinished"]["description"] = (
         "ttlSecondsAfterFinished must not be set in a series. Use history instead."
+    )
+    fields["output"]["properties"]["patch"]["description"] = (
+        "patch must not be set in a series. Use compression instead."
     )
     for section, name in NUMBERED:
         fields[section]["properties"][name][RULES].append(

@@ -190,8 +190,39 @@ def server(method: str = "FedAdam", **aggregation: Any) -> dict[str, Any]:
     }
 
 
+BASE = {"base": {"key": "digits/6/model.safetensors"}}
+PATCH, RESIDUAL = "spec.output.patch", "digits/7/state/residual.safetensors"
+SUM = {"method": "ModularSum", "weighting": "Uniform", "invalidUpdatePolicy": "Fail"}
+
+
+def deltas(**aggregation: Any) -> dict[str, Any]:
+    """A round that adds deltas to a base, with counts that every method accepts."""
+    return {
+        "spec.aggregation": BASE | aggregation,
+        "spec.updates.content": "Deltas",
+        "spec.updates.maxCount": 10,
+    }
+
+
+def patched(encoding: Any = "Int8", **aggregation: Any) -> dict[str, Any]:
+    """A round that writes a patch."""
+    return deltas(**aggregation) | server_only() | {PATCH: encoding}
+
+
 ACCEPTED = [
     Good("minimal", {}),
+    *(
+        Good(f"deltas-on-a-base-{name}", deltas(method=name, weighting="Uniform"))
+        for name in ("FedAvg", "FedMedian", "FedTrimmedAvg", *CHOOSING_METHODS)
+    ),
+    Good("clipped-deltas-on-a-base", deltas(**CLIPPING)),
+    *(
+        Good(f"patch-{name}", patched("Int4", method=name, weighting="Uniform"))
+        for name in METHODS
+        if name != "ModularSum"
+    ),
+    Good("patch-with-residual", patched(state={"prefix": "digits/6/state/"})),
+    Good("output-named-residual", server() | key(RESIDUAL)),
     Good(
         "null-is-unset",
         {"spec.store": None, "spec.updates.maxCount": None, "spec.function.lambda": None},
@@ -621,11 +652,41 @@ REJECTED = [
         "spec.aggregation.clipping.maxNorm",
     ),
     Bad("clipping-without-base", {"spec.aggregation": CLIPPING}, "spec.aggregation.base", "Deltas"),
+    Bad("weights-with-base", {"spec.aggregation": BASE}, "spec.aggregation.base", "or to Deltas"),
+    Bad("sum-with-base", deltas(**SUM), "spec.aggregation.base", "only integers"),
+    Bad("sum-with-patch", patched(**SUM), PATCH, "only integers"),
+    *(Bad(f"patch={value}", patched(value), PATCH) for value in ("int8", "Int2", "", 8)),
+    Bad("patch-without-base", patched(base=None), PATCH, "requires aggregation.base"),
     Bad(
-        "clipped-deltas-with-base",
-        clipped() | {"spec.updates.content": "Deltas"},
-        "spec.aggregation.base",
-        "clipping of Weights",
+        "patch-of-weights",
+        patched(method="FedAdam") | {"spec.updates.content": "Weights"},
+        PATCH,
+        "Deltas",
+    ),
+    Bad(
+        "patch-without-state-prefix",
+        patched() | {"spec.output.statePrefix": None},
+        "spec.output.statePrefix",
+        "or patch is set",
+    ),
+    Bad(
+        "state-without-patch",
+        deltas(state={"prefix": "digits/6/state/"}),
+        "spec.aggregation.state",
+        "output.patch",
+    ),
+    Bad(
+        "patch-of-split",
+        patched() | split(statePrefix="digits/7/state/", patch="Int8"),
+        "spec.output.split",
+        "patch",
+    ),
+    Bad("output-is-the-residual", patched() | key(RESIDUAL), "spec.output.key", "state files"),
+    Bad(
+        "base-is-the-residual",
+        patched(base={"key": RESIDUAL}),
+        "spec.aggregation.base.key",
+        "state files",
     ),
     *(
         Bad(

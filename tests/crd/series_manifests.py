@@ -3,7 +3,7 @@
 manifests.py covers the rules that a template inherits from a round.
 """
 
-from crd.manifests import ABSENT, API_VERSION, MISSING, Bad, Good
+from crd.manifests import ABSENT, API_VERSION, MISSING, SUM, Bad, Good
 
 SERIES = {
     "apiVersion": API_VERSION,
@@ -24,6 +24,8 @@ PREFIX, KEY = "spec.template.updates.prefix", "spec.template.output.key"
 STATE = "spec.template.output.statePrefix"
 METHOD = "spec.template.aggregation.method"
 ADAM = {METHOD: "FedAdam", STATE: "digits/{round}/state/", MODEL: "digits/0.safetensors"}
+COMPRESSION = "spec.compression"
+COMPRESSED = {COMPRESSION: "Int8", MODEL: "digits/0.safetensors"}
 AT = {"bucket": "federation", "key": "digits/latest.json"}
 
 INTEGERS = {
@@ -39,7 +41,18 @@ def needed(path):
     return RETRY if path == "spec.retries" else {}
 
 
+def key_of(length):
+    return "{round}/".ljust(length - len(".safetensors"), "m") + ".safetensors"
+
+
 SERIES_ACCEPTED = [
+    Good("compressed", COMPRESSED),
+    Good("compressed-adam", COMPRESSED | {COMPRESSION: "Int4", METHOD: "FedAdam"}),
+    Good("compressed-with-state-prefix", COMPRESSED | {STATE: "digits/{round}/state/"}),
+    Good("compressed-deltas", COMPRESSED | {"spec.template.updates.content": "Deltas"}),
+    Good("compressed-clipped", COMPRESSED | {"spec.template.aggregation.clipping": {"maxNorm": 1}}),
+    Good("compressed-longest-key", COMPRESSED | {KEY: key_of(893)}),
+    Good("null-is-uncompressed", {COMPRESSION: None}),
     Good("minimal", {}),
     Good("longest-name", {"metadata.name": "s" * 44}),
     Good("adam", ADAM),
@@ -66,6 +79,35 @@ SERIES_ACCEPTED = [
 ]  # fmt: skip
 
 SERIES_REJECTED = [
+    *(
+        Bad(f"compression={value}", COMPRESSED | {COMPRESSION: value}, COMPRESSION)
+        for value in ("int8", "None", "", 8)
+    ),
+    Bad("compressed-without-model", {COMPRESSION: "Int8"}, "spec.initialModel", "compression"),
+    Bad("compressed-sum", COMPRESSED | {"spec.template.aggregation": SUM}, COMPRESSION, "integers"),
+    Bad("compressed-long-key", COMPRESSED | {KEY: key_of(894)}, STATE, "900 bytes"),
+    Bad(
+        "compressed-state-under-prefix",
+        COMPRESSED | {PREFIX: "digits/{round}/model.safetensors.state/"},
+        STATE,
+        "under updates.prefix",
+    ),
+    Bad(
+        "compressed-unknown-content",
+        COMPRESSED | {"spec.template.updates.content": "Gradients"},
+        "spec.template.updates.content",
+    ),
+    *(
+        Bad(f"compressed-without-{path}", COMPRESSED | {path: ABSENT}, path, MISSING)
+        for path in ("spec.template.updates", "spec.template.output", KEY)
+    ),
+    Bad(
+        "patch",
+        COMPRESSED | {"spec.template.output.patch": "Int8"},
+        "spec.template.output.patch",
+        "spec.compression",
+    ),
+    Bad("state-prefix-of-the-mean", {STATE: "digits/{round}/state/"}, STATE, "spec.compression"),
     Bad("name-too-long", {"metadata.name": "s" * 45}, "metadata.name", "44"),
     Bad("name-with-dot", {"metadata.name": "a.b"}, "metadata.name", "44"),
     Bad("no-spec", {"spec": ABSENT}, "spec"),
@@ -227,6 +269,7 @@ SERIES_ALLOWED_CHANGES = [
     Good("retention", {"spec.retention": {"rounds": 2}}),
 ]
 SERIES_REFUSED_CHANGES = [
+    Good("compression", {COMPRESSION: "Int8"}),
     Good("first-round", {"spec.firstRound": 2}),
     Good("model", {MODEL: "digits/other.safetensors"}),
     Good("prefix", {PREFIX: "others/{round}/"}),

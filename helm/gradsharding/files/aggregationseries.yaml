@@ -88,6 +88,11 @@ spec:
                     || self.initialModel.key == oldSelf.initialModel.key)
                   message: "is immutable: restore it, or start a new series with other output keys"
                   fieldPath: .initialModel.key
+                - rule: >-
+                    has(self.compression) == has(oldSelf.compression)
+                    && (!has(self.compression) || self.compression == oldSelf.compression)
+                  message: "is immutable: restore it, or start a new series with other output keys"
+                  fieldPath: .compression
                 - rule: self.template.updates.bucket == oldSelf.template.updates.bucket
                   message: "is immutable: restore it, or start a new series with other output keys"
                   fieldPath: .template.updates.bucket
@@ -139,6 +144,47 @@ spec:
                   messageExpression: >-
                     'is required for ' + self.template.aggregation.method + ', which needs a base model'
                   fieldPath: .initialModel
+                - rule: >-
+                    !has(self.compression) || has(self.initialModel)
+                  message: >-
+                    is required for compression, because clients upload differences from it
+                  fieldPath: .initialModel
+                - rule: >-
+                    !has(self.compression) || !has(self.template.aggregation.method)
+                    || self.template.aggregation.method != 'ModularSum'
+                  message: >-
+                    must not be set for ModularSum, which combines only integers
+                  fieldPath: .compression
+                - rule: >-
+                    has(self.compression) || !has(self.template.updates.content)
+                    || self.template.updates.content != 'Deltas' || has(self.template.aggregation.method)
+                    && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                  message: >-
+                    must be Weights unless the method uses a base model or spec.compression is set, because an average
+                    of deltas is not a model: use FedAvgM, which by default adds the average to the previous model
+                  fieldPath: .template.updates.content
+                - rule: >-
+                    has(self.compression)
+                    || has(self.template.output.statePrefix) == (has(self.template.aggregation.method)
+                    && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
+                  message: >-
+                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, unless
+                    spec.compression is set
+                  fieldPath: .template.output.statePrefix
+                # With compression, statePrefix defaults to the output key plus '.state/'.
+                - rule: >-
+                    !has(self.compression) || has(self.template.output.statePrefix)
+                    || size(bytes(self.template.output.key)) <= 893
+                  message: >-
+                    must be at most 900 bytes of UTF-8
+                  fieldPath: .template.output.statePrefix
+                - rule: >-
+                    !has(self.compression) || has(self.template.output.statePrefix)
+                    || self.template.output.bucket != self.template.updates.bucket
+                    || self.template.updates.prefix != self.template.output.key + '.state/'
+                  message: >-
+                    must not be under updates.prefix, where it would be read as an update
+                  fieldPath: .template.output.statePrefix
                 - rule: >-
                     !has(self.initialModel) ||
                     [self.template.output.key.indexOf('{round}')].all(i, i < 0
@@ -207,6 +253,14 @@ spec:
                           message: must not contain control characters
                         - rule: size(bytes(self)) <= 900
                           message: must be at most 900 bytes of UTF-8
+                compression:
+                  type: string
+                  description: >-
+                    compression quantizes uploads and downloads to 8 or 4 bits per value. Clients upload their
+                    difference from the round's model, and download a patch instead of the next model. It requires
+                    initialModel, and template.output.statePrefix defaults to the output key plus .state/. Unset means
+                    no compression.
+                  enum: [Int8, Int4]
                 onRoundFailure:
                   type: string
                   description: >-
@@ -257,8 +311,8 @@ spec:
                 retention:
                   type: object
                   description: >-
-                    retention deletes the updates, states and models of old rounds. Manifests, the initial model and the
-                    best model are kept. Unset means nothing is deleted.
+                    retention deletes the updates, states, patches and models of old rounds. Manifests, the initial
+                    model and the best model are kept. Unset means nothing is deleted.
                   required: [rounds]
                   properties:
                     rounds:
@@ -327,13 +381,6 @@ spec:
                   - rule: has(self.output.split) == self.output.key.endsWith('.safetensors.index.json')
                     message: must end with '.safetensors.index.json' if and only if split is set
                     fieldPath: .output.key
-                  - rule: '!has(self.output.split) || !has(self.output.statePrefix)'
-                    message: 'must not be set with statePrefix: methods with optimizer state write a single file'
-                    fieldPath: .output.split
-                  - rule: has(self.output.statePrefix) == (has(self.aggregation.method) && self.aggregation.method in ['FedAdagrad',
-                      'FedAdam', 'FedAvgM', 'FedYogi'])
-                    message: must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi
-                    fieldPath: .output.statePrefix
                   - rule: '!has(self.aggregation.method) || !(self.aggregation.method in [''Krum'', ''MultiKrum'']) || self.updates.minCount
                       >= 2 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3'
                     message: must be at least 2 * byzantine + 3 for Krum or MultiKrum
@@ -351,7 +398,8 @@ spec:
                     message: must be set to at most 256 for Bulyan, Krum or MultiKrum, which compare every pair of updates
                     fieldPath: .updates.maxCount
                   - rule: '!has(self.output.statePrefix) || !(self.output.key in [self.output.statePrefix + ''momentum.safetensors'',
-                      self.output.statePrefix + ''variance.safetensors''])'
+                      self.output.statePrefix + ''variance.safetensors'']) && !(has(self.output.patch) && self.output.key == self.output.statePrefix
+                      + ''residual.safetensors'')'
                     message: must differ from the optimizer state files under output.statePrefix
                     fieldPath: .output.key
                   - rule: '!has(self.updates.maxCount) || !has(self.aggregation.maxWeightShare) || double(self.updates.maxCount)
@@ -370,11 +418,9 @@ spec:
                   - rule: '!has(self.output.split)'
                     message: 'must not be set: a series publishes each model as a single file'
                     fieldPath: .output.split
-                  - rule: '!has(self.updates.content) || self.updates.content != ''Deltas'' || (has(self.aggregation) && has(self.aggregation.method)
-                      && self.aggregation.method in [''FedAdagrad'', ''FedAdam'', ''FedAvgM'', ''FedYogi''])'
-                    message: 'must be Weights unless the method uses a base model, because an average of deltas is not a model:
-                      use FedAvgM, which by default adds the average to the previous model'
-                    fieldPath: .updates.content
+                  - rule: '!has(self.output.patch)'
+                    message: 'must not be set: use spec.compression, which also notifies the clients'
+                    fieldPath: .output.patch
                   properties:
                     store:
                       type: object
@@ -890,11 +936,17 @@ spec:
                             message: must be at most 900 bytes of UTF-8
                           - rule: '!self.contains(''{round}'')'
                             message: 'must not contain {round}: every round copies its config from the same folder'
+                        patch:
+                          type: string
+                          description: patch must not be set in a series. Use compression instead.
+                          enum:
+                          - Int8
+                          - Int4
                         statePrefix:
                           type: string
-                          description: statePrefix is the folder for the new optimizer state, ending with a slash. FedAvgM writes
-                            momentum.safetensors there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors. Leave it
-                            unset for other methods.
+                          description: statePrefix is the folder for the new state, ending with a slash. FedAvgM writes momentum.safetensors
+                            there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors. A round with a patch writes
+                            residual.safetensors. Leave it unset for other rounds.
                           maxLength: 900
                           x-kubernetes-validations:
                           - rule: self.endsWith('/')

@@ -13,8 +13,8 @@ SAME_AS_OUTPUT = "must differ from output.key, because outputs are never overwri
 ROUND_STORE_IS_DELETED = "objects under '<key>.round/' are deleted when the round ends"
 
 _BASE_METHODS = join_or(sorted(name for name, method in METHODS.items() if method.needs_base))
-_STATE_METHODS = join_or(sorted(name for name, method in METHODS.items() if method.vectors))
-INTEGER_METHODS = sorted(name for name, method in METHODS.items() if not method.takes("F32"))
+STATE_METHODS = join_or(sorted(name for name, method in METHODS.items() if method.vectors))
+INTEGER_METHODS = sorted(name for name, method in METHODS.items() if not method.takes_base)
 """The methods that combine no floating-point tensors, and so take no base model."""
 
 ONLY_INTEGERS = f"must not be set for {join_or(INTEGER_METHODS)}, which combines only integers"
@@ -108,12 +108,12 @@ def check_base_and_state(
     vectors = state_keys(aggregation, output, output.state_prefix or "").values()
     if aggregation.state is not None and not vectors:
         raise ResourceError(
-            f"spec.aggregation.state applies only to {_STATE_METHODS}, or with output.patch; "
+            f"spec.aggregation.state applies only to {STATE_METHODS}, or with output.patch; "
             f"{actual}"
         )
     if (output.state_prefix is not None) != bool(vectors):
         raise ResourceError(
-            f"spec.output.statePrefix must be set if and only if method is {_STATE_METHODS}, or "
+            f"spec.output.statePrefix must be set if and only if method is {STATE_METHODS}, or "
             f"patch is set; {actual}"
         )
     if aggregation.base is not None and aggregation.base.key == output.key:

@@ -18,6 +18,7 @@ from gradsharding.api.constraints import (
     INTEGER_METHODS,
     ONLY_INTEGERS,
     SAME_AS_OUTPUT,
+    STATE_METHODS,
     UNDER_UPDATES,
 )
 from gradsharding.api.fields import Fields
@@ -58,7 +59,7 @@ IMMUTABLE = (
 )
 """The fields that locate a series' objects, or determine what its models and state mean."""
 
-# Messages shared with the CEL rules that scripts/series_crd.py generates.
+# Messages shared with the CEL rules of the series CRD.
 NEEDS_NUMBER = f"must contain {NUMBER}, the placeholder for the round number"
 ONE_CONFIG = f"must not contain {NUMBER}: every round copies its config from the same folder"
 NO_MODEL = (
@@ -315,6 +316,12 @@ def _check(series: SeriesSpec) -> None:
         raise ResourceError(f"spec.compression {ONLY_INTEGERS}")
     if series.compression is not None and series.initial_model is None:
         raise ResourceError(f"spec.initialModel {COMPRESSION_NEEDS_MODEL}")
+    is_explicit = series.compression is None and template.given("output")
+    if is_explicit and method is not None and output.given("statePrefix") != bool(method.vectors):
+        raise ResourceError(
+            f"{output.path('statePrefix')} must be set if and only if method is {STATE_METHODS}, "
+            f"unless spec.compression is set; method is {method.name}"
+        )
     _check_key_collisions(series)
     first, last = series.first_round, series.last_round
     try:
@@ -342,9 +349,9 @@ def _with_template_path(message: str) -> str:
 def _check_raw_template(series: SeriesSpec) -> None:
     """Validate the template with its placeholders in place, as the API server does."""
     document = series.manifest(series.first_round, None)
-    spec = document["spec"]
+    spec, template = document["spec"], _with_compression(series)
     for section, name in NUMBERED:
-        text = (series.template.get(section) or {}).get(name)
+        text = (template.get(section) or {}).get(name)
         if text is not None:
             spec[section][name] = text
     parse_round(document)

@@ -33,6 +33,7 @@ spec:
   # Clients read the pointer to find the current round and its model.
   pointer: {{bucket: {bucket}, key: {pointer_key}}}
   onRoundFailure: Stop  # or Skip, or Retry with retries: 3
+{compression}\
   # Track the best model by a metric that the clients report.
   # best: {{metric: loss, mode: Min}}
   # Delete the updates and models of older rounds. The initial and best models and all manifests remain.
@@ -57,6 +58,11 @@ spec:
 {output}
 """
 
+_COMPRESSION = """\
+  # Clients upload quantized differences and download patches. This cannot change later.
+  compression: {}
+"""
+
 _OPTIONS = {
     "metadata.name": "--name",
     "spec.rounds": "--rounds",
@@ -65,6 +71,7 @@ _OPTIONS = {
     "updates.deadlineSeconds": "--deadline",
     "store.endpoint": "--endpoint",
     "store.region": "--region",
+    "spec.compression": "--compression or --method",
     "aggregation.": "--method",
 }
 """The option behind each field. All other fields are derived from the destination."""
@@ -87,6 +94,7 @@ class SeriesTemplate:
     endpoint: str
     region: str
     addressing_style: str
+    compression: str | None = None
 
     @property
     def initial_folder(self) -> str:
@@ -124,7 +132,7 @@ class SeriesTemplate:
         if not self.is_weighted:
             aggregation["weighting"] = f"Uniform  # {method.name} does not support weights"
         output = {"key": _quoted(self.model_key(NUMBER))}
-        if method.vectors:
+        if method.vectors or self.compression is not None:
             output["statePrefix"] = _quoted(f"{self.prefix}{NUMBER}/state/")
         if self.has_config:
             output["configFrom"] = f"{_quoted(self.initial_folder)}  # copied next to every model"
@@ -133,6 +141,9 @@ class SeriesTemplate:
             kind=KIND,
             name=_quoted(self.name),
             rounds=self.rounds,
+            compression=""
+            if self.compression is None
+            else _COMPRESSION.format(_quoted(self.compression)),
             initial_key=_quoted(self.model_key(0)),
             bucket=_quoted(self.bucket),
             pointer_key=_quoted(self.pointer_key),

@@ -58,6 +58,7 @@ def init_series(
     addressing_style: str | None,
     profile: str | None,
     progress: Callable[[int, int], object],
+    compression: str | None = None,
 ) -> NewSeries:
     """Upload ``model`` under ``prefix``, then write the series to ``file``.
 
@@ -89,6 +90,7 @@ def init_series(
             endpoint=store.origin,
             region=store.region,
             addressing_style=addressing_style or PATH,
+            compression=compression,
         )
         text = settings.render().encode()
         _check_target(file, text)

@@ -81,7 +81,8 @@ def round_spec(series: SeriesSpec, output: Bucket, number: int) -> RoundSpec:
 def next_spec(series: SeriesSpec, output: Bucket, number: int, before: int | None) -> RoundSpec:
     """Return the spec for a round that starts from the round ``before``. Raises StoreError.
 
-    If the initial model is an earlier round's output, that round's optimizer state is kept.
+    If the initial model is an earlier round's output, that round's state is kept. An optimizer's
+    state is kept even if that round was not compressed and left no residual.
     """
     spec, earlier = series.round(number, before), series.continued_round
     if before is not None or earlier is None or spec.output.state_prefix is None:
@@ -91,8 +92,9 @@ def next_spec(series: SeriesSpec, output: Bucket, number: int, before: int | Non
         return spec
     continued = series.round(number, earlier)
     assert continued.aggregation.state is not None
-    keys = continued.aggregation.state_keys(continued.aggregation.state.prefix).values()
-    return continued if all(output.stat(key) is not None for key in keys) else spec
+    prefix = continued.aggregation.state.prefix
+    keys = continued.aggregation.state_keys(prefix) or continued.state_keys(prefix)
+    return continued if all(output.stat(key) is not None for key in keys.values()) else spec
 
 
 def spec_like(

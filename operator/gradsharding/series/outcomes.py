@@ -118,6 +118,10 @@ def _difference(spec: RoundSpec, manifest: Mapping[str, Any]) -> str | None:
     key = first.get("key") if isinstance(first, dict) else None
     if not isinstance(key, str):
         return "Delete it or change spec.template.output.key"
+    patch = manifest.get("patch")
+    encoding = str(patch.get("encoding")) if isinstance(patch, dict) else ""
+    if encoding.lower() != (spec.output.patch or "").lower():
+        return f"It ran with another spec.compression, which {CANNOT_CHANGE}"
     template = spec.to_manifest()["spec"]
     states = {str(row.get("key")) for row in manifest.get("state", ()) if isinstance(row, dict)}
     selected = {name: row for name, row in (manifest.get("tensors") or {}).items() if row}

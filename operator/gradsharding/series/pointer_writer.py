@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.pointer import (
     MAX_BYTES,
@@ -84,6 +84,12 @@ class PointerWriter:
                 f"{pointer.bucket}/{pointer.prefix}. spec.template.updates.bucket and prefix are "
                 "immutable: restore them, change spec.pointer.key, or delete the old pointer"
             )
+        if not pointer.has_ended and pointer.compression != self._series.compression:
+            raise ResourceError(
+                f"{where} belongs to an unfinished series {pointer.series} whose spec.compression "
+                f"is {pointer.compression or 'unset'}. That field is immutable: restore it, change "
+                "spec.pointer.key, or delete the old pointer"
+            )
         self._stored, self._etag = pointer, seen.etag
         return pointer
 
@@ -117,16 +123,17 @@ class PointerWriter:
             min_count=spec.updates.min_count,
             max_count=spec.updates.max_count,
             deadline=deadline,
-            content=spec.updates.content,
+            content=self._series.content,
             model=self._model(before),
+            compression=self._series.compression,
         )
         pointer = replace(pointer, unusable=self._unusable(pointer, before, run, collecting))
+        if pointer.compression is not None:
+            pointer = _extended(pointer, buffers=spec.aggregation.buffers)
         if collecting is not None:
-            with_rules = replace(pointer, validation=_validation(collecting, pointer.model))
-            pointer = with_rules if len(with_rules.to_json()) <= MAX_BYTES else pointer
+            pointer = _extended(pointer, validation=_validation(collecting, pointer.model))
         if before is None:
-            with_config = replace(pointer, config=self._initial_config(spec))
-            pointer = with_config if len(with_config.to_json()) <= MAX_BYTES else pointer
+            pointer = _extended(pointer, config=self._initial_config(spec))
         stored = self._stored
         # A Failed pointer is out of date if its round is running after all.
         marked_failed = stored is not None and (stored.state, stored.round) == (
@@ -209,6 +216,12 @@ class PointerWriter:
         if is_written:
             self.read()
         return is_written
+
+
+def _extended(pointer: Pointer, **optional: Any) -> Pointer:
+    """Add optional fields to a pointer, unless it would become too large to read."""
+    extended = replace(pointer, **optional)
+    return extended if len(extended.to_json()) <= MAX_BYTES else pointer
 
 
 def _validation(spec: RoundSpec, model: Model | None) -> Validation:

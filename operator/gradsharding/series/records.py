@@ -62,10 +62,11 @@ class RoundRecord:
         """Name the immutable fields that have changed, or return None."""
         # A series may drop its early rounds by starting from the output of one of them.
         exempt = _ORIGIN if self.continues or series.continued_round is not None else ()
+        current = immutable_fields(series)
         changed = [
             f"spec.{path} (was {self.immutable.get(path)!r:.200})"
-            for path, value in immutable_fields(series).items()
-            if path not in exempt and self.immutable.get(path) != value
+            for path in IMMUTABLE
+            if path not in exempt and self.immutable.get(path) != current.get(path)
         ]
         return f"Each of these fields {CANNOT_CHANGE}: {', '.join(changed)}" if changed else None
 
@@ -78,10 +79,12 @@ def immutable_fields(series: SeriesSpec) -> dict[str, Any]:
     """Return the values of the immutable fields, with defaults applied."""
     template = series.round(series.first_round, None).to_manifest()["spec"]
     template["updates"]["prefix"] = series.template["updates"]["prefix"]
+    template["updates"]["content"] = series.content
     template["output"] = series.template["output"]
     spec = {
         "firstRound": series.first_round,
         "initialModel": {"key": series.initial_model},
+        "compression": series.compression,
         "template": template,
     }
     values = {}
@@ -90,6 +93,8 @@ def immutable_fields(series: SeriesSpec) -> dict[str, Any]:
         for name in path.split("."):
             value = value.get(name)
         values[path] = value
+    if series.compression is None:
+        del values["compression"]  # the record stays as in releases without the field
     return values
 
 

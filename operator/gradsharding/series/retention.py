@@ -1,4 +1,4 @@
-"""Delete the updates, optimizer state and model of one expired round.
+"""Delete the updates, state, patch and model of one expired round.
 
 A marker is written before the first deletion, and the model is deleted last. Every step is
 idempotent, so any process can finish what another one began.
@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.api.sections import PATCH_SUFFIX
 from gradsharding.api.series import NUMBER
 from gradsharding.errors import ResourceError
 from gradsharding.formats.config_names import is_config_path
@@ -60,8 +61,10 @@ class Pruner:
         self._series, self._updates, self._output = series, updates, output
         written = series.template["output"]
         patterns = [_any_round(written["key"])]
-        if written.get("statePrefix"):
-            patterns.append(_any_round(written["statePrefix"]) + r"[^/]+\.safetensors")
+        if series.compression is not None:
+            patterns.append(_any_round(written["key"] + PATCH_SUFFIX))
+        if series.state_prefix is not None:
+            patterns.append(_any_round(series.state_prefix) + r"[^/]+\.safetensors")
         self._outputs = re.compile("|".join(patterns))
         self._has_own_folder = NUMBER in _folder(written["key"])
 
@@ -83,26 +86,31 @@ class Pruner:
             return False
         self._check_owned(spec, manifest)
         updates = self._expired_updates(spec, manifest)
-        state_prefix = spec.output.state_prefix
-        states = [
-            row["key"]
-            for row in _rows(manifest, "state")
-            if state_prefix is not None
-            and row["key"] == f"{state_prefix}{row.get('name')}.safetensors"
-            and self._is_deletable(row)
-        ]
+        extras = self._state_and_patch(spec, manifest)
         has_model = self._is_deletable(manifest["output"])
-        if not (updates or states or has_model):
+        if not (updates or extras or has_model):
             return False
         was_best = self._mark(key, manifest, is_best=key == best)
         is_kept = has_model and (key == best or (was_best and best is None))
         _delete(self._updates, updates)
         if has_model and not is_kept:
-            _delete(self._output, [*states, *self._config_copies(spec, manifest)])
+            _delete(self._output, [*extras, *self._config_copies(spec, manifest)])
             _delete(self._output, [key])
         else:
-            _delete(self._output, states)
+            _delete(self._output, extras)
         return is_kept
+
+    def _state_and_patch(self, spec: RoundSpec, manifest: Mapping[str, Any]) -> list[str]:
+        """List the outputs that expire even if the model is kept, since it is complete alone."""
+        prefix, patch = spec.output.state_prefix, manifest.get("patch")
+        rows = [
+            row
+            for row in _rows(manifest, "state")
+            if prefix is not None and row["key"] == f"{prefix}{row.get('name')}.safetensors"
+        ]
+        if isinstance(patch, dict) and patch.get("key") == spec.output.key + PATCH_SUFFIX:
+            rows.append(patch)
+        return [row["key"] for row in rows if self._is_deletable(row)]
 
     def _check_owned(self, spec: RoundSpec, manifest: Mapping[str, Any]) -> None:
         """Compare locations. The spec digest differs once hyperparameters have changed."""

@@ -258,8 +258,8 @@ def test_pointer_rejects_invalid_deadline(deadline):
 
 
 def test_pointer_rejects_later_version():
-    with pytest.raises(ResourceError, match=r"^here .*version 2\b.*\b1\b"):
-        Pointer.from_json(b'{"version": 2}', "here")
+    with pytest.raises(ResourceError, match=r"^here .*version 3\b.*\b1 and 2\b"):
+        Pointer.from_json(b'{"version": 3}', "here")
 
 
 def test_pointer_error_names_missing_field():

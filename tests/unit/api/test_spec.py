@@ -487,6 +487,9 @@ def test_crd_restricts_each_parameter_to_its_methods(schema):
     common = {"method", "weighting", "invalidUpdatePolicy", "weights", "maxWeightShare", "noise"}
     common.add("buffers")
     assert field(schema, "spec.aggregation")["properties"].keys() - common == owners.keys()
+    without_base = {name for name, method in registry.METHODS.items() if not method.takes_base}
+    assert methods_in_rules(schema, "base") == [without_base, owners.pop("base")]
+    del owners["state"]  # also depends on output.patch, so its rule is on the spec
     for parameter, methods in owners.items():
         assert set(map(frozenset, methods_in_rules(schema, parameter))) == {frozenset(methods)}
 

@@ -113,6 +113,22 @@ def test_init_supports_method(init, method):
     assert read_series().round(2, 1).aggregation.method == method
 
 
+@pytest.mark.parametrize(("method", "option"), [("FedMedian", "Int8"), ("FedAdam", "int4")])
+def test_init_enables_compression(init, prefix, method, option):
+    status, _, err = init("first.safetensors", "--method", method, "--compression", option)
+    assert status == 0, err
+    second = read_series().round(2, 1)
+    assert second.output.patch == option.capitalize()
+    assert second.aggregation.state.prefix == f"{prefix}1/state/"
+
+
+def test_init_rejects_unknown_compression(init, bucket, prefix):
+    status, _, err = init("first.safetensors", "--compression", "Int2")
+    assert status == 2
+    assert all(word in err for word in ("Int2", "Int8", "--compression"))
+    assert not stored(bucket, prefix)
+
+
 def test_shards_become_one_aligned_file(init, bucket, prefix):
     status, _, err = init(sharded_folder())
     assert (status, "warning" in err) == (0, False)

@@ -8,8 +8,8 @@ from support.memory_store import MemoryStore
 from unit.cli.test_series import POINTER, series
 
 from gradsharding.api.pointer import Pointer, SeriesState
-from gradsharding.api.series import load_series
-from gradsharding.errors import StoreUnreachable
+from gradsharding.api.series import load_series, parse_series
+from gradsharding.errors import ResourceError, StoreUnreachable
 from gradsharding.series.pointer_writer import PointerWriter
 
 COLLECTING, AGGREGATING = SeriesState.COLLECTING, SeriesState.AGGREGATING
@@ -147,3 +147,22 @@ def test_running_round_overwrites_failed_pointer(bucket):
     mine = writer(bucket)
     assert mine.write(AGGREGATING, 1, None)
     assert position(bucket) == (AGGREGATING, 1)
+
+
+@pytest.mark.parametrize(("old", "new"), [(None, "Int8"), ("Int8", None), ("Int8", "Int4")])
+def test_compression_changes_only_after_the_series_ends(bucket, old, new):
+    first = writer(bucket, compression=old)
+    first.write(COLLECTING, 1, None, 9.0)
+    with pytest.raises(ResourceError, match=rf"spec\.compression is {old or 'unset'}"):
+        writer(bucket, compression=new)
+    first.give_up()
+    assert writer(bucket, compression=new).write(COLLECTING, 1, None, 9.0)
+    assert Pointer.from_json(bucket.get(POINTER), POINTER).compression == new
+
+
+def test_buffers_that_do_not_fit_are_omitted(bucket):
+    template = {"aggregation": {"method": "FedAdam", "buffers": ["\u00e9" * 200] * 100}}
+    spec = parse_series(series(compression="Int8", template=template))
+    PointerWriter(spec, bucket, bucket).write(COLLECTING, 1, None, 9.0)
+    found = Pointer.from_json(bucket.get(POINTER), POINTER)
+    assert (found.compression, found.buffers, found.content) == ("Int8", None, "Weights")

@@ -69,7 +69,7 @@ class History:
     def commit(self, number, loss=None, **fields):
         spec = self.series.round(number, self.last)
         state = spec.output.state_prefix
-        vectors = spec.aggregation.state_keys(state) if state else {}
+        vectors = spec.state_keys(state) if state else {}
         manifest = {
             "outcome": "Succeeded",
             "committed": 1000 + number,
@@ -77,6 +77,7 @@ class History:
             "output": self.put(spec.output.key),
             "state": [{"name": name} | self.put(key) for name, key in vectors.items()],
             **({"base": {"key": spec.aggregation.base.key}} if spec.aggregation.base else {}),
+            **({"patch": self.put(spec.output.patch_key)} if spec.output.patch else {}),
             **({} if loss is None else {"metrics": {"loss": {"mean": loss, "count": 2}}}),
             **fields,
         }
@@ -107,7 +108,7 @@ class History:
         for spec in (self.series.round(number, None) for number in numbers):
             keys |= {spec.output.key, *(f"{spec.updates.prefix}{c}.safetensors" for c in "ab")}
             if spec.output.state_prefix:
-                keys |= set(spec.aggregation.state_keys(spec.output.state_prefix).values())
+                keys |= set(spec.state_keys(spec.output.state_prefix).values())
         return keys
 
 
@@ -119,6 +120,24 @@ def store():
 
 def codes(standing):
     return [warning.code for warning in standing.warnings]
+
+
+@pytest.mark.parametrize("method", ["FedAvg", "FedAdam"])
+def test_patches_and_residuals_expire(store, method):
+    history = History(store, series_of(method=method, best=LOSS, compression="Int8"))
+    history.advance([5.0, 1.0, 3.0, 4.0])
+    assert history.keys() == history.whole(3, 4) | {"r1/model.safetensors"}
+    assert len(history.keys("/residual.safetensors")) == 2
+    assert history.keys(".patch") == {"r3/model.safetensors.patch", "r4/model.safetensors.patch"}
+
+
+def test_replaced_patch_is_kept(store):
+    history = History(store, series_of(compression="Int8"))
+    history.advance([None, None])
+    history.bucket.put("r1/model.safetensors.patch", b"another file")
+    history.advance([None])
+    assert history.keys() == history.whole(2, 3)
+    assert history.bucket.get("r1/model.safetensors.patch") == b"another file"
 
 
 def test_real_rounds_keep_last_two_and_best(store):

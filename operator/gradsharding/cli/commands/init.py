@@ -64,6 +64,13 @@ def init(
         str,
         typer.Option(metavar="NAME", help="Aggregation method, such as FedAdam or FedMedian."),
     ] = "FedAvg",
+    compression: Annotated[
+        str | None,
+        typer.Option(
+            metavar="Int8|Int4",
+            help="Quantize the clients' uploads and downloads to 8 or 4 bits. Default: none.",
+        ),
+    ] = None,
     deadline: Annotated[
         int, typer.Option(min=1, metavar="SECONDS", help="Time that a round waits for updates.")
     ] = 3600,
@@ -112,6 +119,7 @@ def init(
                     min_clients=min_clients,
                     rounds=rounds,
                     method=method,
+                    compression=None if compression is None else compression.capitalize(),
                     deadline_seconds=deadline,
                     name=name,
                     parallel=parallel,

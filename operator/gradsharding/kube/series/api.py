@@ -14,6 +14,11 @@ if TYPE_CHECKING:
 
 Json = dict[str, Any]
 
+_OUTDATED = (
+    "The AggregationRound CRD is older than the operator: run `helm upgrade` with "
+    "crds.enabled=true, or `kubectl apply -f crds/`"
+)
+
 
 class Conflict(Exception):
     """Another process changed the object first; read it again."""
@@ -86,15 +91,25 @@ class KubeSeriesApi:
         """See SeriesApi."""
         from kubernetes.aio.client import ApiException
 
+        # An outdated CRD drops unknown fields. Without its patch, a round computes another model.
+        is_strict = "patch" in body["spec"]["output"]
         try:
             await self._custom.create_namespaced_custom_object(
-                GROUP, VERSION, namespace, PLURAL, dict(body), _request_timeout=self._timeout
+                GROUP,
+                VERSION,
+                namespace,
+                PLURAL,
+                dict(body),
+                field_validation="Strict" if is_strict else None,
+                _request_timeout=self._timeout,
             )
         except ApiException as error:
             if error.status == 409:
                 raise Conflict from None
             if error.status in (400, 403, 422):  # quotas and admission policies also return 403
-                raise Unacceptable(_message(error)) from None
+                message = _message(error)
+                is_outdated = is_strict and "unknown field" in message
+                raise Unacceptable(f"{message}. {_OUTDATED}" if is_outdated else message) from None
             raise
 
     async def delete_round(self, namespace: str, name: str, uid: str) -> None:

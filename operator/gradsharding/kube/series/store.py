@@ -45,8 +45,8 @@ class SeriesStore:
         number = self.now.current
         assert number is not None
         round_ = self.spec.round(number, None)
-        states = round_.aggregation.state_keys(round_.output.state_prefix or "")
-        for key in (round_.output.key, *states.values()):
+        states = round_.state_keys(round_.output.state_prefix or "")
+        for key in filter(None, (round_.output.key, round_.output.patch_key, *states.values())):
             existing = read_output(self.output, key)
             if existing and (existing.plan or self.spec.on_round_failure != SKIP):
                 raise ResourceError(

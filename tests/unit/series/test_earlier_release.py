@@ -1,0 +1,58 @@
+"""Read the pointers of this release with the parser of an earlier one."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+from support.earlier_release import export
+from support.memory_store import MemoryStore
+from unit.cli.test_series import POINTER, series
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.api.series import parse_series
+from gradsharding.series.pointer_writer import PointerWriter
+
+REWRITE = """
+import sys
+sys.path[:0] = [f"{sys.argv[1]}/operator", f"{sys.argv[1]}/reducer_image"]
+from gradsharding.api import pointer
+from gradsharding.errors import ResourceError
+assert pointer.__file__.startswith(sys.argv[1])
+try:
+    sys.stdout.buffer.write(pointer.Pointer.from_json(sys.stdin.buffer.read(), "here").to_json())
+except ResourceError as error:
+    print(error)
+"""
+
+
+@pytest.fixture(scope="module")
+def rewritten(tmp_path_factory):
+    """Parse and serialize a pointer with the release's code; return the bytes or its error."""
+    root = export(tmp_path_factory.mktemp("release"), "operator", "reducer_image")
+    command = [sys.executable, "-c", REWRITE, root]
+    return lambda body: subprocess.run(command, input=body, capture_output=True, check=True).stdout
+
+
+def published(**changes):
+    template = {"aggregation": {"method": "FedAdam", "buffers": ["*.ema"]}}
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+        bucket.put("digits/0.safetensors", b"model")
+        writer = PointerWriter(parse_series(series(template=template, **changes)), bucket, bucket)
+        assert writer.write(SeriesState.COLLECTING, 1, None, 9.0)
+        return bucket.get(POINTER)
+
+
+def test_uncompressed_pointer_is_byte_identical(rewritten):
+    body = published()
+    assert json.loads(body)["version"] == 1
+    assert rewritten(body) == body
+
+
+def test_release_rejects_compressed_pointer(rewritten):
+    body = published(compression="Int8")
+    assert json.loads(body)["buffers"] == ["*.ema"]
+    message = rewritten(body).decode()
+    assert message.startswith("here ")
+    assert "has version 2, and this release reads 1" in message
