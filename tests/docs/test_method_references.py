@@ -6,6 +6,8 @@ import re
 import numpy as np
 import pytest
 from docs.test_docs import rows, text
+from support.reducer.object_server import ObjectServer
+from support.reducer.stepped import Case, Tensor
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizes import choose
@@ -151,3 +153,18 @@ def test_weighted_mean_matches_reference(dtype):
     assert documented.tobytes() == reference.weighted_mean(
         dtype, [update.tobytes() for update in updates], weights
     )
+
+
+@pytest.mark.parametrize(("encoding", "max_code"), [("int8", 127), ("int4", 7), (None, None)])
+@pytest.mark.parametrize("dtype", ["F16", "F32", "F64"])
+def test_patch_matches_reducer(dtype, encoding, max_code):
+    space = {}
+    exec(block(text("concepts/methods.md"), "patched"), space)
+    case = Case.random([Tensor(dtype, 999, encoding)], sources=1)
+    residual = np.linspace(-1e-3, 1e-3, 999, dtype=np.float32)
+    case.state = [residual.tobytes()]
+    with ObjectServer() as server:
+        _, outputs = case.run(server)
+    base = np.frombuffer(case.base[0], reference._NUMPY[dtype])
+    documented = space["patched"](base, reference.widen(*case.updates[0][0]), residual, max_code)
+    assert [array.tobytes() for array in documented] == outputs[:2]
