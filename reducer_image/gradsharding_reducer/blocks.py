@@ -15,7 +15,7 @@ from gradsharding_reducer.methods.base import Segment
 from gradsharding_reducer.task import DTYPES, Extent, Run, stretches
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
 _START = attrgetter("start")
 
@@ -79,12 +79,14 @@ def blocks(
     max_elements: int,
     tile: int = 1,
     max_gap: int = 0,
+    longest: Callable[[int], int] | None = None,
 ) -> Iterator[Block]:
     """Split the element-aligned canonical bytes ``[start, end)`` into blocks.
 
     A block has at most ``range_bytes`` bytes and ``max_elements`` elements; both limits must fit
     one tile. Inside a run, blocks end on a multiple of ``tile`` elements, provided that ``start``
-    and ``end`` do.
+    and ``end`` do. ``longest`` returns a lower limit than ``range_bytes`` for the block at an offset,
+    which still gets at least one tile.
 
     A block may span several runs, because models place 8-byte counters between their tensors and
     a request for each would be slow. It may also span gaps of up to ``max_gap`` bytes between runs,
@@ -93,7 +95,9 @@ def blocks(
     """
     at = start
     for first, last in _joined(stretches(runs, start, end), max_gap):
-        for block in _folded(runs, first, last, range_bytes, max_elements, tile):
+        for block in _folded(
+            runs, first, last, longest or (lambda _: range_bytes), max_elements, tile
+        ):
             yield from _copied(runs, at, block.start, range_bytes)
             yield block
             at = block.end
@@ -120,11 +124,17 @@ def _copied(runs: Sequence[Run], start: int, end: int, range_bytes: int) -> Iter
 
 
 def _folded(
-    runs: Sequence[Run], start: int, end: int, range_bytes: int, max_elements: int, tile: int
+    runs: Sequence[Run],
+    start: int,
+    end: int,
+    longest: Callable[[int], int],
+    max_elements: int,
+    tile: int,
 ) -> Iterator[Block]:
     index = max(0, bisect_right(runs, start, key=_START) - 1)
     at = first = start
     first_index, elements, gap_bytes, room = index, 0, 0, max_elements
+    max_bytes = longest(first)
     while at < end:
         dtype, run_start, stop = runs[index]
         width = DTYPES[dtype]
@@ -133,7 +143,7 @@ def _folded(
         skipped = -(-(resume - at) // width)
         count = min(
             (min(end, stop) - resume) // width,
-            (range_bytes - (resume - first)) // width,
+            max((max_bytes - (resume - first)) // width, tile if resume == first else 0),
             room - skipped,
         )
         if resume + count * width < min(end, stop):
@@ -148,19 +158,20 @@ def _folded(
         elif at < end:  # the block is full, and the run continues
             yield Block(first, at, elements, runs, first_index, gap_bytes)
             at = first = max(at, resume)
+            max_bytes = longest(first)
             first_index, elements, gap_bytes, room = index, 0, 0, max_elements
     if elements:
         yield Block(first, end, elements, runs, first_index, gap_bytes)
 
 
 class ExtentIndex:
-    """Maps canonical byte ranges to reads from the objects of one source."""
+    """Maps byte ranges, canonical or stored like the extents, to reads from a source's objects."""
 
     def __init__(self, extents: Sequence[Extent]) -> None:
         self._extents = extents
 
     def reads(self, start: int, end: int) -> Iterator[Read]:
-        """Yield the reads for canonical bytes ``[start, end)``, merging adjacent ones.
+        """Yield the reads for bytes ``[start, end)``, merging adjacent ones.
 
         Bytes that no extent covers, such as an update's unselected tensors, are left out.
         """

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer import elements
+from gradsharding_reducer.decoding import verbatim
 from gradsharding_reducer.methods.base import add_all, takes_groups
 from gradsharding_reducer.task import DELTAS, DTYPES, METHODS, Treatment, has_state
 from gradsharding_reducer.tiles import TILE
@@ -21,6 +22,7 @@ from gradsharding_reducer.tiles import TILE
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from gradsharding_reducer.decoding import Row
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import (
@@ -63,7 +65,8 @@ class BypassFold:
         self._has_bypassed_state = False
         self._frozen: list[slice] = []
         self._identical: list[slice] = []
-        self._first: Bytes = memory.scratch[:0]
+        self._first: list[Bytes] = []
+        """The first source's bytes of each identical segment."""
         self._base: Bytes | None = None
         self._differences: dict[int, tuple[int, bytes]] = {}
         """For each source that differs from the first in this block: the offset and a digest."""
@@ -97,16 +100,16 @@ class BypassFold:
     def start_from(self, base: Bytes) -> None:
         cast("MeasuringFromBase", self._fold).start_from(base)
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         self.add_group(source, [data])
 
-    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+    def add_group(self, first: int, rows: Sequence[Row]) -> None:
         add_all(self._fold, first, rows)
         if self._unstepped is not None:
             add_all(self._unstepped, first, rows)
         for source, data in enumerate(rows, first):
             if source == 0:
-                self._first = data
+                self._first = [verbatim(data, where) for where in self._identical]
             else:
                 self._compare(source, data)
 
@@ -131,29 +134,30 @@ class BypassFold:
             self._unstepped.finish(out)
         for where in self._frozen:
             out[where] = 0 if self._base is None else self._base[where]
-        for where in self._identical:
-            out[where] = self._first[where]
+        for where, first in zip(self._identical, self._first, strict=True):
+            out[where] = first
 
     def take(self) -> tuple[tuple[float, ...], ...]:
         return cast("MeasuringFold", self._fold).take()
 
-    def _compare(self, source: int, data: Bytes) -> None:
+    def _compare(self, source: int, data: Row) -> None:
         """Compare a source with the first. Only one that differs has to be hashed."""
         offset = self._first_difference(data)
         if offset is not None:
             digest = hashlib.sha256()
             for where in self._identical:
-                digest.update(data[where].data)
+                digest.update(verbatim(data, where).data)
             self._differences[source] = (self._start + offset, digest.digest())
 
-    def _first_difference(self, data: Bytes) -> int | None:
-        for where in self._identical:
-            for start in range(where.start, where.stop, TILE):
-                tile = slice(start, min(start + TILE, where.stop))
+    def _first_difference(self, data: Row) -> int | None:
+        for where, first in zip(self._identical, self._first, strict=True):
+            own = verbatim(data, where)
+            for start in range(0, len(own), TILE):
+                tile = slice(start, min(start + TILE, len(own)))
                 flags = self._flags[: tile.stop - start]
-                at = elements.first(np.not_equal(data[tile], self._first[tile], out=flags))
+                at = elements.first(np.not_equal(own[tile], first[tile], out=flags))
                 if at is not None:
-                    return start + at
+                    return int(where.start) + start + at
         return None
 
 

@@ -14,13 +14,16 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer.bypass import BypassFold
+from gradsharding_reducer.decoding import row_of
 from gradsharding_reducer.methods.base import MAX_GROUP, Shape, add_all, takes_groups
+from gradsharding_reducer.stored import StoredRanges
 from gradsharding_reducer.task import BASE, UPDATE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from gradsharding_reducer.blocks import Block
+    from gradsharding_reducer.decoding import Row
     from gradsharding_reducer.methods.base import Fold, MeasuringFromBase
     from gradsharding_reducer.ranges import Ring
     from gradsharding_reducer.task import ReduceTask
@@ -51,6 +54,10 @@ class Feeder:
         # A measurement holds the base while it reads the updates.
         self._slots = slots - (self._measures and task.server is not None)
         self._tuning = task.tuning
+        self._stored = StoredRanges(task)
+        self._encodings = [source.encoding for source in task.read]
+        self._counted = [0] * len(task.encodings)
+        """For each encoding, the stored offset up to which bytes have been counted."""
 
     def add_sources(self, block: Block, state_bytes: int) -> list[memoryview]:
         """Pass each update's block to the fold, and return the slots needed until ``finish``.
@@ -64,20 +71,25 @@ class Feeder:
         least, most = self._group_sizes(self._slots - keeps_first)
         held: list[memoryview] = []
         group: list[memoryview] = []
+        rows: list[Row] = []
+        windows = self._stored.windows(block)
         for number, role in self._inputs:
             slot = self._take()
+            encoding = self._encodings[number]
+            window = None if encoding is None else windows[encoding]
             if role == UPDATE:
                 group.append(slot)
+                rows.append(row_of(number, slot, length, window))
                 is_complete = len(group) >= (most if self._ring.is_ready() else least)
                 if is_complete or number == self._last_update:
                     first = number + 1 - len(group)
-                    self._add(first, group, length)
+                    self._add(first, rows)
                     for source, added in enumerate(group, first):
                         if self._gathers or (keeps_first and source == 0):
                             held.append(added)
                         else:
                             self._ring.release(added)
-                    group = []
+                    group, rows = [], []
             else:
                 held.append(slot)
                 if role == BASE and self._measures:
@@ -86,7 +98,10 @@ class Feeder:
                     cast("MeasuringFromBase", fold).start_from(base)
                     self._seconds["fold"] += time.perf_counter() - started
             used = length - block.gap_bytes if role == UPDATE or self._measures else length
+            if encoding is not None:  # a quantization block that two blocks share counts once
+                used = windows[encoding].end - max(windows[encoding].start, self._counted[encoding])
             self._count(used if role in (UPDATE, BASE) else state_bytes)
+        self._counted = [window.end for window in windows]
         return held
 
     def hold_base(self, block: Block) -> list[memoryview]:
@@ -117,7 +132,7 @@ class Feeder:
         finally:
             self._seconds["read"] += time.perf_counter() - started
 
-    def _add(self, first: int, group: list[memoryview], length: int) -> None:
+    def _add(self, first: int, rows: list[Row]) -> None:
         started = time.perf_counter()
-        add_all(self._fold, first, [np.frombuffer(slot, np.uint8, length) for slot in group])
+        add_all(self._fold, first, rows)
         self._seconds["fold"] += time.perf_counter() - started

@@ -21,6 +21,10 @@ class BadKind(StrEnum):
     """A BOOL byte other than 0 or 1."""
     TOO_LARGE = "TooLarge"
     """A float beyond ±2^480, whose square could overflow a sum. Applies to measurements only."""
+    SCALE_NOT_FINITE = "ScaleNotFinite"
+    """A block of int8 or int4 codes whose scale is NaN or infinite."""
+    OVERFLOWS_OUTPUT = "OverflowsOutput"
+    """A finite value of an encoded update that rounds to infinity in the output's dtype."""
     QUANTIZED_DIFFERS = "QuantizedDiffers"
     """Quantized bytes unlike the base's or the majority's. The round derives it from variants."""
 

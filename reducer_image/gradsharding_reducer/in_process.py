@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-import numpy as np
-
-from gradsharding_reducer.blocks import ExtentIndex, blocks
+from gradsharding_reducer.blocks import ExtentIndex
 from gradsharding_reducer.buffers import Buffers
 from gradsharding_reducer.bypass import BypassFold
+from gradsharding_reducer.decoding import row_of
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods.base import Shape, add_all, takes_groups
+from gradsharding_reducer.stored import StoredRanges
 from gradsharding_reducer.task import Outcome, PartResult, ReduceResult
 from gradsharding_reducer.tiles import MEASURED_ELEMENTS
 
@@ -46,7 +46,10 @@ def reduce_in_process(
     tile = MEASURED_ELEMENTS if task.measure else 1
     gathers = method.shape is Shape.GATHER
     slot_count = count if gathers else 2
-    buffers = Buffers(slot_count, range_bytes, elements, [range_bytes], method.memory(count))
+    stored = StoredRanges(task)
+    plan = [list(stored.blocks(part.start, part.end, elements, tile)) for part in task.parts]
+    slot_bytes = max(map(stored.slot_bytes, plan))
+    buffers = Buffers(slot_count, slot_bytes, elements, [range_bytes], method.memory(count))
     findings = Findings()
     weights = [source.weight for source in task.sources]
     fold = method.fold(weights, task.method.parameters, buffers.fold, findings)
@@ -55,19 +58,24 @@ def reduce_in_process(
     groups = _groups(count, buffers.slots, gathers, bool(task.treatments), takes_groups(fold))
     indices = [ExtentIndex(source.extents) for source in task.sources]
     parts = []
-    for part in task.parts:
-        for block in blocks(task.runs, part.start, part.end, range_bytes, elements, tile):
+    for part, part_blocks in zip(task.parts, plan, strict=True):
+        for block in part_blocks:
             if block.is_copied:
                 assert task.measure  # only a task with a base copies bytes
                 continue
             length = block.end - block.start
             fold.begin(block.start, block.segments)
+            windows = stored.windows(block)
             for first, slots in groups:
+                rows = []
                 for number, slot in enumerate(slots, first):
-                    for piece in indices[number].reads(block.start, block.end):
+                    source = task.sources[number]
+                    for piece in indices[number].reads(*stored.range(number, block)):
                         view = slot[piece.at : piece.at + piece.length]
-                        read(task.sources[number].objects[piece.object].url, piece.offset, view)
-                add_all(fold, first, [np.frombuffer(slot, np.uint8, length) for slot in slots])
+                        read(source.objects[piece.object].url, piece.offset, view)
+                    window = None if source.encoding is None else windows[source.encoding]
+                    rows.append(row_of(number, slot, length, window))
+                add_all(fold, first, rows)
             result = buffers.bodies[0][: 0 if task.measure else length]
             fold.finish(result)
             if not task.measure:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer import __version__, kernels, peak_rss
-from gradsharding_reducer.blocks import blocks
 from gradsharding_reducer.buffers import Buffers
 from gradsharding_reducer.bypass import BypassFold
 from gradsharding_reducer.cancellation import Cancellation
@@ -21,6 +20,7 @@ from gradsharding_reducer.patching import PatchWriter
 from gradsharding_reducer.ranges import Ring
 from gradsharding_reducer.s3_client import Channel, RetryPolicy
 from gradsharding_reducer.sources import Sources
+from gradsharding_reducer.stored import StoredRanges
 from gradsharding_reducer.task import (
     BLOCK,
     DELTAS,
@@ -170,15 +170,13 @@ class _Invocation:
 
     def _fold_parts(self) -> Outcome:
         task, sources = self._task, self._task.read
-        range_bytes = task.tuning.range_bytes
-        max_elements = self._method.most_elements(range_bytes)
+        stored = StoredRanges(task)
+        max_elements = self._method.most_elements(task.tuning.range_bytes)
         tile = MEASURED_ELEMENTS if task.measure else BLOCK if self._method.patches else 1
         plan = [
             [
                 block
-                for block in blocks(
-                    task.runs, part.start, part.end, range_bytes, max_elements, tile, MAX_GAP
-                )
+                for block in stored.blocks(part.start, part.end, max_elements, tile, MAX_GAP)
                 if not (block.is_copied and task.measure)  # copied bytes are not measured
             ]
             for part in task.parts
@@ -190,8 +188,7 @@ class _Invocation:
         self._buffers = Buffers(
             slots=min(task.tuning.prefetch + self._method.ranges(len(task.sources)), jobs),
             slot_bytes=max(
-                (end - start for start, end in [*((b.start, b.end) for b in all_blocks), *vectors]),
-                default=0,
+                [stored.slot_bytes(all_blocks), *(end - start for start, end in vectors)]
             ),
             elements=max((block.elements for block in all_blocks), default=0),
             body_bytes=[

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding_reducer.blocks import ExtentIndex
 from gradsharding_reducer.s3_client import STREAM_BUFFER, Channel
+from gradsharding_reducer.stored import StoredRanges
 from gradsharding_reducer.streams import Stream, Turns, stretch_ends
 from gradsharding_reducer.task import BASE, STATE, UPDATE
 
@@ -65,6 +66,7 @@ class Sources:
         task, read = self._task, self._task.read
         order, jobs = task.order, len(blocks) * len(read)
         indices = [ExtentIndex(source.extents) for source in read]
+        stored = StoredRanges(task)
 
         def decode_job(job: int) -> tuple[int, int, str]:
             """Return a job's block index, source index and source role."""
@@ -74,10 +76,10 @@ class Sources:
         def stream(channel: Channel, source: int) -> Stream:
             return Stream(channel, source, read[source].objects, indices[source])
 
-        def span(number: int, role: str) -> tuple[int, int]:
-            if role == STATE:
+        def span(number: int, source: int) -> tuple[int, int]:
+            if read[source].role == STATE:
                 return vectors[number]
-            return blocks[number].start, blocks[number].end
+            return stored.range(source, blocks[number])
 
         def is_read(number: int, role: str) -> bool:
             return not blocks[number].is_copied or role == BASE
@@ -85,7 +87,7 @@ class Sources:
         def request_block(channel: Channel, job: int, slot: memoryview) -> None:
             number, source, role = decode_job(job)
             if is_read(number, role):
-                start, end = span(number, role)
+                start, end = span(number, source)
                 stream(channel, source).read(start, end, end, slot)
 
         if not task.tuning.is_streamed:
@@ -105,7 +107,7 @@ class Sources:
             number, source, role = decode_job(job)
             with turns.turn(source, number):
                 if is_read(number, role):
-                    _, until = span(ends[role][number], role)
-                    streams[source].read(*span(number, role), until, slot)
+                    _, until = span(ends[role][number], source)
+                    streams[source].read(*span(number, source), until, slot)
 
         return [stream_block] * min(task.tuning.prefetch, jobs)

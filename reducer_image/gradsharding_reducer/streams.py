@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from gradsharding_reducer.failures import cancelled
 from gradsharding_reducer.ranges import read_range
 from gradsharding_reducer.task import MAX_GAP
+from gradsharding_reducer.task.encodings import QUANTIZATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
 _DISCARDED = memoryview(bytearray(64 << 10))
 """Receives the gaps between wanted ranges. All threads share it, since it is never read."""
+
+_MAX_OVERLAP = max(quantization.block_bytes for quantization in QUANTIZATIONS.values())
+"""The most bytes that consecutive blocks share: one quantization block that straddles them."""
 
 
 class Stream:
@@ -40,12 +44,23 @@ class Stream:
         self._last: Read | None = None
         self._response_end = 0
         """The offset in the object of the last read at which its response ends."""
+        self._tail, self._end = b"", 0
+        """The last bytes of the previous range, and the offset after them."""
 
     def read(self, start: int, end: int, until: int, slot: memoryview) -> None:
-        """Fill ``slot`` with canonical bytes ``[start, end)``. Raises as ``read_range`` does.
+        """Fill ``slot`` with the source's bytes ``[start, end)``. Raises as ``read_range`` does.
 
         Later calls continue up to ``until``; pass ``end`` if the next read is not contiguous.
+        A range may start in the last quantization block of the previous one, which is not read again.
         """
+        shared = self._end - start
+        if not 0 < shared <= min(len(self._tail), end - start):
+            shared = 0
+        slot[:shared] = self._tail[len(self._tail) - shared :]
+        self._receive(start + shared, end, until, slot[shared:])
+        self._tail, self._end = bytes(slot[: end - start][-_MAX_OVERLAP:]), end
+
+    def _receive(self, start: int, end: int, until: int, slot: memoryview) -> None:
         for read in self._index.reads(start, end):
             view = slot[read.at : read.at + read.length]
             if not self._continue(read, view):

@@ -1,15 +1,19 @@
 """Bind ``mean.c``: the weighted sum of several updates in one pass, and its division and rounding.
 
+The sum of encoded updates is in ``decode.c``.
+
 Each call returns the number of leading elements that it completed. It stops at or shortly before a
 non-finite result, and leaves the remaining elements untouched.
 """
 
 from __future__ import annotations
 
+import math
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer import dtypes, kernels
+from gradsharding_reducer.task.encodings import INT4, INT8, stored_bytes
 
 if TYPE_CHECKING:
     import ctypes
@@ -17,8 +21,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from gradsharding_reducer.decoding import Section
+
 CODES = {"F16": 0, "BF16": 1, "F32": 2, "F64": 3}
 """The supported dtypes, numbered as in ``vector.h``."""
+
+ENCODINGS = {**CODES, INT8: 4, INT4: 5}
+"""The supported encodings, numbered as in ``decode.c``."""
 
 
 class MeanKernels:
@@ -33,7 +42,11 @@ class MeanKernels:
             c_int, c_void_p, c_void_p, c_size_t, c_size_t, c_void_p, c_size_t, c_int,
         ]  # fmt: skip
         self._divide.argtypes = [c_int, c_void_p, c_double, c_void_p, c_size_t]
-        self._add.restype = self._divide.restype = c_size_t
+        self._decode_add = library.gs_decode_add
+        self._decode_add.argtypes = [
+            c_int, c_void_p, c_void_p, *[c_size_t] * 4, c_double, c_void_p, c_int,
+        ]  # fmt: skip
+        self._add.restype = self._divide.restype = self._decode_add.restype = c_size_t
 
     def adder(
         self,
@@ -47,7 +60,7 @@ class MeanKernels:
             raise ValueError(f"expected a weight per row, not {len(weights)} for {len(rows)}")
         pointers = (self._pointer * len(rows))(*map(_address, rows))
         factors = (self._double * len(rows))(*weights)
-        return Adder(self._add, pointers, factors, rows, sums, is_first)
+        return Adder(self._add, self._decode_add, pointers, factors, rows, sums, is_first)
 
     def divide(self, dtype: str, sums: NDArray[Any], total: float, out: NDArray[Any]) -> int:
         """Divide the float64 ``sums`` by ``total``, and round them once into ``out``."""
@@ -64,6 +77,7 @@ class Adder:
     def __init__(
         self,
         function: Any,
+        decoding_function: Any,
         pointers: object,
         weights: object,
         rows: Sequence[NDArray[Any]],
@@ -71,6 +85,7 @@ class Adder:
         is_first: bool,
     ) -> None:
         self._function, self._pointers, self._weights = function, pointers, weights
+        self._decoding_function = decoding_function
         self._rows, self._sums, self._is_first = tuple(rows), sums, is_first
         self._row_bytes = min(row.nbytes for row in rows)
         self._address, self._elements = _address(sums), sums.nbytes // 8
@@ -88,6 +103,30 @@ class Adder:
             self._address + 8 * element, count, self._is_first,
         )  # fmt: skip
         return done
+
+    def add_section(self, section: Section, skip: int, element: int) -> int:
+        """Add a section of each row, less ``skip`` elements, to the sums from ``element`` on."""
+        encoding, _, count, offset, skipped, limit = section
+        first, count = skipped + skip, count - skip
+        if encoding in CODES and limit == math.inf:
+            return self.add(encoding, offset + stored_bytes(encoding, first), element, count)
+        if (
+            section_end(encoding, offset, first, count) > self._row_bytes
+            or not 0 <= element <= self._elements - count
+        ):
+            raise ValueError(f"{count} elements of {encoding} at byte {offset} exceed the buffers")
+        done: int = self._decoding_function(
+            ENCODINGS[encoding], self._pointers, self._weights, len(self._rows), offset, first,
+            count, limit, self._address + 8 * element, self._is_first,
+        )  # fmt: skip
+        return done
+
+
+def section_end(encoding: str, offset: int, first: int, count: int) -> int:
+    """Return the byte after ``count`` elements from element ``first`` of the data at ``offset``."""
+    if min(offset, first, count) < 0:
+        raise ValueError(f"{count} elements of {encoding} at byte {offset} exceed the buffers")
+    return offset + stored_bytes(encoding, first + count)
 
 
 def load() -> MeanKernels | None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol, cast
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from gradsharding_reducer.decoding import Row
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.findings import Findings
 
@@ -131,17 +132,16 @@ class Fold(Protocol):
             segments: The block's single-dtype pieces, in order.
         """
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         """Process one source's bytes of the current block.
 
         Args:
             source: The source's index in the task.
-            data: The bytes. With ``Shape.GATHER`` they stay valid until ``finish`` returns;
-                otherwise the buffer is reused after this call.
+            data: For ``values_of``. Valid during this call; with ``Shape.GATHER``, until ``finish``.
         """
 
     def finish(self, out: Bytes) -> None:
-        """Write the block's result to ``out``, which is as long as each source's data."""
+        """Write the block's result to ``out``, which is as long as the block."""
 
 
 class GroupFold(Fold, Protocol):
@@ -151,7 +151,7 @@ class GroupFold(Fold, Protocol):
     def takes_groups(self) -> bool:
         """Whether groups are worth the buffers that they occupy."""
 
-    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+    def add_group(self, first: int, rows: Sequence[Row]) -> None:
         """Process the consecutive sources from index ``first`` on, exactly as ``add`` would."""
 
 
@@ -160,7 +160,7 @@ def takes_groups(fold: Fold) -> bool:
     return getattr(fold, "takes_groups", False)
 
 
-def add_all(fold: Fold, first: int, rows: Sequence[Bytes]) -> None:
+def add_all(fold: Fold, first: int, rows: Sequence[Row]) -> None:
     """Pass the consecutive sources from index ``first`` on to any fold."""
     if takes_groups(fold):
         cast("GroupFold", fold).add_group(first, rows)

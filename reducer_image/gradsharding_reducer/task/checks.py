@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Protocol
 from gradsharding_reducer.document import Reader
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
+from gradsharding_reducer.task.encoding_checks import EncodedTask, check_encodings, stored_stretches
 from gradsharding_reducer.task.fields import (
     DTYPES,
     Extent,
     Header,
     Part,
     Run,
-    Source,
     TaskOutput,
     Treatment,
     Tuning,
@@ -27,30 +27,18 @@ from gradsharding_reducer.tiles import MEASURED_BYTES, MEASURED_ELEMENTS
 
 if TYPE_CHECKING:
     from gradsharding_reducer.methods.base import AggregationMethod
-    from gradsharding_reducer.task.fields import Method, Noise, ServerStep
+    from gradsharding_reducer.task.fields import Noise
 
 
-class Task(Protocol):
+class Task(EncodedTask, Protocol):
     """The fields of a ReduceTask that these checks read."""
 
     @property
-    def method(self) -> Method: ...
-    @property
-    def sources(self) -> tuple[Source, ...]: ...
-    @property
-    def runs(self) -> Sequence[Run]: ...
-    @property
-    def parts(self) -> tuple[Part, ...]: ...
-    @property
     def header(self) -> Header | None: ...
-    @property
-    def server(self) -> ServerStep | None: ...
     @property
     def measure(self) -> str | None: ...
     @property
     def noise(self) -> Noise | None: ...
-    @property
-    def treatments(self) -> str: ...
     @property
     def work(self) -> AggregationMethod: ...
 
@@ -80,9 +68,12 @@ def check(task: Task, reader: Reader) -> None:
     ranges = ((run.start, run.end) for run in runs)
     _check_cover("runs", ranges, start, end, reader, allow_gaps)
     _check_borders(runs, parts, reader, 1 if task.measure is None else MEASURED_ELEMENTS)
+    check_encodings(task, reader)
     held = list(stretches(runs, start, end))
     for i, source in enumerate(sources):
-        _check_stretches(f"sources[{i}]", source.extents, held, reader)
+        _check_stretches(
+            f"sources[{i}]", source.extents, stored_stretches(task, source, held), reader
+        )
 
 
 def check_measure(measure: str, tuning: Tuning, reader: Reader) -> None:

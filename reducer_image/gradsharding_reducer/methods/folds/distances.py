@@ -1,6 +1,6 @@
 """The squared distance of each pair of updates, which Krum ranks by, defined bit for bit.
 
-Elements are widened to float64, subtracted and squared. The squares are summed in tiles of 4096
+Elements are decoded to float64, subtracted and squared. The squares are summed in tiles of 4096
 elements, aligned to the start of their run, by repeatedly adding the second half of a tile to the
 first until one value is left. A run's last tile is padded with zeros. Only float64 addition,
 subtraction and multiplication are used, so every processor produces the same bits.
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from gradsharding_reducer import elements, kernels
+from gradsharding_reducer.decoding import EncodedValues, values_of, widen
 from gradsharding_reducer.elements import Scratch
 from gradsharding_reducer.findings import BadKind
 from gradsharding_reducer.kernels.distances import DistancesKernel
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from gradsharding_reducer.decoding import Row, Values
     from gradsharding_reducer.elements import Bytes, Elements
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import FoldMemory, Segment
@@ -60,12 +62,12 @@ class DistancesFold:
             self._kernel = DistancesKernel(library, sources, self._wide, self._staged)
         self._start = 0
         self._segments: Sequence[Segment] = ()
-        self._data: list[Bytes] = []
+        self._data: list[Row] = []
 
     def begin(self, start: int, segments: Sequence[Segment]) -> None:
         self._start, self._segments, self._data = start, segments, []
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         self._data.append(data)
 
     def finish(self, out: Bytes) -> None:
@@ -73,19 +75,36 @@ class DistancesFold:
             for dtype, offset, _, count in self._segments:
                 kind = elements.of(dtype)
                 where = slice(offset, offset + count * kind.width)
-                rows = [data[where].view(kind.numpy) for data in self._data]
-                for start in self._tiles_for_numpy(kind, rows):
-                    tile = [row[start : start + MEASURED_ELEMENTS] for row in rows]
-                    at = self._start + offset + start * kind.width
-                    is_clean = self._validator.validate(kind, tile, at)
-                    if kind.dtype.is_float:
-                        self._measure(kind, tile, at, is_clean)
+                rows = [values_of(data, kind, where) for data in self._data]
+                arrays = [row for row in rows if not isinstance(row, EncodedValues)]
+                if len(arrays) == len(rows):
+                    self._add_rows(kind, arrays, self._start + offset, kind.width)
+                else:
+                    self._add_decoded(kind, rows, self._start + offset)
         self._data = []
 
     def take(self) -> tuple[tuple[float, ...], ...]:
         if self._kernel is not None:
             self._collect(self._kernel)
         return self._sums.take()
+
+    def _add_decoded(self, kind: Elements, rows: list[Values], offset: int) -> None:
+        """Decode each tile into ``_squares``, which is unused until the tile has been widened."""
+        for start in range(0, len(rows[0]), MEASURED_ELEMENTS):
+            tile = [row[start : start + MEASURED_ELEMENTS] for row in rows]
+            decoded = list(self._squares[:, : len(tile[0])])
+            for values, out in zip(tile, decoded, strict=True):
+                widen(kind, values, out, self._scratch, self._findings)
+            self._add_rows(elements.of("F64"), decoded, offset + start * kind.width, kind.width)
+
+    def _add_rows(self, kind: Elements, rows: list[NDArray[Any]], offset: int, width: int) -> None:
+        """Measure the elements from canonical byte ``offset`` on, where each takes ``width`` bytes."""
+        for start in self._tiles_for_numpy(kind, rows):
+            tile = [row[start : start + MEASURED_ELEMENTS] for row in rows]
+            at = offset + start * width
+            is_clean = self._validator.validate(kind, tile, at, width)
+            if kind.dtype.is_float:
+                self._measure(kind, tile, at, is_clean)
 
     def _tiles_for_numpy(self, kind: Elements, rows: list[NDArray[Any]]) -> Iterator[int]:
         """Measure tiles with the kernel, and yield the first element of each that it declines."""

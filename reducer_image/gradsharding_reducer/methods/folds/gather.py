@@ -55,8 +55,10 @@ class TileValidator:
     def __init__(self, scratch: Scratch, findings: Findings) -> None:
         self._scratch, self._findings = scratch, findings
 
-    def validate(self, kind: Elements, rows: list[NDArray[Any]], offset: int) -> bool:
-        """Validate the tile at canonical byte ``offset``.
+    def validate(
+        self, kind: Elements, rows: list[NDArray[Any]], offset: int, width: int | None = None
+    ) -> bool:
+        """Validate the tile at canonical byte ``offset``. Decoded rows need the output's ``width``.
 
         Returns False if any value is NaN, infinite or out of range, even a shared infinity.
         """
@@ -68,7 +70,9 @@ class TileValidator:
             )
         for source, at in enumerate(bad):
             if at is not None:
-                self._findings.add_bad((source,), offset + at * kind.width, kind.bad_kind)
+                self._findings.add_bad(
+                    (source,), offset + at * (width or kind.width), kind.bad_kind
+                )
         if kind.dtype.kind is Kind.BOOL:
             for row in rows[1:]:
                 at = elements.first(np.not_equal(rows[0], row, out=self._scratch.flags[: len(row)]))

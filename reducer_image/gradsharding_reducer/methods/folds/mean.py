@@ -5,6 +5,8 @@ first source assigns ``acc = p``. The sum is divided once by ``fl64(sum n)`` and
 dtype, to nearest even. Multiplication and addition are separate numpy calls, because a fused
 multiply-add or BLAS would round once where this definition rounds twice.
 
+``x_i`` of an encoded source is its exactly decoded value (``decoding.py``).
+
 Noise, if any, is added to the quotient before it is rounded (``gaussian.py``).
 
 Bad values are detected in the same pass. A bad source corrupts the accumulator, but no source is
@@ -28,6 +30,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from gradsharding_reducer import elements, shared_infinity
+from gradsharding_reducer.decoding import (
+    EncodedValues,
+    alike,
+    bytes_of,
+    sections_of,
+    values_of,
+    verbatim,
+)
 from gradsharding_reducer.dtypes import Kind
 from gradsharding_reducer.elements import Elements, Scratch
 from gradsharding_reducer.findings import FaultKind
@@ -39,6 +49,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from gradsharding_reducer.decoding import Row, Values
     from gradsharding_reducer.elements import Bytes, Doubles
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.gaussian import Gaussian
@@ -110,14 +121,21 @@ class MeanFold:
         ]
         self._marked.clear()
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         self.add_group(source, [data])
 
-    def add_group(self, first: int, rows: Sequence[Bytes]) -> None:
+    def add_group(self, first: int, rows: Sequence[Row]) -> None:
+        for source, group in alike(first, rows):
+            self._add_alike(source, group)
+
+    def _add_alike(self, first: int, rows: Sequence[Row]) -> None:
+        """Add consecutive sources that have the same encodings."""
         adder = None
         if self._native is not None:
             weights = self._scaled[first : first + len(rows)]
-            adder = self._native.adder(rows, weights, self._accumulator, first == 0)
+            adder = self._native.adder(
+                list(map(bytes_of, rows)), weights, self._accumulator, first == 0
+            )
         with np.errstate(all="ignore"):
             for piece in self._pieces:
                 kind, where, element, offset = piece
@@ -125,11 +143,10 @@ class MeanFold:
                     self._accumulate_natively(adder, piece, first, rows)
                     continue
                 for source, data in enumerate(rows, first):
-                    x = data[where].view(kind.numpy)
                     if kind.dtype.kind is Kind.BOOL:
-                        self._compare(kind, x, source, element, offset)
+                        self._compare(kind, verbatim(data, where), source, element, offset)
                     else:
-                        self._accumulate(piece, x, source, 0)
+                        self._accumulate(piece, values_of(data, kind, where), source, 0)
 
     def finish(self, out: Bytes) -> None:
         with np.errstate(all="ignore"):
@@ -141,39 +158,44 @@ class MeanFold:
                     self._divide(piece, results)
 
     def _accumulate_natively(
-        self, adder: mean_kernels.Adder, piece: Piece, first: int, rows: Sequence[Bytes]
+        self, adder: mean_kernels.Adder, piece: Piece, first: int, rows: Sequence[Row]
     ) -> None:
         """Add a piece of all rows, leaving the rest of a tile to numpy where the kernel stops."""
         kind, where, element, _ = piece
-        count, at = (where.stop - where.start) // kind.width, 0
-        while at < count:
-            offset = where.start + at * kind.width
-            at += adder.add(kind.dtype.name, offset, element + at, count - at)
-            if at < count:
-                end = min(count, at - at % self._tile + self._tile)
-                for source, data in enumerate(rows, first):
-                    self._accumulate(piece, data[where].view(kind.numpy)[:end], source, at)
-                at = end
+        for section in sections_of(rows[0], kind, where):
+            at, stop = section.at, section.at + section.elements
+            while at < stop:
+                at += adder.add_section(section, at - section.at, element + at)
+                if at < stop:
+                    end = min(stop, at - at % self._tile + self._tile)
+                    for source, data in enumerate(rows, first):
+                        self._accumulate(piece, values_of(data, kind, where)[:end], source, at)
+                    at = end
 
-    def _accumulate(self, piece: Piece, values: NDArray[Any], source: int, done: int) -> None:
+    def _accumulate(self, piece: Piece, values: Values, source: int, done: int) -> None:
         """Widen, multiply and add a piece's values, except for the first ``done``.
 
         Three simple passes over a tile are faster than one mixed-type ufunc, which buffers its casts.
         """
         kind, _, element, offset = piece
-        first, infinity = source == 0, kind.dtype.infinity
+        own = elements.of("F64") if isinstance(values, EncodedValues) else kind
+        first, infinity = source == 0, own.dtype.infinity
         weight = self._scaled[source] if kind.dtype.is_float else float(self._weights[source])
         for tile in range(done - done % self._tile, len(values), self._tile):
             start = max(tile, done)
             x = values[start : tile + self._tile]
             acc = self._accumulator[element + start : element + start + len(x)]
-            found = kind.first_bad(x, self._scratch)
+            product = acc if first else self._scratch.wide[: len(x)]
+            if isinstance(x, EncodedValues):
+                x.decode(product, self._scratch, self._findings)
+                x = product
+            found = own.first_bad(x, self._scratch)
             verdict = None
             if infinity is not None and (found is not None or element + tile in self._marked):
-                verdict = shared_infinity.check_source(x.view(kind.bits), infinity, acc, first)
+                verdict = shared_infinity.check_source(x.view(own.bits), infinity, acc, first)
                 found = verdict.bad
-            product = acc if first else self._scratch.wide[: len(x)]
-            kind.widen(x, product, self._scratch)
+            if x is not product:
+                kind.widen(x, product, self._scratch)
             if weight != 1.0:
                 np.multiply(product, weight, out=product)
             if not first:

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from gradsharding_reducer import elements
+from gradsharding_reducer.decoding import bytes_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from numpy.typing import NDArray
 
+    from gradsharding_reducer.decoding import Row
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.methods.base import FoldMemory, Segment
 
@@ -33,8 +35,8 @@ class ModularSumFold:
     def begin(self, start: int, segments: Sequence[Segment]) -> None:
         self._segments = segments
 
-    def add(self, source: int, data: Bytes) -> None:
-        for total, values in self._pairs(data):
+    def add(self, source: int, data: Row) -> None:
+        for total, values in self._pairs(bytes_of(data)):
             if source == 0:
                 np.copyto(total, values)
             else:

@@ -1,6 +1,6 @@
 """The squared norm of each update, which determines its clipping factor, defined bit for bit.
 
-Elements are widened to float64, the base is subtracted if there is one, and the differences are
+Elements are widened or decoded to float64, the base is subtracted if there is one, and the differences are
 squared and summed as in ``distances.py``. Integers, booleans and infinities do not contribute. They
 are validated by the aggregation pass, which alone knows whether all updates share an infinity.
 
@@ -9,11 +9,12 @@ The native kernel computes the same sums, and leaves tiles with unusual values t
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from gradsharding_reducer import elements, kernels
+from gradsharding_reducer.decoding import EncodedValues, values_of, widen
 from gradsharding_reducer.elements import Scratch
 from gradsharding_reducer.findings import BadKind, FaultKind
 from gradsharding_reducer.kernels.norms import NormKernel
@@ -24,8 +25,7 @@ from gradsharding_reducer.tiles import MEASURED_ELEMENTS, TILE
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from numpy.typing import NDArray
-
+    from gradsharding_reducer.decoding import Row, Values
     from gradsharding_reducer.elements import Bytes, Doubles, Elements, Flags
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import FoldMemory, Segment
@@ -58,13 +58,13 @@ class NormsFold:
             for start in range(0, len(values), TILE):
                 tile = values[start : start + TILE]
                 with np.errstate(invalid="ignore"):  # a signaling NaN, which is reported below
-                    kind.widen(tile, wide[start : start + TILE], self._scratch)
+                    widen(kind, tile, wide[start : start + TILE], self._scratch, self._findings)
             at = elements.first(np.isnan(wide))
             if at is not None:
                 where = self._start + segment.offset + at * kind.width
                 self._findings.add_fault(FaultKind.BASE_NOT_FINITE, where)
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         with np.errstate(all="ignore"):
             for segment in self._segments:
                 kind, values = _segment_values(segment, data)
@@ -88,19 +88,20 @@ class NormsFold:
     def _tile_of_base(self, element: int, count: int) -> Doubles | None:
         return None if self._base is None else self._base[element : element + count]
 
-    def _measure_natively(
-        self, source: int, segment: Segment, values: NDArray[Any], start: int
-    ) -> int:
+    def _measure_natively(self, source: int, segment: Segment, values: Values, start: int) -> int:
         """Measure as many elements from ``start`` on as the kernel accepts, and return how many."""
         if self._kernel is None:
             return 0
-        base = self._tile_of_base(segment.element + start, len(values) - start)
-        done, terms = self._kernel.measure(segment.dtype, values[start:], base)
+        dtype, rest = segment.dtype, values[start:]
+        if isinstance(rest, EncodedValues):
+            dtype, rest = "F64", self._widened(elements.of(dtype), rest[:TILE])
+        base = self._tile_of_base(segment.element + start, len(rest))
+        done, terms = self._kernel.measure(dtype, rest, base)
         self._sums[source].add(terms)
         return done
 
     def _measure(
-        self, source: int, kind: Elements, tile: NDArray[Any], base: Doubles | None, offset: int
+        self, source: int, kind: Elements, tile: Values, base: Doubles | None, offset: int
     ) -> None:
         sums = self._squares(kind, tile, base)
         if kind.width == 8 or not np.isfinite(sums).all():
@@ -108,14 +109,14 @@ class NormsFold:
             sums = self._checked_squares(source, kind, tile, base, offset)
         self._sums[source].add(sums.tolist())
 
-    def _squares(self, kind: Elements, tile: NDArray[Any], base: Doubles | None) -> Doubles:
+    def _squares(self, kind: Elements, tile: Values, base: Doubles | None) -> Doubles:
         wide = self._widened(kind, tile)
         if base is not None:
             np.subtract(wide, base, out=wide)
         return _tile_sums(self._scratch.wide, wide)
 
     def _checked_squares(
-        self, source: int, kind: Elements, tile: NDArray[Any], base: Doubles | None, offset: int
+        self, source: int, kind: Elements, tile: Values, base: Doubles | None, offset: int
     ) -> Doubles:
         """Like ``_squares``, but skip non-finite and oversized values and report the bad ones."""
         wide = self._widened(kind, tile)
@@ -128,9 +129,9 @@ class NormsFold:
         wide[large] = 0.0
         return _tile_sums(self._scratch.wide, wide)
 
-    def _widened(self, kind: Elements, tile: NDArray[Any]) -> Doubles:
+    def _widened(self, kind: Elements, tile: Values) -> Doubles:
         wide = self._scratch.wide[: len(tile)]
-        kind.widen(tile, wide, self._scratch)
+        widen(kind, tile, wide, self._scratch, self._findings)
         return wide
 
     def _report_bad(
@@ -150,7 +151,7 @@ def _tile_sums(wide: Doubles, difference: Doubles) -> Doubles:
     return halve(tiles, 1)[:, 0]
 
 
-def _segment_values(segment: Segment, data: Bytes) -> tuple[Elements, NDArray[Any]]:
+def _segment_values(segment: Segment, data: Row) -> tuple[Elements, Values]:
     kind = elements.of(segment.dtype)
     where = slice(segment.offset, segment.offset + segment.elements * kind.width)
-    return kind, data[where].view(kind.numpy)
+    return kind, values_of(data, kind, where)

@@ -1,0 +1,190 @@
+/* Decoding to float64 as in decoding.py, alone and fused with the sum of methods/folds/mean.py.
+ *
+ * Each function stops at or shortly before a value that may not be finite or may reach `limit`, and
+ * returns the number of elements that it completed. numpy takes over there and classifies them.
+ * Elements are numbered from the start of the data, which for codes is the start of a block.
+ */
+#include "vector.h"
+
+enum { INT8 = 4, INT4 = 5 }; /* after the dtypes of vector.h */
+enum { BLOCK = 256, SCALE_BYTES = 4, MAX_ROWS = 32 };
+enum { VECTORS = 8, STEP = VECTORS * LANES };
+
+typedef int32_t i32x4 __attribute__((vector_size(16)));
+
+/* Evaluate `floats(encoding, ...)` or `codes(encoding, ...)` with a constant first argument. */
+#define FOR_ENCODING(encoding, floats, codes, ...)                                                 \
+    ((encoding) == INT8   ? codes(INT8, __VA_ARGS__)                                               \
+     : (encoding) == INT4 ? codes(INT4, __VA_ARGS__)                                               \
+                          : FOR_DTYPE(encoding, floats, __VA_ARGS__))
+
+INLINE size_t least(size_t a, size_t b) { return a < b ? a : b; }
+
+/* Return the offset of the block that holds element i. */
+INLINE size_t block_of(int encoding, size_t i) {
+    return i / BLOCK * (SCALE_BYTES + (encoding == INT8 ? BLOCK : BLOCK / 2));
+}
+
+INLINE double scale_of(const uint8_t *block) {
+    float scale;
+    __builtin_memcpy(&scale, block, sizeof scale);
+    return scale;
+}
+
+/* Check that no code reaches `limit` with this scale, which must also be finite. */
+INLINE int is_safe(int encoding, double scale, double limit) {
+    return __builtin_fabs(scale) * (encoding == INT8 ? 128 : 8) < limit;
+}
+
+/* Return a mask of the lanes that are NaN or reach `limit`. */
+INLINE i64x4 beyond(f64x4 x, double limit) {
+    return ~(i64x4)((f64x4)((i64x4)x & INT64_MAX) < splat(limit));
+}
+
+/* Return code i of a block. */
+INLINE double code(int encoding, const uint8_t *block, size_t i) {
+    if (encoding == INT8) return (int8_t)block[SCALE_BYTES + i];
+    return ((block[SCALE_BYTES + i / 2] >> i % 2 * 4 & 15) ^ 8) - 8;
+}
+
+/* Return vector v of the STEP codes from code i of a block on. i must be a multiple of STEP. */
+INLINE f64x4 codes(int encoding, const uint8_t *block, size_t i, size_t v) {
+    const uint8_t *data = block + SCALE_BYTES + (encoding == INT8 ? i + 4 * v : i / 2 + v / 2 * 4);
+    uint32_t word;
+    __builtin_memcpy(&word, data, sizeof word);
+    u32x4 words = {word, word, word, word};
+    u32x4 shifts = v % 2 ? (u32x4){12, 8, 4, 0} : (u32x4){28, 24, 20, 16};
+#if defined(__x86_64__)
+    __m128i bytes = _mm_cvtepi8_epi32(_mm_cvtsi32_si128((int)word));
+    __m128i nibbles = (__m128i)((i32x4)(words << shifts) >> 28);
+    return (f64x4)_mm256_cvtepi32_pd(encoding == INT8 ? bytes : nibbles);
+#else
+    i32x4 bytes = (i32x4)(words << (u32x4){24, 16, 8, 0}) >> 24;
+    i32x4 nibbles = (i32x4)(words << shifts) >> 28;
+    return to_f64(__builtin_convertvector(encoding == INT8 ? bytes : nibbles, f32x4));
+#endif
+}
+
+INLINE size_t decode_floats(int dtype, const uint8_t *data, size_t first, size_t count, double limit,
+                            double *out) {
+    size_t done = 0;
+    for (; done + LANES <= count; done += LANES) {
+        f64x4 x = widen(dtype, data, first + done);
+        if (any(beyond(x, limit))) return done;
+        store(out + done, x);
+    }
+    for (; done < count; done++) {
+        double x = widen_one(dtype, data, first + done);
+        if (any(beyond(splat(x), limit))) break;
+        out[done] = x;
+    }
+    return done;
+}
+
+INLINE size_t decode_codes(int encoding, const uint8_t *data, size_t first, size_t count,
+                           double limit, double *out) {
+    size_t done = 0;
+    while (done < count) {
+        const uint8_t *block = data + block_of(encoding, first + done);
+        double scale = scale_of(block);
+        if (!is_safe(encoding, scale, limit)) break;
+        size_t i = (first + done) % BLOCK, end = least(BLOCK, i + count - done);
+        while (i < end) {
+            if (i % STEP || i + STEP > end) {
+                out[done++] = code(encoding, block, i++) * scale;
+                continue;
+            }
+            for (size_t v = 0; v < VECTORS; v++)
+                store(out + done + v * LANES, codes(encoding, block, i, v) * splat(scale));
+            i += STEP, done += STEP;
+        }
+    }
+    return done;
+}
+
+/* Decode `count` elements of `data`, from element `first` on, into `out`. */
+EXPORT size_t gs_decode(int encoding, const uint8_t *data, size_t first, size_t count, double limit,
+                        double *out) {
+    return FOR_ENCODING(encoding, decode_floats, decode_codes, data, first, count, limit, out);
+}
+
+/* The updates of one pass. `offset` is the byte of each row at which the data starts. */
+typedef struct {
+    const uint8_t *const *rows;
+    const double *weights;
+    size_t sources, offset;
+    double limit;
+    int is_first;
+} Group;
+
+/* As in mean.c, the sums start from -0.0, and a non-finite earlier sum stops the kernel. */
+INLINE size_t add_floats(int dtype, Group group, size_t first, size_t count, double *sums) {
+    size_t done = 0;
+    for (; done + LANES <= count; done += LANES) {
+        f64x4 sum = group.is_first ? splat(-0.0) : load(sums + done);
+        i64x4 unusual = {0};
+        for (size_t s = 0; s < group.sources; s++) {
+            f64x4 x = widen(dtype, group.rows[s] + group.offset, first + done);
+            unusual |= beyond(x, group.limit);
+            sum += x * splat(group.weights[s]);
+        }
+        if (any(unusual | non_finite(sum))) return done;
+        store(sums + done, sum);
+    }
+    for (; done < count; done++) {
+        double sum = group.is_first ? -0.0 : sums[done];
+        for (size_t s = 0; s < group.sources; s++) {
+            double x = widen_one(dtype, group.rows[s] + group.offset, first + done);
+            if (any(beyond(splat(x), group.limit))) return done;
+            sum += x * group.weights[s];
+        }
+        if (any(non_finite(splat(sum)))) break;
+        sums[done] = sum;
+    }
+    return done;
+}
+
+INLINE size_t add_codes(int encoding, Group group, size_t first, size_t count, double *sums) {
+    double scales[MAX_ROWS];
+    size_t done = 0;
+    while (done < count) {
+        size_t block = group.offset + block_of(encoding, first + done);
+        for (size_t s = 0; s < group.sources; s++) {
+            scales[s] = scale_of(group.rows[s] + block);
+            if (!is_safe(encoding, scales[s], group.limit)) return done;
+        }
+        size_t i = (first + done) % BLOCK, end = least(BLOCK, i + count - done);
+        while (i < end) {
+            if (i % STEP || i + STEP > end) {
+                double sum = group.is_first ? -0.0 : sums[done];
+                for (size_t s = 0; s < group.sources; s++)
+                    sum += code(encoding, group.rows[s] + block, i) * scales[s] * group.weights[s];
+                if (any(non_finite(splat(sum)))) return done;
+                sums[done++] = sum, i++;
+                continue;
+            }
+            f64x4 sum[VECTORS];
+            for (size_t v = 0; v < VECTORS; v++)
+                sum[v] = group.is_first ? splat(-0.0) : load(sums + done + v * LANES);
+            for (size_t s = 0; s < group.sources; s++) {
+                f64x4 scale = splat(scales[s]), weight = splat(group.weights[s]);
+                for (size_t v = 0; v < VECTORS; v++)
+                    sum[v] += codes(encoding, group.rows[s] + block, i, v) * scale * weight;
+            }
+            f64x4 all = ((sum[0] + sum[1]) + (sum[2] + sum[3])) + ((sum[4] + sum[5]) + (sum[6] + sum[7]));
+            if (any(non_finite(all))) return done;
+            for (size_t v = 0; v < VECTORS; v++) store(sums + done + v * LANES, sum[v]);
+            i += STEP, done += STEP;
+        }
+    }
+    return done;
+}
+
+/* Add `weights[s]` times the decoded elements of `rows[s]` to `sums`, in source order. */
+EXPORT size_t gs_decode_add(int encoding, const uint8_t *const *rows, const double *weights,
+                            size_t sources, size_t offset, size_t first, size_t count, double limit,
+                            double *sums, int is_first) {
+    if (sources > MAX_ROWS) return 0;
+    Group group = {rows, weights, sources, offset, limit, is_first};
+    return FOR_ENCODING(encoding, add_floats, add_codes, group, first, count, sums);
+}
