@@ -15,13 +15,20 @@ from gradsharding_reducer.decoding import row_of
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods.base import Shape, add_all, takes_groups
 from gradsharding_reducer.stored import StoredRanges
-from gradsharding_reducer.task import Outcome, PartResult, ReduceResult
+from gradsharding_reducer.task import (
+    DELTAS,
+    STATE_WIDTH,
+    Outcome,
+    PartResult,
+    ReduceResult,
+    StateIndex,
+)
 from gradsharding_reducer.tiles import MEASURED_ELEMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from gradsharding_reducer.methods.base import MeasuringFold
+    from gradsharding_reducer.methods.base import MeasuringFold, ServerFold
     from gradsharding_reducer.task import ReduceTask
 
 
@@ -30,7 +37,9 @@ def reduce_in_process(
     read: Callable[[str, int, memoryview], None],
     write: Callable[[int, memoryview], None],
 ) -> ReduceResult:
-    """Run a task without a base model on the calling thread. Writes no header and no record.
+    """Run a task on the calling thread. Writes no header, no record and no patch.
+
+    A server optimizer starts from zero state, and its new state is discarded.
 
     Args:
         task: The task. The URLs of its sources are only passed to ``read``.
@@ -40,7 +49,8 @@ def reduce_in_process(
     Returns:
         A Done or BadValues result. Exceptions of ``read`` and ``write`` propagate.
     """
-    assert task.server is None
+    step = task.server
+    assert step is None or not (step.vectors or step.patch or task.measure)
     method, count, range_bytes = task.work, len(task.sources), task.tuning.range_bytes
     elements = method.most_elements(range_bytes)
     tile = MEASURED_ELEMENTS if task.measure else 1
@@ -49,19 +59,29 @@ def reduce_in_process(
     stored = StoredRanges(task)
     plan = [list(stored.blocks(part.start, part.end, elements, tile)) for part in task.parts]
     slot_bytes = max(map(stored.slot_bytes, plan))
-    buffers = Buffers(slot_count, slot_bytes, elements, [range_bytes], method.memory(count))
+    bodies = [range_bytes] * (2 if step else 1) + [elements * STATE_WIDTH] * len(method.vectors)
+    buffers = Buffers(slot_count, slot_bytes, elements, bodies, method.memory(count))
     findings = Findings()
     weights = [source.weight for source in task.sources]
     fold = method.fold(weights, task.method.parameters, buffers.fold, findings)
     if task.treatments:
         fold = BypassFold(task, fold, buffers.fold, findings)
     groups = _groups(count, buffers.slots, gathers, bool(task.treatments), takes_groups(fold))
-    indices = [ExtentIndex(source.extents) for source in task.sources]
+    inputs = task.read
+    indices = [ExtentIndex(source.extents) for source in inputs]
+    state = StateIndex(task.runs)
+
+    def fill(number: int, start: int, end: int, buffer: memoryview) -> None:
+        objects = inputs[number].objects
+        for piece in indices[number].reads(start, end):
+            view = buffer[piece.at : piece.at + piece.length]
+            read(objects[piece.object].url, piece.offset, view)
+
     parts = []
     for part, part_blocks in zip(task.parts, plan, strict=True):
         for block in part_blocks:
             if block.is_copied:
-                assert task.measure  # only a task with a base copies bytes
+                assert task.measure  # callers select every tensor
                 continue
             length = block.end - block.start
             fold.begin(block.start, block.segments)
@@ -70,13 +90,16 @@ def reduce_in_process(
                 rows = []
                 for number, slot in enumerate(slots, first):
                     source = task.sources[number]
-                    for piece in indices[number].reads(*stored.range(number, block)):
-                        view = slot[piece.at : piece.at + piece.length]
-                        read(source.objects[piece.object].url, piece.offset, view)
+                    fill(number, *stored.range(number, block), slot)
                     window = None if source.encoding is None else windows[source.encoding]
                     rows.append(row_of(number, slot, length, window))
                 add_all(fold, first, rows)
             result = buffers.bodies[0][: 0 if task.measure else length]
+            if step is not None:
+                _, base, *vectors = buffers.bodies
+                fill(count, block.start, block.end, base.data)
+                results = [vector[: state.span(block.start, block.end)] for vector in vectors]
+                cast("ServerFold", fold).before(step.content == DELTAS, base[:length], [], results)
             fold.finish(result)
             if not task.measure:
                 write(block.start, result.data)

@@ -1,7 +1,7 @@
 """Lay out the inputs as the updates of a round, and validate them with its collector.
 
 Each input gets a numbered folder. Key order, which is summation order, thus equals argument order,
-and inputs with equal names cannot collide.
+and inputs with equal names cannot collide. A base model is the only update of its own prefix.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from gradsharding.client.conversion import converted, listed_files, needs_conver
 from gradsharding.client.model_folder import find_model
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import format_of, suffixes
+from gradsharding.formats.encoding import not_a_model
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.names import INDEX_NAME, incomplete_reason, is_index
 from gradsharding.planning.tuning import DEFAULT
@@ -24,49 +25,62 @@ from gradsharding.rounds.collect import Collector
 from gradsharding.rounds.config_files import CONFIGS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from contextlib import ExitStack
 
     from gradsharding.api.spec import RoundSpec
-    from gradsharding.rounds.collected import Collected
+    from gradsharding.planning.layout import TensorLayout
+    from gradsharding.rounds.collected import Accepted, Collected
     from gradsharding.store import Bucket
 
 UPDATES = "gradsharding-inputs/"
+BASE = "gradsharding-base/"
 CONFIG_FROM = "gradsharding-config/"
 S3 = "s3://"
 
-_KEY = re.compile(rf"{UPDATES}([0-9]{{5}})/(model\.safetensors(?:\.index\.json)?|model\.npy)?")
+_BASE_FOLDER = f"{BASE}0/"
+_KEY = re.compile(
+    rf"(?:{UPDATES}([0-9]{{5}})/|{_BASE_FOLDER})(model\.safetensors(?:\.index\.json)?|model\.npy)?"
+)
 _STEMS = ("adapter_model", "diffusion_pytorch_model")
 """The weights of PEFT and diffusers. Those of any other model are named ``model``."""
 
 
 class Inputs:
-    """The checkpoints to aggregate, by path or ``s3://`` URL.
+    """The checkpoints to aggregate and an optional ``base``, by path or ``s3://`` URL.
 
     ``cleanup`` owns the temporary files of converted inputs. The constructor raises UpdateError
     and StoreError.
 
     Attributes:
-        bucket: The inputs under UPDATES, and the first folder with a config under CONFIG_FROM.
+        bucket: The inputs under UPDATES, the base under BASE, and the first folder with a config,
+            starting with the base, under CONFIG_FROM.
         has_config: Whether there is such a folder.
         warnings: What folders and conversions leave out.
     """
 
     def __init__(
-        self, names: Sequence[str], open_bucket: Callable[[str], Bucket], cleanup: ExitStack
+        self,
+        names: Sequence[str],
+        open_bucket: Callable[[str], Bucket],
+        cleanup: ExitStack,
+        base: str | None = None,
     ) -> None:
         self.bucket = InputBucket()
         self.has_config = False
         self.warnings: list[ModelWarning] = []
         self._names = names
+        self._base = base
         self._cleanup = cleanup
         self._weights_names: list[str] = []
-        for number, name in enumerate(names):
+        folders = {} if base is None else {_BASE_FOLDER: base}
+        folders |= {_folder(number): name for number, name in enumerate(names)}
+        for folder, name in folders.items():
             try:
                 if name.startswith(S3):
-                    self._add_remote(_folder(number), name, open_bucket)
+                    self._add_remote(folder, name, open_bucket)
                 else:
-                    self._add_local(_folder(number), Path(name))
+                    self._add_local(folder, Path(name))
             except UpdateError as error:
                 raise UpdateError(f"{name}: {error}") from None
             except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
@@ -82,25 +96,43 @@ class Inputs:
         """Replace the keys in a round's message with the names of the inputs."""
 
         def name(match: re.Match[str]) -> str:
-            given = self._names[int(match[1])]
+            given = self._names[int(match[1])] if match[1] else self._base or ""
             return given if match[2] else f"{given.rstrip('/')}/"
 
-        return _KEY.sub(name, message)
+        return _KEY.sub(name, message).replace(
+            "spec.updates.content is Deltas", "with a base the inputs must be deltas"
+        )
 
-    def collect(self, spec: RoundSpec) -> Collected:
+    def collect(self, spec: RoundSpec, base: TensorLayout | None = None) -> Collected:
         """Validate the headers. Raises UpdateError unless each input is exactly one valid update."""
-        collected = Collector.of(self.bucket.as_bucket(), spec).collect()
+        collected = Collector.of(self.bucket.as_bucket(), spec).collect(base)
+        self._check(collected, {_folder(number): name for number, name in enumerate(self._names)})
+        return collected
+
+    def read_base(self) -> tuple[TensorLayout, Accepted] | None:
+        """Validate the base's headers, if there is a base. Raises UpdateError."""
+        if self._base is None:
+            return None
+        collected = Collector(self.bucket.as_bucket(), BASE, "Uniform").collect()
+        self._check(collected, {_BASE_FOLDER: self._base})
+        (base,) = collected.accepted
+        if why := not_a_model(base.update.header):
+            raise UpdateError(f"{self._base} cannot be the base: {why}")
+        assert collected.layout is not None  # an update was accepted
+        return collected.layout, base
+
+    def _check(self, collected: Collected, folders: Mapping[str, str]) -> None:
         if collected.rejected:
             first, tie = collected.rejected[0], collected.disagreement
             raise UpdateError(self.named(str(tie) if tie else f"{first.key}: {first.reason}"))
-        counts = Counter(one.update.key[: len(_folder(0))] for one in collected.accepted)
-        for number, name in enumerate(self._names):
-            if (count := counts[_folder(number)]) != 1:
+        length = len(next(iter(folders)))
+        counts = Counter(one.update.key[:length] for one in collected.accepted)
+        for folder, name in folders.items():
+            if (count := counts[folder]) != 1:
                 raise UpdateError(
                     f"{name}: expected one model in {suffixes()} format, found {count}: specify "
                     "the model's own file or folder, and download other formats first"
                 )
-        return collected
 
     def _add_local(self, folder: str, path: Path) -> None:
         weights = path

@@ -8,17 +8,20 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.spec import AS_UPDATES
 from gradsharding.api.validation import INDEX_SUFFIX
-from gradsharding.averaging.inputs import CONFIG_FROM, UPDATES
+from gradsharding.averaging.inputs import BASE, CONFIG_FROM, UPDATES
 from gradsharding.averaging.passes import aggregate
 from gradsharding.averaging.settings import SHARDS
 from gradsharding.errors import ModelWarning, RoundFailed, UpdateError
 from gradsharding.formats.names import has_library_name, is_library_piece
 from gradsharding.planning.memory import Sizing
+from gradsharding.planning.participant import UpdateObject
+from gradsharding.planning.server import PinnedInput, ServerPlan
 from gradsharding.planning.tuning import Tuning
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.config_files import config_files, config_warnings
 from gradsharding.rounds.propose import propose
 from gradsharding.rounds.warnings import warnings_of
+from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -49,13 +52,24 @@ class Job:
         self, inputs: Inputs, spec: RoundSpec, weights: Sequence[int], *, is_folder: bool
     ) -> None:
         self._inputs = inputs
-        collected = inputs.collect(spec)
+        self._warnings = [*inputs.warnings]
+        self._base_objects: Sequence[UpdateObject] = ()
+        layout, server = None, None
+        if found := inputs.read_base():
+            layout, base = found
+            whole = UpdateObject(base.update.key, base.update.etag)
+            self._base_objects = base.update.files or (whole,)
+            server = ServerPlan(DELTAS, PinnedInput(whole, base.extents), ())
+        collected = inputs.collect(spec, layout)
+        unmarked = [one.update.key for one in collected.accepted if one.update.content is None]
+        if server and unmarked:
+            self._warnings.append(_unmarked_warning(unmarked))
         assert collected.layout is not None  # every input was accepted
         size = collected.layout.size
         pairs = zip(collected.accepted, weights, strict=True)
         collected = replace(collected, accepted=tuple(replace(a, weight=w) for a, w in pairs))
         stem = inputs.stem
-        output = replace(spec.output, key=f"{stem}.safetensors")
+        output = replace(spec.output, key=f"{stem}.safetensors", state_prefix=None)
         # PEFT cannot load an adapter from several files.
         is_split = 2 * sum(len(one.update.files) > 1 for one in collected.accepted) > len(weights)
         if is_folder and is_split and stem != "adapter_model":
@@ -65,9 +79,8 @@ class Job:
         part = max(_MIN_PART, size // (SHARDS - 2))
         self._tuning = Tuning(min_part=part, sizing=Sizing(part, _MIN_PART, 1))
         self.configs: list[str] = []
-        self._warnings = [*inputs.warnings]
         try:
-            self.plan = propose(self._spec, "average", collected, self._tuning)
+            self.plan = propose(self._spec, "average", collected, self._tuning, server)
             if is_folder and inputs.has_config:
                 self.configs = config_files(inputs.bucket.as_bucket(), spec)
                 self._warnings += config_warnings(inputs.bucket.as_bucket(), spec)
@@ -101,10 +114,13 @@ class Job:
         """Create ``files`` in an empty folder. Raises UpdateError, StoreError and OSError."""
         bucket = self._inputs.bucket
         try:
-            self.plan = aggregate(self.plan, self._spec, self._tuning, bucket, folder, report)
+            self.plan = aggregate(
+                self.plan, self._spec, self._tuning, bucket, self._base_objects, folder, report
+            )
         except (UpdateError, RoundFailed) as error:
             raise UpdateError(self._reworded(str(error))) from None
         bucket.check_unchanged(UPDATES)
+        bucket.check_unchanged(BASE)
         if self.plan.files:
             _write_file(folder / self.plan.output_key, self.plan.index())
         sizes = {info.key: info.size for info in bucket.list(CONFIG_FROM)}
@@ -113,7 +129,17 @@ class Job:
             _write_file(folder / name, bucket.read(key, 0, sizes[key]))
 
     def _reworded(self, message: str) -> str:
-        return self._inputs.named(message).replace("spec.output.configFrom", "the model folder")
+        named = self._inputs.named(message).replace("spec.output.configFrom", "the model folder")
+        return named.replace("spec.aggregation.serverLearningRate", "serverLearningRate")
+
+
+def _unmarked_warning(keys: Sequence[str]) -> ModelWarning:
+    more = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
+    return ModelWarning(
+        WarningCode.MIXED_CONTENT,
+        f"inputs that are not marked as deltas are added to the base ({keys[0]}{more}). If they "
+        "hold whole models, the result is wrong: omit the base",
+    )
 
 
 def _write_file(path: Path, body: bytes) -> None:

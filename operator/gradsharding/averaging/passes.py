@@ -17,9 +17,11 @@ from gradsharding.rounds.progress import bad_updates, fault_message, progress
 from gradsharding_reducer.in_process import reduce_in_process
 from gradsharding_reducer.methods.base import Shape
 from gradsharding_reducer.task import (
+    BASE,
     UPDATE,
     Part,
     ReduceTask,
+    ServerStep,
     Source,
     SourceObject,
     Treatment,
@@ -28,11 +30,12 @@ from gradsharding_reducer.task import (
 from gradsharding_reducer.tiles import MEASURED_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.averaging.bucket import InputBucket
+    from gradsharding.planning.participant import UpdateObject
     from gradsharding.planning.plan import Plan
     from gradsharding.planning.tuning import Tuning as PlanTuning
     from gradsharding_reducer.task import ReduceResult
@@ -51,17 +54,19 @@ def aggregate(
     spec: RoundSpec,
     tuning: PlanTuning,
     inputs: InputBucket,
+    base: Sequence[UpdateObject],
     folder: Path,
     report: Callable[[int, int], object],
 ) -> Plan:
     """Measure what the method needs, write the weights into ``folder``, and return the last plan.
 
-    ``report`` receives the bytes read and the total of the current pass, on the calling thread.
+    ``base`` has the files of the plan's base model. ``report`` receives the bytes read and the total
+    of the current pass, on the calling thread.
     Raises UpdateError for invalid values, RoundFailed, StoreError and OSError.
     """
     while plan.measuring is not None:
         measured = Measured(plan, plan.digest)
-        _Pass(plan, inputs, [], measured.keep).run(report)
+        _Pass(plan, inputs, base, [], measured.keep).run(report)
         plan = next_plan(plan, spec, (), "", tuning, measured.total())
     with ExitStack() as stack:
         descriptors = []
@@ -73,7 +78,7 @@ def aggregate(
             number, shift = _placement(plan, shard)
             parts = plan.shard_parts(shard)
             _reserve(descriptors[number], parts[0].start + shift, parts[-1].end - parts[0].start)
-        _Pass(plan, inputs, descriptors, lambda result: result).run(report)
+        _Pass(plan, inputs, base, descriptors, lambda result: result).run(report)
         for descriptor in descriptors:
             os.fsync(descriptor)
     return plan
@@ -86,17 +91,20 @@ class _Pass:
         self,
         plan: Plan,
         inputs: InputBucket,
+        base: Sequence[UpdateObject],
         descriptors: list[int],
         keep: Callable[[ReduceResult], ReduceResult],
     ) -> None:
         self._plan, self._inputs, self._descriptors, self._keep = plan, inputs, descriptors, keep
         self._threads, self._range_bytes = _sizing(plan, inputs.is_remote)
         self._sources = tuple(
-            Source(
-                UPDATE, p.weight, tuple(SourceObject(o.key, o.etag) for o in p.objects), p.extents
-            )
-            for p in plan.sources
+            Source(UPDATE, p.weight, _objects(p.objects), p.extents, encoding=table)
+            for p, table in zip(plan.sources, plan.encodings.numbers, strict=True)
         )
+        self._server = None
+        if plan.server is not None and plan.work.needs_base:
+            source = Source(BASE, 1, _objects(base), plan.server.base.extents)
+            self._server = ServerStep(plan.server.content, source, (), ())
         self._read = [0] * len(plan.shards)
         self._results: list[ReduceResult] = []
         self._lock = threading.Lock()
@@ -165,6 +173,8 @@ class _Pass:
             record_url="",
             budget_seconds=0.0,
             tuning=Tuning(self._range_bytes, 1),
+            server=self._server,
+            encodings=plan.encodings.tables,
             measure=plan.measuring.name if plan.measuring else None,
             treatments=plan.treated.treatments
             if plan.treated.treatments.strip(Treatment.COMBINED)
@@ -172,11 +182,16 @@ class _Pass:
         )
 
 
+def _objects(objects: Sequence[UpdateObject]) -> tuple[SourceObject, ...]:
+    return tuple(SourceObject(one.key, one.etag) for one in objects)
+
+
 def _sizing(plan: Plan, is_remote: bool) -> tuple[int, int]:
     """Choose the number of threads and the size of a read, within BUFFER_BYTES."""
     count = len(plan.sources)
     # Besides its sources, a thread holds the output, an accumulator of two ranges, and a response.
     ranges = (count if plan.work.shape is Shape.GATHER else 2) + 4
+    ranges += plan.work.needs_base + len(plan.work.vectors)
     scratch = plan.work.memory(count).scratch
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     threads = MAX_THREADS if is_remote else min(cores or 1, MAX_THREADS)

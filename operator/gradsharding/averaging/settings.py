@@ -12,7 +12,7 @@ from gradsharding.api.spec import API_VERSION, KIND, parse_round
 from gradsharding.averaging.inputs import CONFIG_FROM, UPDATES
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.task import MAX_WEIGHT
+from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -25,13 +25,19 @@ SHARDS = 64
 _ROUNDED_WEIGHT = 2**40
 
 
-def round_of(count: int, method: str, parameters: Mapping[str, object]) -> RoundSpec:
-    """Describe a round over ``count`` inputs with uniform weights. Raises ResourceError."""
-    usable = sorted(name for name, one in METHODS.items() if not one.needs_base)
+def round_of(
+    count: int, method: str, parameters: Mapping[str, object], *, has_base: bool = False
+) -> RoundSpec:
+    """Describe a round over ``count`` inputs with uniform weights. Raises ResourceError.
+
+    With a base, the inputs are deltas.
+    """
+    usable = sorted(name for name, one in METHODS.items() if has_base or not one.needs_base)
     if method not in usable:
         if isinstance(method, str) and method in METHODS:
             raise ResourceError(
-                f"{method} needs a base model, which only a round has: use {', '.join(usable)}"
+                f"{method} needs a base model: specify one with deltas as the inputs, or use "
+                f"{', '.join(usable)}"
             )
         raise ResourceError(not_among("method", method, usable))
     known = [one.name for one in METHODS[method].parameters]
@@ -44,7 +50,7 @@ def round_of(count: int, method: str, parameters: Mapping[str, object]) -> Round
     limit = METHODS[method].most_updates or MAX_UPDATES
     if not 1 <= count <= limit:
         raise ResourceError(f"{method} takes 1 to {limit:,} inputs, not {count:,}")
-    spec = {
+    spec: dict[str, dict[str, object]] = {
         "updates": {"bucket": "inputs", "prefix": UPDATES, "minCount": count, "maxCount": count},
         "aggregation": {
             "method": method,
@@ -55,6 +61,11 @@ def round_of(count: int, method: str, parameters: Mapping[str, object]) -> Round
         "output": {"bucket": "output", "key": "model.safetensors", "configFrom": CONFIG_FROM},
         "function": {"shards": SHARDS},
     }
+    if has_base:
+        spec["updates"]["content"] = DELTAS
+        spec["aggregation"]["base"] = {"key": "base.safetensors"}
+    if METHODS[method].vectors:  # required by the parser, but nothing is written there
+        spec["output"]["statePrefix"] = "state/"
     try:
         return parse_round(
             {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "average"}, "spec": spec}

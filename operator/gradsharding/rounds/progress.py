@@ -13,13 +13,15 @@ from gradsharding.planning.plan import Plan
 from gradsharding.planning.refusal import MAX_PARTS
 from gradsharding.reason import Reason
 from gradsharding.rounds import quantized
-from gradsharding_reducer.task import BadKind, FaultKind, PartResult, ReduceResult
+from gradsharding_reducer.task import DTYPES, BadKind, FaultKind, PartResult, ReduceResult
 
 BAD_VALUE_DESCRIPTIONS = {
     BadKind.NON_FINITE: "a value that is not finite",
     BadKind.OUT_OF_RANGE: "an integer beyond ±2^53",
     BadKind.NOT_BOOL: "a BOOL that is neither 0 nor 1",
     BadKind.TOO_LARGE: "a value beyond ±2^480 (too large for a sum of squares)",
+    BadKind.SCALE_NOT_FINITE: "a block whose scale is not finite",
+    BadKind.OVERFLOWS_OUTPUT: "a value that is too large for the output's dtype",
 }
 
 LARGEST_SUM = 2.0**1000
@@ -191,8 +193,14 @@ def bad_updates(plan: Plan, bad: Mapping[int, tuple[int, BadKind]]) -> tuple[Exc
                 f"{shown(plan.layout.tensor_at(offset).name)} on: {quantized.REMEDY}"
             )
         else:
+            tensor, what = plan.layout.tensor_at(offset), BAD_VALUE_DESCRIPTIONS[kind]
+            if kind is BadKind.OVERFLOWS_OUTPUT:
+                what += f" ({tensor.dtype})"
             where = describe_offset(plan, offset)
-            reason = f"contains {BAD_VALUE_DESCRIPTIONS[kind]} in {where}{shared}"
+            if participant.spans:  # its bytes are not at the output's offsets
+                element = (offset - tensor.start) // DTYPES[tensor.dtype]
+                where = f"tensor {tensor.name!r:.200} at element {element}"
+            reason = f"contains {what} in {where}{shared}"
         rows.append(ExcludedUpdate(participant.key, participant.etag, reason))
     return tuple(rows)
 

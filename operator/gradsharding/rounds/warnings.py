@@ -13,7 +13,7 @@ from gradsharding.errors import ModelWarning
 from gradsharding.formats import shown
 from gradsharding.planning.selection import Selection
 from gradsharding.reason import WarningCode
-from gradsharding_reducer.task import has_state
+from gradsharding_reducer.task import DELTAS, has_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -131,7 +131,9 @@ def _without_noise(plan: Plan) -> Iterator[ModelWarning]:
 
 
 def _low_precision(plan: Plan) -> Iterator[ModelWarning]:
-    if not plan.aggregation.needs_base:
+    adds_deltas = plan.server is not None and plan.server.content == DELTAS
+    # A patch's residual keeps what rounding discards.
+    if not (plan.aggregation.needs_base or adds_deltas) or plan.patch is not None:
         return
     not_stepped = plan.layout.statistics | plan.layout.quantized
     narrow = {
@@ -149,7 +151,7 @@ def _low_precision(plan: Plan) -> Iterator[ModelWarning]:
             WarningCode.LOW_PRECISION_BASE,
             f"the {plan.method.name} step is applied to {' and '.join(dtypes)} weights "
             f"({_listed(list(narrow))}), so rounding discards any step below about {share} of a "
-            "weight. Store the base model and the updates as F32",
+            "weight. Store the base model as F32; deltas may keep their dtype",
         )
 
 

@@ -59,6 +59,7 @@ def average(
     output: str | os.PathLike[str],
     *,
     weights: Iterable[float | str] | None = None,
+    base: str | os.PathLike[str] | None = None,
     method: str = "FedAvg",
     parameters: Mapping[str, int | float | str] | None = None,
     overwrite: bool = False,
@@ -78,7 +79,10 @@ def average(
         output: A path ending in `.safetensors`, or else a folder, which also gets the config and
             tokenizer files of the first input that has them.
         weights: One positive number per input. Only their ratio matters. Defaults to uniform.
-        method: Any aggregation method that needs no base model.
+        base: A model in any form that an input may have. The inputs are then deltas, and the output
+            is the base plus their aggregate, in the base's dtypes and with its config files.
+        method: Any aggregation method. A server optimizer needs `base`, and takes one step from
+            zero state.
         parameters: The method's parameters, such as `{"beta": 0.1}`.
         overwrite: Replace an existing output. A folder with unrelated files is never replaced.
         endpoint: The store's URL for `s3://` inputs. Defaults to the AWS configuration.
@@ -106,6 +110,7 @@ def average(
         {} if parameters is None else parameters,
         bucket_opener(endpoint, region, profile),
         progress or (lambda _done, _total: None),
+        None if base is None else _path_text("base", base),
     )
 
 
@@ -117,21 +122,23 @@ def execute_average(
     parameters: Mapping[str, object],
     open_bucket: Callable[[str], Bucket],
     progress: Callable[[int, int], object],
+    base: str | None = None,
 ) -> AverageResult:
     """Average for the SDK or the CLI. Raises the errors of ``average``."""
     started = time.monotonic()
     if not isinstance(parameters, Mapping):
         raise UsageError(f"parameters must be a mapping, not {shown(parameters)}.")
-    if "" in names:
+    paths = names if base is None else [*names, base]
+    if "" in paths:
         raise UsageError("an input is an empty string. Specify a path or an s3:// URL.")
     try:
-        spec = round_of(len(names), method, parameters)
+        spec = round_of(len(names), method, parameters, has_base=base is not None)
         integers = integer_weights(weights, len(names), method)
     except ResourceError as error:
         raise UsageError(f"{error}.".replace("?.", "?")) from None
-    destination.check_apart(name for name in names if not name.startswith(S3))
+    destination.check_apart(name for name in paths if not name.startswith(S3))
     with ExitStack() as cleanup:
-        inputs = Inputs(names, open_bucket, cleanup)
+        inputs = Inputs(names, open_bucket, cleanup, base)
         destination.check_apart(inputs.bucket.paths)  # shards, and the targets of links
         job = Job(inputs, spec, integers, is_folder=destination.is_folder)
         with destination.staging(job.files[0], job.supersedes) as folder:

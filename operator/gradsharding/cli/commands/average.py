@@ -17,6 +17,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding average runs/*/ -o merged/ --method FedTrimmedAvg --parameter beta=0.25
 
+  gradsharding average deltas/*.safetensors --base model/ -o merged/
+
 Local inputs need no store or manifest. The output appears only when it is complete.
 
 [bold]Exit status[/bold]  0 written · 2 invalid input or usage · 3 output cannot be written · \
@@ -44,11 +46,18 @@ def average(
         str | None,
         typer.Option(metavar="W,W,...", help="One positive number per input. Default: uniform."),
     ] = None,
+    base: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Treat the inputs as deltas, and add their aggregate to this file, directory or URL.",
+        ),
+    ] = None,
     method: Annotated[
         str,
         typer.Option(
             metavar="NAME",
-            help="Aggregation method without a base model, such as FedMedian, FedTrimmedAvg or Krum.",
+            help="Aggregation method, such as FedMedian, FedTrimmedAvg or Krum. Optimizers need --base.",
         ),
     ] = "FedAvg",
     parameter: Annotated[
@@ -87,6 +96,7 @@ def average(
                     dict(map(_parse_parameter, parameter or ())),
                     bucket_opener(endpoint, region, profile),
                     progress,
+                    base,
                 )
         except UsageError as error:
             raise typer.BadParameter(str(error)) from None
