@@ -1,6 +1,7 @@
 """distilgpt2, fine-tuned in full and with LoRA."""
 
 import copy
+import filecmp
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from models.training import NOTES, trained
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from gradsharding.client import download
+from gradsharding.model_files.patching import apply_patch
 from gradsharding.torch import load_aggregate, save_update
 
 NAME = "distilbert/distilgpt2"
@@ -73,6 +76,43 @@ def test_full_fine_tuning(server, tokenizer, tmp_path):
     assert model.lm_head.weight is model.transformer.wte.weight
     expected = reference.averaged(initial, clients, EXAMPLES)
     check(model, AutoTokenizer.from_pretrained(folder), initial, expected)
+
+
+def test_quantized_deltas_and_patch(server, tokenizer, tmp_path):
+    """One client sends int8 and the other int4. The result is close to the mean of their weights."""
+    initial = base_model()
+    initial.resize_token_embeddings(6000)
+    clients = train_clients(initial, tokenizer, 2, optimizer=torch.optim.SGD, lr=1e-3)
+    base = save_update(initial, tmp_path / "base.safetensors", num_examples=1)
+    server.upload(base, "encoded-base.safetensors")
+    for model, examples, encoding, ratio in zip(
+        clients, EXAMPLES, ("int8", "int4"), (3.8, 7.5), strict=True
+    ):
+        path = tmp_path / f"{encoding}.safetensors"
+        save_update(model, path, num_examples=examples, as_delta=base, encoding=encoding)
+        assert base.stat().st_size / server.upload(path, f"encoded/{path.name}").bytes > ratio
+
+    result, folder = server.aggregate(
+        "encoded/",
+        2,
+        updates={"content": "Deltas"},
+        aggregation={"base": {"bucket": server.store.bucket, "key": "encoded-base.safetensors"}},
+        patch="Int8",
+        statePrefix="encoded-state/",
+    )
+
+    patch = download(server.store, f"{result.key}.patch", tmp_path / "patch").path
+    rebuilt = apply_patch(base, patch, tmp_path / "rebuilt.safetensors")
+    assert filecmp.cmp(rebuilt, folder / "model.safetensors", shallow=False)
+    model, expected = copy.deepcopy(initial), reference.averaged(initial, clients, EXAMPLES)
+    load_aggregate(model, rebuilt)
+    with torch.no_grad():
+        for text in NOTES[: len(EXAMPLES)]:
+            before, after, exact = (
+                run(one, tokenizer, text).loss for one in (initial, model, expected)
+            )
+            print(f"loss {before:.3f} -> {after:.3f}, unquantized {exact:.3f}")
+            assert abs(after - exact) < 0.05 * (before - exact)
 
 
 def with_adapter(alpha):

@@ -75,8 +75,8 @@ def encode_delta(
 
     Raises:
         DamagedResidual: ``residual`` is invalid.
-        UpdateError: Another file is invalid, the update does not match the base, or a difference
-            is not finite.
+        NonFiniteDelta: A difference is not finite or overflows.
+        UpdateError: Another file is invalid, or the update does not match the base.
     """
     check_encoding(encoding, {CONTENT: DELTAS})
     model = locate(update, safetensors)

@@ -32,6 +32,10 @@ _MAX_VALUE = {
 _HOLDS_EXACTLY = {"F32": ("F16", "BF16"), "F64": ("F16", "BF16", "F32")}
 
 
+class NonFiniteDelta(UpdateError):
+    """A difference is not finite or overflows, so a round would exclude the update."""
+
+
 class Feedback(Protocol):
     """Carries quantization error from one delta to the next."""
 
@@ -78,7 +82,7 @@ def encode(
 ) -> list[TensorToWrite]:
     """Return the tensors as they are stored. Those that are not differences stay as they are.
 
-    Reading their chunks raises UpdateError for a difference that is not finite or overflows.
+    Reading their chunks may raise NonFiniteDelta.
     """
     written = []
     for one in tensors:
@@ -154,7 +158,7 @@ def _check_range(name: str, delta: Doubles, limit: float, offset: int) -> None:
     if len(bad):
         value = float(delta[bad[0]])
         problem = f"exceeds {limit:.3g}" if math.isfinite(value) else "is not finite"
-        raise UpdateError(
+        raise NonFiniteDelta(
             f"the delta of tensor {shown(name)} {problem} ({value:.3g} at element "
             f"{offset + int(bad[0])}) and cannot be encoded: check whether training diverged"
         )

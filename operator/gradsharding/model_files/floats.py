@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from gradsharding_reducer.elements import Doubles
 
-TILE = 16 * 1024
-"""Elements per step: whole quantization blocks, whose temporaries fit the L2 cache."""
+TILE = 32 * 1024
+"""Elements per step: whole quantization blocks, and enough to hide the overhead of numpy's calls."""
 
 
 def tiles(chunks: Iterable[memoryview], encoding: str, count: int) -> Iterator[Doubles]:
@@ -38,8 +38,10 @@ def decoded(data: memoryview, encoding: str) -> Doubles:
         return dequantize(encoding, np.frombuffer(data, np.uint8))
     kind = elements.of(encoding)
     stored = np.frombuffer(data, kind.numpy)
-    values = np.empty(len(stored))
     with np.errstate(invalid="ignore"):
+        if encoding != "BF16":
+            return stored.astype(np.float64)
+        values = np.empty(len(stored))
         kind.widen(stored, values, elements.Scratch())
     return values
 
@@ -49,8 +51,10 @@ def encoded(values: Doubles, encoding: str) -> memoryview:
     if encoding in QUANTIZATIONS:
         return quantize(encoding, values).data
     kind = elements.of(encoding)
-    stored = np.empty(len(values), kind.numpy)
     with np.errstate(all="ignore"):
+        if kind.width > 2:
+            return values.astype(kind.numpy).view(np.uint8).data
+        stored = np.empty(len(values), kind.numpy)
         kind.narrow(values, stored, elements.Scratch())
     return stored.view(np.uint8).data
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gradsharding.formats import UpdateHeader
     from gradsharding_reducer.elements import Bytes, Doubles
 
-_TILES_PER_READ = 16
+_TILES_PER_READ = 8
 
 
 class StoredTensor(NamedTuple):

@@ -54,8 +54,8 @@ def tensors_to_write(
         UpdateError: A tensor cannot be aggregated, or ``like`` is invalid or mismatches.
     """
     located = None if like is None else locate(like, safetensors)
-    file = {} if located is None else unwrapped(mapped(located), state)
-    shapes = {name: tuple(one.shape) for name, one in file.items()} or remembered(state.module)
+    file = {} if located is None else unwrapped(stored_tensors(located.headers), state)
+    shapes = {name: one.shape for name, one in file.items()} or remembered(state.module)
     naming = naming_of(state, shapes) if shapes else Naming()
     if like is not None and not (as_delta or naming.aliases or naming.conversions):
         raise UpdateError(
@@ -78,13 +78,13 @@ def tensors_to_write(
     left = None
     if as_delta and like is not None and located is not None:
         delta = plan_delta(like, located, shapes, layout)
-        base = {name: file[name] for name in delta.differences}
-        tensors = {
-            name: one for name, one in tensors.items() if name in base or name in delta.plain
-        }
-        if not subtracts:
-            base, left = {}, unwrapped(stored_tensors(located.headers), state)
-            tensors = {name: tensors[name] for name in left if name in tensors}
+        kept = delta.differences | delta.plain
+        if subtracts:
+            whole = unwrapped(mapped(located), state)
+            base = {name: whole[name] for name in delta.differences}
+        else:
+            left = file
+        tensors = {name: tensors[name] for name in left or tensors if name in kept}
     return [
         TensorToWrite(name, *layout[name], chunks(tensor, base.get(name), chunk_bytes))
         for name, tensor in tensors.items()

@@ -164,6 +164,26 @@ def case_unsupported_leaves_are_rejected(folder):
     assert not list(folder.iterdir())
 
 
+def case_encoded_deltas(folder):
+    for dtype in (jnp.float32, jnp.bfloat16):
+        start, trained = (
+            Dense(
+                jax.random.uniform(jax.random.key(seed), (70, 70), dtype), jnp.full(3, seed, dtype)
+            )
+            for seed in (0, 1)
+        )
+        base = save_update(start, folder / "base.safetensors", num_examples=1)
+        for encoding, error in (("bf16", 0.01), ("int8", 0.01), ("int4", 0.08)):
+            options = {"num_examples": 1, "as_delta": base, "encoding": encoding}
+            path = save_update(trained, folder / "u.safetensors", chunk_bytes=999, **options)
+            if (dtype, encoding) != (jnp.bfloat16, "bf16"):
+                assert path.stat().st_size < 0.6 * base.stat().st_size
+            got = load_aggregate(start, path, as_delta=True)
+            assert jnp.abs(got.kernel - trained.kernel).max() < error
+            same(got.bias, trained.bias)
+    rejected("as_delta", save_update, trained, path, num_examples=1, encoding="int8")
+
+
 if __name__ == "__main__":
     warnings.simplefilter("error")
     jax.config.update("jax_num_cpu_devices", 2)

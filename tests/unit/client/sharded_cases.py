@@ -55,6 +55,20 @@ def case_loaded_model_computes_the_same(folder):
     torch.testing.assert_close(*map(safetensors.torch.load_file, (ours, delta)))
 
 
+def case_encoded_delta_equals_that_of_the_unsharded_model(folder):
+    def wide(seed):
+        torch.manual_seed(seed)
+        return torch.nn.Sequential(torch.nn.Linear(65, 65), torch.nn.Linear(65, 65))
+
+    base = save_update(wide(0), own(folder, "base"), num_examples=1)
+    options = {"num_examples": 1, "as_delta": base, "encoding": "int4"}
+    expected = save_update(wide(1), own(folder, "plain"), **options).read_bytes()
+    model = fully_shard(wide(1), mesh=torch.distributed.init_device_mesh("cpu", (2,)))
+    assert save_update(model, folder / "shared.safetensors", **options).read_bytes() == expected
+    model[0].weight.data.to_local().fill_(torch.nan)
+    rejected("not finite", save_update, model, folder / "shared.safetensors", **options)
+
+
 def case_write_failure_reaches_every_rank(folder):
     model = sharded(1)
     rejected("is a folder", save_update, model, folder, num_examples=1)

@@ -6,11 +6,13 @@ import os
 import sys
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.encoded_updates import ENCODING, encoded_update
 from support.memory_store import MemoryStore
 from support.pointer_schema import check_pointer
 from support.round_kit import keys_under, make_round
@@ -20,8 +22,8 @@ from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.cli import main
 from gradsharding.cli.trainer_output import TrainerOutput
-from gradsharding.client import AsyncFederation, Federation, UrlSet
-from gradsharding.client.model_check import read_model_header
+from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, upload
+from gradsharding.client.model_check import check_against_model, read_model_header
 from gradsharding.client.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.rounds.step import Calls
@@ -41,7 +43,7 @@ def bucket():
         yield bucket
 
 
-def start(bucket, method, has_rules=True, **updates):
+def start(bucket, method, has_rules=True, compression=None, **updates):
     """Publish the first round of a series, and return its spec."""
     document = series()
     template = document["spec"]["template"]
@@ -49,6 +51,8 @@ def start(bucket, method, has_rules=True, **updates):
     if method == "FedAvg":
         template["aggregation"] = {}
         del template["output"]["statePrefix"]
+    if compression:
+        document["spec"]["compression"] = compression
     parsed = parse_series(document)
     spec = parsed.round(1, None)
     writer = PointerWriter(parsed, bucket, bucket)
@@ -99,6 +103,57 @@ def test_rejection_has_the_reason_of_the_round(
     assert keys_under(bucket, "digits/1/") == []
     bucket.put(KEY, file.read_bytes())
     assert str(raised.value).partition(": ")[2] in verdict(bucket, spec)
+
+
+def test_float_dtypes_may_differ_from_the_base(bucket, saved):
+    spec = start(bucket, "FedAdam")
+    sent = Federation(urls=urls(bucket)).upload(saved({"w": W.astype("f2"), "b": B.astype("f8")}))
+    assert (sent.warnings, verdict(bucket, spec)) == ((), "")
+
+
+LARGE = {
+    "w": np.ones((2, 300), "f4"),
+    "l.qweight": np.ones(4, "i4"),
+    "l.scales": np.ones(256, "f4"),
+}
+
+
+@pytest.mark.parametrize(
+    ("changed", "encodings", "metadata", "keyword"),
+    [
+        ({}, {"w": "int4"}, DELTAS, None),
+        ({"w": np.ones((300, 2), "f4")}, {"w": "int8"}, DELTAS, "transposed.*'w'"),
+        ({}, {"l.scales": "int8"}, DELTAS, "'l.scales'.*cannot be encoded"),
+        ({"l.scales": np.ones(256, "f2")}, {"w": "int8"}, DELTAS, "F16.*'l.scales'"),
+        ({}, {"w": "bf16"}, {}, "not marked as Deltas"),
+        ({}, {"w": "int8"}, {}, "is not Deltas"),
+        ({}, {"w": "int8"}, DELTAS | {ENCODING: '{"version":2}'}, "version 2"),
+        ({}, {"w": "int8"}, DELTAS | {"gradsharding.patch": "{}"}, "patch"),
+    ],
+)
+def test_encoded_update_gets_the_verdict_of_the_round(
+    bucket, tmp_path, changed, encodings, metadata, keyword
+):
+    bucket.put(MODEL, safetensors.numpy.save(LARGE))
+    spec, file = start(bucket, "FedAvg", compression="Int8"), tmp_path / "a.safetensors"
+    file.write_bytes(encoded_update(LARGE | changed, encodings, metadata))
+    access, pointer = (
+        UrlAccess(urls(bucket), bucket.name),
+        Pointer.from_json(bucket.get(POINTER), POINTER),
+    )
+    model = read_model_header(access, pointer.model)
+    check = partial(
+        check_against_model, pointer=pointer, model=model, num_examples=None, has_names=True
+    )
+    if keyword is None:
+        assert upload(file, access, KEY, metrics={"loss": 1}, check=check).warnings == ()
+        assert (b"loss" in bucket.get(KEY), verdict(bucket, spec)) == (True, "")
+        return
+    with pytest.raises(UpdateError, match=keyword) as raised:
+        upload(file, access, KEY, check=check)
+    assert keys_under(bucket, "digits/1/") == []
+    bucket.put(KEY, file.read_bytes())
+    assert str(raised.value).rpartition("reject the update: ")[2] in verdict(bucket, spec)
 
 
 def test_deltas_may_follow_a_mean_of_deltas(bucket, saved):

@@ -8,6 +8,7 @@ import safetensors.torch
 import torch
 from cases import metadata, rejected, run_cases, same, warned
 
+from gradsharding.numpy import save_update as save_arrays
 from gradsharding.torch import load_aggregate, save_update
 
 
@@ -375,6 +376,33 @@ def case_both_styles_of_weight_norm_match(folder):
             torch.testing.assert_close(model(inputs), source(inputs))
             update = save_update(model, folder / "u.safetensors", num_examples=1)
             same(safetensors.torch.load_file(update), source.state_dict())
+
+
+def case_encoded_deltas_match_numpy_and_load(folder):
+    def network(seed, dtype):
+        torch.manual_seed(seed)
+        model = torch.nn.Sequential(torch.nn.Linear(300, 130), torch.nn.BatchNorm1d(130))
+        return model.to(dtype)
+
+    for dtype in (torch.float32, torch.float16, torch.bfloat16):
+        base = save_update(network(0, dtype), folder / "base.safetensors", num_examples=1)
+        trained = network(1, dtype)
+        for encoding, error in (("bf16", 1e-3), ("int8", 2e-3), ("int4", 1e-2)):
+            options = {"num_examples": 1, "as_delta": base, "encoding": encoding}
+            path = save_update(trained, folder / "u.safetensors", chunk_bytes=5000, **options)
+            stored = safetensors.torch.load_file(path)["0.weight"]
+            assert (stored.dtype == torch.uint8) == (encoding != "bf16")
+            if dtype != torch.bfloat16:
+                arrays = {name: one.numpy() for name, one in trained.state_dict().items()}
+                other = save_arrays(arrays, folder / "numpy.safetensors", **options)
+                assert path.read_bytes() == other.read_bytes()
+            model = network(0, dtype)
+            rejected("holds Deltas", load_aggregate, model, path)
+            load_aggregate(model, path, as_delta=True)
+            torch.testing.assert_close(model.state_dict(), trained.state_dict(), rtol=0, atol=error)
+    rejected("as_delta", save_update, trained, path, num_examples=1, encoding="int8")
+    trained[0].weight.data[0, 3] = torch.nan
+    rejected("'0.weight'.*element 3", save_update, trained, path, **options)
 
 
 if __name__ == "__main__":
