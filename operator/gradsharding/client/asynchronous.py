@@ -37,6 +37,7 @@ class AsyncFederation:
         pointer: The key of the series' pointer.
         client: This client's name.
         urls: A URL file or ``UrlSet``, instead of the other three arguments.
+        state_dir: The folder for the local files of a compressed series, as for ``Federation``.
 
     Raises:
         TypeError: The arguments are neither ``urls`` alone nor the other three.
@@ -51,8 +52,9 @@ class AsyncFederation:
         *,
         client: str | None = None,
         urls: UrlSet | str | os.PathLike[str] | None = None,
+        state_dir: str | os.PathLike[str] | None = None,
     ) -> None:
-        self._federation = Federation(store, pointer, client=client, urls=urls)
+        self._federation = Federation(store, pointer, client=client, urls=urls, state_dir=state_dir)
 
     async def poll(self, until: float = inf) -> Pointer | None:
         """Read the pointer once. Arguments, result and errors are those of ``Federation.poll``."""

@@ -15,6 +15,7 @@ from gradsharding.api.validation import INDEX_SUFFIX
 from gradsharding.client.file_names import ends_with_separator, file_name_problem
 from gradsharding.client.manifest import read_manifest
 from gradsharding.client.receiving import PartialDownload
+from gradsharding.client.state_folder import sha256_of
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, StoreUnreachable
 from gradsharding.formats.config_names import is_config_path, listed
 from gradsharding.reason import WarningCode
@@ -46,7 +47,8 @@ class Downloaded:
         etag: The ETag of the model file or index.
         checked: How it was verified: ``sha256`` (manifest or pointer), ``md5`` (ETag), or
             ``length`` if no checksum is available.
-        bytes_received: Bytes transferred by this call; less than ``bytes`` after a resume.
+        bytes_received: Bytes transferred by this call; less than ``bytes`` after a resume, or if
+            the model was rebuilt from patches.
         left_out: The reason for each update that the round did not use, by key.
         warnings: For a folder, the files that its loader may need but that are missing from it.
         files: For a folder, the names of the weight files in it; an index comes last.
@@ -77,6 +79,7 @@ def download(
     progress: Progress = lambda _done, _all: None,
     config: Sequence[str] = (),
     config_folder: str | os.PathLike[str] | None = None,
+    known_config: dict[str, Any] | None = None,
 ) -> Downloaded:
     """Download and verify a model, resuming if interrupted.
 
@@ -101,6 +104,8 @@ def download(
             not safe relative paths of config files are ignored.
         config_folder: If ``path`` is a file, download the config files into this folder, replacing
             those that differ.
+        known_config: An initially empty dictionary in which calls record the files of
+            ``config_folder``. Later calls then skip unchanged files whose ETag is not an MD5.
 
     Returns:
         The model's path and size, how it was verified, and any warnings. Those are also issued
@@ -138,7 +143,9 @@ def download(
         manifest = manifest or {}
         found: tuple[ModelWarning, ...] = ()
         if config_folder is not None:
-            missing = _download_config(store, key, names, Path(config_folder), parallel)
+            folder, known = Path(config_folder), {} if known_config is None else known_config
+            missing, more = _download_config(store, key, names, folder, parallel, known)
+            received += more
             found = _files_left_out(manifest.get("not_copied", ()), missing)
         left_out = manifest.get("left_out", {})
         done = Downloaded(path, size, etag, checked, received, left_out, found, config=names)
@@ -147,27 +154,78 @@ def download(
     return done
 
 
+def download_from_copy(
+    store: Access,
+    model: Model,
+    copy: Path,
+    path: str | os.PathLike[str],
+    manifest: dict[str, Any] | None,
+    *,
+    known_config: dict[str, Any],
+    config: Sequence[str] = (),
+    config_folder: str | os.PathLike[str] | None = None,
+    parallel: int = 4,
+    progress: Progress = lambda _done, _all: None,
+    **_transfer_options: object,
+) -> Downloaded:
+    """Do what ``download`` does for a single-file model, taking the weights from a verified copy."""
+    key, manifest = model.key, manifest or {}
+    names = wanted = tuple(manifest.get("config") or filter(is_config_path, config))
+    target, files = Path(path), tuple[str, ...]()
+    if ends_with_separator(path) or target.is_dir():
+        target.mkdir(exist_ok=True)
+        wanted = tuple(name for name in names if not (target / name).exists())
+        config_folder, files = target, (key.rpartition("/")[2],)
+        target /= files[0]
+    _validate_names(key, [target.name], "Choose another destination.")
+    transfer = PartialDownload(store, key, target, model.bytes, model.etag, PIECE_BYTES, progress)
+    with transfer.locked():
+        transfer.copy_from(copy)
+    received, found = 0, tuple[ModelWarning, ...]()
+    if config_folder is not None:
+        folder = Path(config_folder)
+        missing, received = _download_config(store, key, wanted, folder, parallel, known_config)
+        found = _files_left_out(manifest.get("not_copied", ()), missing)
+    for warning in found:
+        warnings.warn(warning, stacklevel=2)
+    left_out = manifest.get("left_out", {})
+    return Downloaded(
+        target, model.bytes, model.etag, "sha256", received, left_out, found, files, names
+    )
+
+
 def _download_config(
-    store: Access, key: str, names: Sequence[str], folder: Path, parallel: int
-) -> list[str]:
-    """Download the config files next to ``key`` that differ, and return those that are missing."""
+    store: Access,
+    key: str,
+    names: Sequence[str],
+    folder: Path,
+    parallel: int,
+    known: dict[str, Any],
+) -> tuple[list[str], int]:
+    """Download the config files next to ``key`` that differ.
+
+    Returns the names of those that are missing, and the number of bytes transferred.
+    """
     _validate_paths(key, names)
-    prefix, missing = key[: key.rfind("/") + 1], []
+    prefix, missing, received = key[: key.rfind("/") + 1], [], 0
     for name in names:
-        file = _config(store, prefix + name)
+        file, path = _config(store, prefix + name), folder / name
         if file is None:
-            missing += [] if (folder / name).exists() else [name]
+            missing += [] if path.exists() else [name]
             continue
         _create_parents(folder, name)
         size, plain = int(file.headers["Content-Length"]), _is_md5(file)
+        if not plain and known.get(name) == [file.etag, sha256_of(path)]:
+            continue
         transfer = PartialDownload(
-            store, prefix + name, folder / name, size, file.etag, PIECE_BYTES, lambda *_: None
+            store, prefix + name, path, size, file.etag, PIECE_BYTES, lambda *_: None
         )
         if transfer.verify_existing(None, plain=plain) is None:
             with transfer.locked():
-                transfer.run(parallel)
+                received += transfer.run(parallel)
                 transfer.finish(None, plain=plain)
-    return missing
+            known[name] = [file.etag, sha256_of(path)]
+    return missing, received
 
 
 def _download_folder(

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.pointer import MAX_BYTES, Model, Pointer, SeriesState
 from gradsharding.client.download import download
 from gradsharding.client.folder import stored_etag
 from gradsharding.client.model_check import check_against_model, read_model_header
-from gradsharding.client.participation import Participation, not_included
+from gradsharding.client.participation import Participation, is_of, not_included
 from gradsharding.client.single_put import is_damaged
 from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.client.url_renewal import RenewableUrls
@@ -22,6 +22,7 @@ from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 
 if TYPE_CHECKING:
     from gradsharding.client.access import Access
+    from gradsharding.client.compressed import CompressedTransfers
     from gradsharding.client.content import Update
     from gradsharding.client.download import Downloaded
     from gradsharding.client.urls import UrlSet
@@ -56,6 +57,9 @@ class Federation:
         client: The name of this client's updates. It must be unique and the same in every round.
         urls: A URL file or ``UrlSet``, instead of the other three arguments. A file is reread when
             it is replaced, and a warning is issued before the URLs expire.
+        state_dir: For a compressed series, the folder for a copy of the model and the quantization
+            residuals. Defaults to the user's cache folder. Clients may share it. The files are
+            removed when the series has finished.
 
     Attributes:
         participation: How many rounds used this client's update, as of the last ``wait``.
@@ -73,6 +77,7 @@ class Federation:
         *,
         client: str | None = None,
         urls: UrlSet | str | os.PathLike[str] | None = None,
+        state_dir: str | os.PathLike[str] | None = None,
     ) -> None:
         if (urls is None) == (store is None and pointer is None and client is None):
             raise TypeError("a Federation takes either store, pointer and client, or urls alone")
@@ -101,6 +106,8 @@ class Federation:
         self._tell: Tell = warn
         """The callback of the last ``wait``, which also receives the warnings about URLs."""
         self._last_report: tuple[str, Tell] | None = None
+        self._state_dir = None if state_dir is None else Path(state_dir).absolute()
+        self._transfers: CompressedTransfers | None = None
 
     def poll(self, until: float = inf) -> Pointer | None:
         """Read the pointer once, without waiting for a round.
@@ -184,6 +191,8 @@ class Federation:
             return "the series has not started"
         if message := self.participation.observe(now, self._store):
             self._report(message, self._tell)
+        if now.compression is not None and (now.has_ended or self._transfers):
+            self._compressed().observe(now)
         collects = now.state is SeriesState.COLLECTING
         if now.has_ended or (collects and not self._has_sent(now)):
             self._current = now
@@ -253,12 +262,13 @@ class Federation:
 
         The model is verified against the pointer. Calls ``wait`` if it has not been called yet.
         If the model was deleted and the pointer names a newer one, that is downloaded instead, and
-        ``upload`` applies to the round that starts from it.
+        ``upload`` applies to the round that starts from it. In a compressed series, it is rebuilt
+        from patches if possible.
 
         Args:
             path: The destination file or folder.
-            tell: Callback receiving the reason if the model does not include this client's update.
-                By default it is logged as a warning.
+            tell: Callback receiving the reason if the model does not include this client's update,
+                or if patches cannot be used. By default it is logged as a warning.
             **options: Options of ``gradsharding.client.download``.
 
         Returns:
@@ -271,7 +281,7 @@ class Federation:
         now = self._current or self.wait()
         while True:
             try:
-                done = self._download(now, path, options)
+                done = self._download(now, path, tell, options)
                 break
             except (ObjectGone, StoreRefused) as error:
                 # Without ListBucket, AWS denies access to an object that does not exist.
@@ -288,7 +298,7 @@ class Federation:
         return done
 
     def _download(
-        self, now: Pointer, path: str | os.PathLike[str], options: dict[str, Any]
+        self, now: Pointer, path: str | os.PathLike[str], tell: Tell, options: dict[str, Any]
     ) -> Downloaded:
         if now.model is None:
             raise ObjectGone(
@@ -296,6 +306,8 @@ class Federation:
                 f"round {now.round}.",
                 404,
             )
+        if now.compression is not None:
+            return self._compressed().download(self._store, now, path, tell, options)
         store, options = self._store.other(now.model.bucket), {"config": now.config, **options}
         return download(store, now.model.key, path, pointed=now.model, **options)
 
@@ -307,6 +319,8 @@ class Federation:
 
         An update that an earlier attempt of the round could not use is replaced. If this client
         cannot read the bucket, an update that it uploaded before a restart is kept.
+
+        In a compressed series, the quantized difference from the round's model is uploaded.
 
         Args:
             update: Tensors, a file, or a folder with a checkpoint.
@@ -332,6 +346,15 @@ class Federation:
             raise TooLate(
                 f"round {now.round} no longer accepts updates ({where}): wait for the next round"
             )
+        if latest.compression is None:
+            return self._send(latest, update, None, options)
+        send = partial(self._send, latest)
+        return self._compressed().upload(self._store, latest, update, self._tell, options, send)
+
+    def _send(
+        self, now: Pointer, update: Update, model: UpdateHeader | None, options: dict[str, Any]
+    ) -> Uploaded:
+        """Check and upload an update. The model's header is read unless it is given."""
         key = f"{now.prefix}{self._client}{suffix_of(update)}"
         found: list[ModelWarning] = []
         own_check, count = options.get("check"), options.get("num_examples")
@@ -339,8 +362,8 @@ class Federation:
         def check(header: UpdateHeader) -> list[ModelWarning]:
             found[:] = check_against_model(
                 header,
-                latest,
-                self._model_header(latest.model),
+                now,
+                model or self._model_header(now.model),
                 num_examples=None if count is None else int(count),
                 has_names=not key.endswith(".npy"),
             )
@@ -357,11 +380,20 @@ class Federation:
             if not self._is_write_only or error.code != "KeyExists":
                 raise
             sent = Uploaded(key, 0, THERE, 0, tuple(found))  # only this client writes the key
-        self._served, self._sent = latest, (now.prefix, sent.etag)
-        self.participation.record_upload(latest)
-        if sent.etag in latest.unusable:
+        self._served, self._sent = now, (now.prefix, sent.etag)
+        self.participation.record_upload(now)
+        if sent.etag in now.unusable:
             self._unchanged_etag = sent.etag
         return sent
+
+    def _compressed(self) -> CompressedTransfers:
+        if self._transfers is None:
+            from gradsharding.client.compressed import CompressedTransfers
+
+            self._transfers = CompressedTransfers(
+                self._state_dir, self._store, self._key, self._client
+            )
+        return self._transfers
 
     def _model_header(self, model: Model | None) -> UpdateHeader | None:
         """Return a model's header, or None if there is no model or it cannot be read."""
@@ -373,14 +405,6 @@ class Federation:
                 return None
             self._model = model, header
         return self._model[1]
-
-
-def is_of(client: str, key: str, prefix: str) -> bool:
-    """Check whether a key is a client's update in any round; prefixes differ only in numbers."""
-    from gradsharding.formats.names import name_of  # loads numpy
-
-    prefixes = re.sub("[0-9]+", "[0-9]+", re.escape(prefix))
-    return re.fullmatch(prefixes + re.escape(client), name_of(key)) is not None
 
 
 def _etag(store: Access, key: str) -> str | None:

@@ -38,6 +38,7 @@ class UrlRequest:
         model: The output of a single round.
         up_to: The largest update to allow as a multipart upload. None allows only a single PUT.
         config: The name and location of each config file that rounds copy next to their models.
+        patches: The patches of the models, if the rounds write any.
     """
 
     updates: Sequence[tuple[int | None, str, str]]
@@ -46,6 +47,7 @@ class UrlRequest:
     model: ObjectLocation | None = None
     up_to: int | None = None
     config: Sequence[tuple[str, ObjectLocation]] = ()
+    patches: Sequence[ObjectLocation] = ()
 
 
 class Issuer:
@@ -89,6 +91,7 @@ class Issuer:
                 for one in plan.models
                 for more in ("", ".manifest.json")
             ),
+            *plan.patches,
             # A restarted client reads its own update to find out whether it was uploaded.
             *(ObjectLocation(one.bucket, one.key) for one in updates),
         ]

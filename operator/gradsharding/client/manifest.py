@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import StoreRefused
 from gradsharding.formats.config_names import is_config_path
@@ -11,6 +11,14 @@ from gradsharding.reason import WarningCode
 
 if TYPE_CHECKING:
     from gradsharding.client.access import Access
+
+
+class StoredPatch(NamedTuple):
+    """The patch that turns a round's base into its output."""
+
+    key: str
+    etag: str
+    bytes: int
 
 
 def read_manifest(store: Access, key: str) -> dict[str, Any] | None:
@@ -41,12 +49,15 @@ def read_manifest(store: Access, key: str) -> dict[str, Any] | None:
             for name in ("rejected", "excluded", "surplus", "unchosen")
             for row in document.get(name, ())
         }
-        participants = [str(row["key"]) for row in document.get("participants", ())]
+        participants = {str(row["key"]): row.get("etag") for row in document.get("participants", ())}
+        base = document.get("base")
+        base = None if base is None else (_key(base), str(base["etag"]))
+        patch = _patch(document.get("patch"))
         files = {
             str(row["key"]): parts[row["parts"][0] - 1 : row["parts"][1]]
             for row in document.get("files", ())
         }
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError):
         return None
     return {
         "parts": parts,
@@ -56,4 +67,20 @@ def read_manifest(store: Access, key: str) -> dict[str, Any] | None:
         "not_copied": not_copied,
         "left_out": left_out,
         "participants": participants,
+        "base": base,
+        "patch": patch,
     }
+
+
+def _patch(row: Any) -> StoredPatch | None:
+    """Parse a patch's row. Returns None if the object could not be requested with it."""
+    match row:
+        case {"etag": str(etag), "bytes": int(size)} if etag.isascii() and etag.isprintable():
+            return StoredPatch(_key(row), etag, size) if size > 0 else None
+    return None
+
+
+def _key(row: Any) -> str:
+    key: str = row["key"]
+    key.encode()  # raises unless it is text that a URL can hold
+    return key

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import shutil
 import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
@@ -14,7 +15,7 @@ from gradsharding.errors import ObjectGone, StoreRefused
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replace_file
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
     from gradsharding.client.access import Access
@@ -113,6 +114,12 @@ class PartialDownload:
         self._journal.unlink(missing_ok=True)
         return checked
 
+    def copy_from(self, source: Path) -> None:
+        """Move a copy of a verified local file into place, instead of ``run`` and ``finish``."""
+        self._journal.unlink(missing_ok=True)
+        shutil.copyfile(source, self._partial)
+        replace_file(self._partial, self._path)
+
     def _finished_pieces(self) -> set[int]:
         """Return the finished pieces of an earlier download with the same ETag and piece size."""
         try:
@@ -170,12 +177,16 @@ class PartialDownload:
     def _check(self, file: BinaryIO, manifest: dict[str, Any] | None, *, plain: bool) -> str | None:
         """Return the kind of check that the file passed, or None if it failed."""
         if manifest is not None:
-            matches = all(_digest(file, size, "sha256") == want for size, want in manifest["parts"])
-            return "sha256" if matches and not file.read(1) else None
+            return "sha256" if has_digests(file, manifest["parts"]) else None
         if plain:
             matches = _digest(file, self._size, "md5") == self._etag
             return "md5" if matches and not file.read(1) else None
         return "length"
+
+
+def has_digests(file: BinaryIO, parts: Iterable[tuple[int, str]]) -> bool:
+    """Check whether a file consists of exactly these parts, given by size and SHA-256."""
+    return all(_digest(file, size, "sha256") == want for size, want in parts) and not file.read(1)
 
 
 def _digest(file: BinaryIO, size: int, name: str) -> str:

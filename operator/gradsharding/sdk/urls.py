@@ -221,7 +221,9 @@ def _round_scope(spec: RoundSpec, up_to: int | None) -> UrlScope:
     updates = [(None, spec.updates.bucket, spec.updates.prefix)]
     if spec.output.split is not None:  # the number of output files is not known yet
         return UrlScope(UrlRequest(updates, models, up_to=up_to), spec)
-    return UrlScope(UrlRequest(updates, [*models, output], model=output, up_to=up_to), spec)
+    patches = _patches([spec])
+    request = UrlRequest(updates, [*models, output], model=output, up_to=up_to, patches=patches)
+    return UrlScope(request, spec)
 
 
 def _series_scope(
@@ -257,7 +259,13 @@ def _series_scope(
         if number >= first
     ]
     pointer = ObjectLocation(series.pointer.bucket, series.pointer.key)
-    return UrlScope(UrlRequest(updates, models, pointer=pointer, up_to=up_to), specs[first])
+    request = UrlRequest(updates, models, pointer, up_to=up_to, patches=_patches(specs.values()))
+    return UrlScope(request, specs[first])
+
+
+def _patches(specs: Iterable[RoundSpec]) -> list[ObjectLocation]:
+    outputs = (spec.output for spec in specs)
+    return [ObjectLocation(one.bucket, key) for one in outputs if (key := one.patch_key)]
 
 
 def _client_names(clients: object) -> list[str]:

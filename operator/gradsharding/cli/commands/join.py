@@ -1,6 +1,7 @@
 """``gradsharding join``: take part in a series with any training program."""
 
 import warnings
+from functools import partial
 from math import isnan
 from pathlib import Path
 from typing import Annotated
@@ -117,7 +118,7 @@ def join(
         warnings.catch_warnings(),
     ):
         from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-        from gradsharding.cli.joining.workspace import Workspace
+        from gradsharding.cli.joining.workspace import STATE, Workspace
         from gradsharding.cli.systems import split_command
         from gradsharding.cli.ui.terminal import print_message
         from gradsharding.client.configured import open_store
@@ -136,12 +137,12 @@ def join(
             raise typer.BadParameter("--poll must be a number of seconds, not nan.")
         if urls is not None and pointer is None and client is None:
             url_set, _ = open_url_file(urls, endpoint, region, profile)
-            federation = Federation(urls=urls if urls.is_file() else url_set)  # or a pipe
+            connect = partial(Federation, urls=urls if urls.is_file() else url_set)  # or a pipe
             source, client = str(urls), url_set.client
         elif urls is None and pointer is not None and client is not None:
             bucket, key = bucket_and_key(pointer)
             store, source = open_store(bucket, endpoint, region, profile, addressing_style), pointer
-            federation = Federation(store, key, client=client)
+            connect = partial(Federation, store, key, client=client)
         else:
             raise typer.BadParameter(
                 "Specify either s3://BUCKET/KEY with --client, or only --urls."
@@ -151,6 +152,7 @@ def join(
                 if problem := file_name_problem([name]):
                     raise typer.BadParameter(f"{problem}. Choose a working directory with --dir.")
             folder = Path(client)
+        federation = connect(state_dir=folder / STATE)
         options = JoinOptions(
             trainer, command, num_examples, not uniform, retries, wait_for_restart, poll
         )

@@ -54,6 +54,7 @@ class JoinLoop:
         """The last round in which the trainer crashed, and how often it did."""
         self._warnings: set[str] = set()
         """The warnings of the last download, which are not repeated in every round."""
+        self._received = self._sent = 0
 
     def run(self) -> int:
         """Take part until the series ends or the trainer fails, and return the exit status."""
@@ -63,6 +64,9 @@ class JoinLoop:
             print_error("error", str(error))
             return FAILED
         finally:
+            if self._received or self._sent:
+                received, sent = format_bytes(self._received), format_bytes(self._sent)
+                print_message(f"in total: downloaded {received}, uploaded {sent}")
             if self._federation.participation.rounds:
                 print_message(_summary(self._federation.participation))
 
@@ -111,6 +115,10 @@ class JoinLoop:
         )
         done = retry_until_reachable(download, print_message)
         files.assemble(done)
+        self._received += done.bytes_received
+        of_all = f" for a model of {format_bytes(done.bytes)}"
+        is_partial = done.bytes_received < done.bytes
+        print_message(f"downloaded {format_bytes(done.bytes_received)}{of_all if is_partial else ''}")
         messages = {warning.message for warning in done.warnings}
         for message in sorted(messages - self._warnings):
             print_error("warning", message)
@@ -186,8 +194,9 @@ class JoinLoop:
             return
         for warning in sent.warnings:
             print_error("warning", warning.message)
+        self._sent += sent.bytes_sent
         if sent.bytes_sent:
-            print_message(f"round {current.round}: uploaded {format_bytes(sent.bytes)}")
+            print_message(f"round {current.round}: uploaded {format_bytes(sent.bytes_sent)}")
         else:
             print_message(f"round {current.round}: update already uploaded")
 

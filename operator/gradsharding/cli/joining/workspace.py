@@ -13,6 +13,9 @@ if TYPE_CHECKING:
 
     from gradsharding.client import Downloaded
 
+STATE = ".gradsharding-state"
+"""The subfolder for the state of a compressed series."""
+
 _MARKER = ".gradsharding"
 """Marks a model folder whose files ``join`` may replace and delete."""
 

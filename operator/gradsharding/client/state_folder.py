@@ -1,0 +1,160 @@
+"""Keep the local files of a compressed series: locking, records, checksums and removal.
+
+Records hold the checksums of the files that they describe. A file that a crash or a power failure
+left out of step with its record therefore counts as missing, and nothing needs to be synced.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import sys
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replace_file
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+RESUMABLE = "download"
+"""Scratch files whose names start with this outlast an interrupted call."""
+
+_VERSION = 1
+_NAME = re.compile("series-[0-9a-f]{24}")
+_ABANDONED_SECONDS = 30 * 24 * 3600
+
+
+class StateFolder:
+    """The state of one client of one series. The constructor creates nothing.
+
+    Attributes:
+        path: The folder.
+        scratch: The subfolder for the temporary files of one call.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.scratch = path, path / "scratch"
+
+    @contextmanager
+    def opened(self) -> Iterator[None]:
+        """Create and lock the folder, and remove its temporary files afterwards.
+
+        Raises:
+            StoreRefused: Another process or thread is using the folder (code ``Busy``).
+            OSError: The folder cannot be created.
+        """
+        with ExitStack() as stack:
+            try:
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                stack.enter_context(self._lock())
+                self.path.mkdir(mode=0o700, exist_ok=True)  # residuals derive from private data
+                self.scratch.mkdir(exist_ok=True)
+            except LockHeld:
+                raise StoreRefused(
+                    f"Another process or thread is using the state folder {self.path}: run only "
+                    "one client of this name at a time.",
+                    "Busy",
+                ) from None
+            except OSError as error:
+                raise OSError(
+                    error.errno,
+                    f"Cannot create the state folder ({error.strerror}). Choose another with "
+                    "state_dir= or join --dir",
+                    str(self.path),
+                ) from None
+            self._clear_scratch(keep_downloads=True)
+            is_interrupted = False
+            try:
+                yield
+            except (StoreUnreachable, KeyboardInterrupt):
+                is_interrupted = True
+                raise
+            finally:
+                self._clear_scratch(keep_downloads=is_interrupted)
+
+    def remove(self) -> None:
+        """Delete the folder, unless it is in use."""
+        with suppress(LockHeld, OSError), self._lock():
+            shutil.rmtree(self.path, ignore_errors=True)
+
+    def read(self, name: str) -> dict[str, Any]:
+        """Read a record. It is empty if it is missing, damaged or of another version."""
+        try:
+            checksum, _, text = (self.path / f"{name}.record").read_bytes().partition(b"\n")
+        except FileNotFoundError:
+            return {}
+        record: dict[str, Any] = json.loads(text) if checksum == _checksum(text) else {}
+        return record
+
+    def write(self, name: str, record: Mapping[str, Any]) -> None:
+        """Replace a record atomically."""
+        text, file = json.dumps(record).encode(), self.scratch / f"{name}.record"
+        file.write_bytes(_checksum(text) + b"\n" + text)
+        replace_file(file, self.path / file.name)
+
+    def _lock(self) -> Any:
+        # Outside the folder, so that it can be held while the folder is deleted.
+        return exclusive_lock(self.path.with_suffix(".lock"))
+
+    def _clear_scratch(self, *, keep_downloads: bool) -> None:
+        with suppress(OSError):  # Windows cannot delete a file that a traceback keeps mapped
+            for path in list(self.scratch.iterdir()):
+                if keep_downloads and path.name.startswith(RESUMABLE):
+                    continue
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+
+
+def state_folder(root: Path | None, endpoint: str, identity: Sequence[str]) -> StateFolder:
+    """Choose a client's folder under ``root``, or else under the user's cache folder.
+
+    ``identity`` is the pointer's bucket and key, and the client's name. Other folders in the cache
+    are deleted if they have not been used for 30 days, since their clients never saw the end.
+    """
+    if root is None:
+        root, identity = _cache_folder() / "gradsharding", (endpoint, *identity)
+        _remove_abandoned(root)
+    digest = hashlib.sha256(json.dumps(identity).encode()).hexdigest()
+    return StateFolder(root / f"series-{digest[:24]}")
+
+
+def sha256_of(file: Path) -> str | None:
+    """Hash a file. Returns None if it does not exist."""
+    try:
+        with file.open("rb") as opened:
+            return hashlib.file_digest(opened, "sha256").hexdigest()
+    except FileNotFoundError:
+        return None
+
+
+def _checksum(text: bytes) -> bytes:
+    return f"{_VERSION} {hashlib.sha256(text).hexdigest()}".encode()
+
+
+def _cache_folder() -> Path:
+    variable = "LOCALAPPDATA" if sys.platform == "win32" else "XDG_CACHE_HOME"
+    if (configured := Path(os.environ.get(variable, ""))).is_absolute():
+        return configured
+    try:
+        return Path.home() / ("Library/Caches" if sys.platform == "darwin" else ".cache")
+    except RuntimeError:
+        raise OSError(
+            f"Cannot find the user's cache folder: set {variable}, or pass state_dir="
+        ) from None
+
+
+def _remove_abandoned(root: Path) -> None:
+    with suppress(OSError):
+        for path in list(root.iterdir()):
+            is_ours = _NAME.fullmatch(path.name)
+            if is_ours and time.time() - path.stat().st_mtime > _ABANDONED_SECONDS:
+                StateFolder(path).remove()
