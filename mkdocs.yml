@@ -42,6 +42,7 @@ nav:
       - guides/models.md
       - guides/series.md
       - guides/join.md
+      - guides/compression.md
       - guides/long-series.md
       - guides/reports.md
       - guides/python.md

@@ -49,7 +49,9 @@ def read_manifest(store: Access, key: str) -> dict[str, Any] | None:
             for name in ("rejected", "excluded", "surplus", "unchosen")
             for row in document.get(name, ())
         }
-        participants = {str(row["key"]): row.get("etag") for row in document.get("participants", ())}
+        participants = {
+            str(row["key"]): row.get("etag") for row in document.get("participants", ())
+        }
         base = document.get("base")
         base = None if base is None else (_key(base), str(base["etag"]))
         patch = _patch(document.get("patch"))

@@ -54,7 +54,9 @@ class ModelCopy:
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir(exist_ok=True)
         is_split = done.path.is_dir()
-        sources = {name: done.path / name for name in done.files} if is_split else {_FILE: done.path}
+        sources = (
+            {name: done.path / name for name in done.files} if is_split else {_FILE: done.path}
+        )
         files = {}
         for name, source in sources.items():
             file = shutil.copyfile(source, self._folder / name)

@@ -24,3 +24,21 @@ def embedded(seaweedfs):
         seaweedfs.secret_key,
         retry_policy=RetryPolicy(tries=3, pause=0.01),
     )
+
+
+@pytest.fixture
+def compressed(tmp_path):
+    """Start a compressed series in a memory store. Starting another deletes the earlier one."""
+    from support.stepped_series import SteppedSeries
+    from support.memory_store import MemoryStore
+
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+
+        def start(files=(), **options):
+            bucket.delete([info.key for info in bucket.list("")])
+            for key, body in dict(files).items():
+                bucket.put(key, body)
+            return SteppedSeries(bucket, tmp_path, **options)
+
+        yield start

@@ -118,7 +118,9 @@ class JoinLoop:
         self._received += done.bytes_received
         of_all = f" for a model of {format_bytes(done.bytes)}"
         is_partial = done.bytes_received < done.bytes
-        print_message(f"downloaded {format_bytes(done.bytes_received)}{of_all if is_partial else ''}")
+        print_message(
+            f"downloaded {format_bytes(done.bytes_received)}{of_all if is_partial else ''}"
+        )
         messages = {warning.message for warning in done.warnings}
         for message in sorted(messages - self._warnings):
             print_error("warning", message)
