@@ -16,8 +16,7 @@ from gradsharding.client import Federation, UrlSet, load
 from gradsharding.client.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 from gradsharding.series.pointer_writer import PointerWriter
 
-POINTER, CONFIG, ROUNDS, SHAPE = "latest.json", "tokenizer.json", 12, (128, 256)
-INDEX = "model.safetensors.index.json"
+POINTER, CONFIG, ROUNDS, SHAPE = "latest.json", "config.json", 12, (128, 256)
 HOUR = timedelta(hours=1)
 
 
@@ -47,7 +46,7 @@ class SteppedSeries:
         messages: What the clients of ``train`` were told.
     """
 
-    def __init__(self, bucket, folder, seed=0, initial=None, updates=(), **aggregation):
+    def __init__(self, bucket, folder, seed=0, updates=(), **aggregation):
         self.bucket, self.folder, self.state = bucket, folder, folder / "state"
         self.model = folder / "model.safetensors"
         template = manifest(aggregation=aggregation, function_shards=1)["spec"]
@@ -57,12 +56,11 @@ class SteppedSeries:
             "rounds": ROUNDS,
             "compression": "Int4",
             "template": template,
-            "initialModel": {"key": initial or model_key(0)},
+            "initialModel": {"key": model_key(0)},
             "pointer": {"bucket": bucket.name, "key": POINTER},
         }
         self.spec = parse_series(manifest() | {"kind": "AggregationSeries", "spec": spec})
-        if initial is None:
-            bucket.put(model_key(0), safetensors.numpy.save(initial_tensors(seed)))
+        bucket.put(model_key(0), safetensors.numpy.save(initial_tensors(seed)))
         bucket.put(f"0/{CONFIG}", b'{"vocabulary": "large"}')
         self.round, self.before, self.requests, self.messages = 1, None, [], []
         self._seed, self._attempts = seed, 0
@@ -73,7 +71,8 @@ class SteppedSeries:
         self._attempts += 1
         self.bucket.delete([POINTER])
         writer = PointerWriter(self.spec, self.bucket, self.bucket)
-        collecting = self.spec.round(self.round, self.before)
+        is_open = state is SeriesState.COLLECTING
+        collecting = self.spec.round(self.round, self.before) if is_open else None
         writer.write(state, self.round, self.before, float(self._attempts), None, collecting)
         self.bucket.put(POINTER, replace(writer.stored, **changes).to_json())
 
@@ -89,8 +88,10 @@ class SteppedSeries:
         round_ = make_round(
             self.bucket, f"uid-{self._seed}-{self.round}", clock, spec=spec, started=clock.now - 61
         )
-        run(round_, InlinePlatform(self.bucket.origin))
-        return json.loads(self.bucket.get(f"{model_key(self.round)}.manifest.json"))
+        outcome = run(round_, InlinePlatform(self.bucket.origin))
+        body = self.bucket.get(f"{model_key(self.round)}.manifest.json")
+        assert body is not None, outcome
+        return json.loads(body)
 
     def advance(self):
         self.before, self.round = self.round, self.round + 1
@@ -110,8 +111,7 @@ class SteppedSeries:
     def urls(self, readable=lambda _key: True, client="a"):
         bucket, name, numbers = self.bucket, self.bucket.name, range(1, ROUNDS + 1)
         suffixes = ("", ".manifest.json", ".patch")
-        keys = [POINTER, *(info.key for info in bucket.list("0/"))]
-        keys += [f"{self.spec.initial_model}.manifest.json"]
+        keys = [POINTER, model_key(0), f"{model_key(0)}.manifest.json"]
         keys += [model_key(number) + suffix for number in numbers for suffix in suffixes]
         keys += [update_key(number, client) for number in numbers]
         reads = tuple(

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from gradsharding.api.pointer import SeriesState, Validation
-from gradsharding.api.validation import INDEX_SUFFIX
 from gradsharding.client.download import PIECE_BYTES, download, download_from_copy
 from gradsharding.client.error_feedback import ErrorFeedback
 from gradsharding.client.lineage import Lineage
@@ -20,6 +19,7 @@ from gradsharding.client.participation import is_of
 from gradsharding.client.state_folder import RESUMABLE, state_folder
 from gradsharding.client.url_access import UrlAccess
 from gradsharding.errors import ResourceError
+from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding_reducer.task import DELTAS
 
@@ -76,7 +76,7 @@ class CompressedTransfers:
             copy, known = ModelCopy(self._state), self._state.read("config")
             if not is_last:
                 self._settle(lineage, now)
-            if not model.key.endswith(INDEX_SUFFIX) and _update(copy, lineage, tell, **options):
+            if _update(copy, lineage, tell, **options):
                 manifest = lineage.manifest(lineage.latest)
                 done = download_from_copy(
                     lineage.store, model, copy.path, path, manifest, known_config=known, **options
@@ -104,14 +104,12 @@ class CompressedTransfers:
     ) -> Uploaded:
         """Encode an update against the pointer's model, and pass it to ``send``."""
         from gradsharding.client.local_update import local_update  # these load numpy
-        from gradsharding.formats.checkpoint import joined
-        from gradsharding.model_files.locating import locate
+        from gradsharding.model_files.locating import read_header
 
         lineage, scratch = _lineage(store, now), self._state.scratch
         with local_update(update, options.get("num_examples")) as local, self._state.opened():
             feedback, base = self._settle(lineage, now), self._base(lineage, tell)
-            model = locate(base)
-            header = joined(list(model.headers.values()), model.metadata)
+            header = read_header(base, safetensors)
             if local.is_encoded:
                 return send(update, header, options)
             delta, left = scratch / "update.safetensors", scratch / "residual.safetensors"
@@ -132,9 +130,8 @@ class CompressedTransfers:
         """Return the verified copy of the round's model, which is downloaded if necessary."""
         copy, model = ModelCopy(self._state), lineage.model
         if not _update(copy, lineage, tell):
-            name = RESUMABLE if model.key.endswith(INDEX_SUFFIX) else f"{RESUMABLE}.safetensors"
-            done = download(lineage.store, model.key, self._state.scratch / name, pointed=model)
-            copy.keep(model.key, done)
+            file = self._state.scratch / f"{RESUMABLE}.safetensors"
+            copy.keep(model.key, download(lineage.store, model.key, file, pointed=model))
         return copy.path
 
 
@@ -144,9 +141,9 @@ def _endpoint(store: Access) -> str:
 
 
 def _lineage(store: Access, now: Pointer) -> Lineage:
-    if now.model is None:
+    if now.model is None or not now.model.key.endswith(".safetensors"):
         raise ResourceError(
-            f"the pointer of the compressed series {now.series!r} names no model: "
+            f"the pointer of the compressed series {now.series!r} names no single-file model: "
             "contact the owner of the series"
         )
     return Lineage(store, now.model)

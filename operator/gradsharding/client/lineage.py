@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.api.pointer import digest_of
-from gradsharding.api.validation import INDEX_SUFFIX
 from gradsharding.client.manifest import read_manifest
 
 if TYPE_CHECKING:
@@ -23,10 +22,6 @@ class ModelVersion(NamedTuple):
 
     key: str
     etag: str
-
-    def matches(self, other: ModelVersion) -> bool:
-        """Compare two models. Pointers and manifests give a multi-file model different ETags."""
-        return self == other or (self.key == other.key and self.key.endswith(INDEX_SUFFIX))
 
 
 class Lineage:
@@ -55,7 +50,7 @@ class Lineage:
         """
         version = self.latest
         for _ in range(MAX_ROUNDS):
-            if version.matches(start):
+            if version == start:
                 return
             manifest = self.manifest(version)
             if manifest is None or manifest["base"] is None:

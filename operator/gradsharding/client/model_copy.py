@@ -31,18 +31,14 @@ class ModelCopy:
     """The copy in an opened state folder.
 
     Attributes:
+        path: The model file.
         bytes_received: The bytes of all patches that were downloaded, whether or not they helped.
     """
 
     def __init__(self, state: StateFolder) -> None:
-        self._state, self._folder = state, state.path / "model"
+        self._state, self.path = state, state.path / _FILE
         self._record = state.read(_RECORD)
         self.bytes_received = 0
-
-    @property
-    def path(self) -> Path:
-        """The model file, or the index of a multi-file model."""
-        return self._folder / str(list(self._record["files"])[-1])
 
     @property
     def checked(self) -> str:
@@ -51,17 +47,10 @@ class ModelCopy:
 
     def keep(self, key: str, done: Downloaded) -> None:
         """Replace the copy with a model that was just downloaded in full."""
-        shutil.rmtree(self._folder, ignore_errors=True)
-        self._folder.mkdir(exist_ok=True)
-        is_split = done.path.is_dir()
-        sources = (
-            {name: done.path / name for name in done.files} if is_split else {_FILE: done.path}
-        )
-        files = {}
-        for name, source in sources.items():
-            file = shutil.copyfile(source, self._folder / name)
-            files[name] = [(file.stat().st_size, sha256_of(file))]
-        self._write(ModelVersion(key, done.etag), files, done.checked)
+        self.path.unlink(missing_ok=True)
+        shutil.copyfile(done.path, self.path)
+        parts = [(done.bytes, str(sha256_of(self.path)))]
+        self._write(ModelVersion(key, done.etag), parts, done.checked)
 
     def update(self, lineage: Lineage, piece_bytes: int, parallel: int, progress: Progress) -> None:
         """Make the copy equal to the lineage's model, and verify it.
@@ -102,27 +91,26 @@ class ModelCopy:
         from gradsharding.model_files.patching import apply_patch  # loads numpy
 
         rebuilt = apply_patch(self.path, patch, self._state.scratch / _FILE)
-        with rebuilt.open("rb") as file:
-            if not has_digests(file, parts):
-                raise UpdateError("the rebuilt model does not have the checksums in the manifest")
-        replace_file(rebuilt, self._folder / _FILE)
-        for name in self._record["files"].keys() - {_FILE}:
-            (self._folder / name).unlink(missing_ok=True)
-        self._write(version, {_FILE: parts}, "sha256")
+        if not _has_parts(rebuilt, parts):
+            raise UpdateError("the rebuilt model does not have the checksums in the manifest")
+        replace_file(rebuilt, self.path)
+        self._write(version, parts, "sha256")
 
     def _verify(self) -> None:
-        for name, parts in self._record["files"].items():
-            try:
-                with (self._folder / name).open("rb") as file:
-                    is_intact = has_digests(file, parts)
-            except FileNotFoundError:
-                is_intact = False
-            if not is_intact:
-                raise NeedsFullModel(f"the local copy in {self._folder} is damaged or missing")
+        if not _has_parts(self.path, self._record["parts"]):
+            raise NeedsFullModel(f"the local copy {self.path} is damaged or missing")
 
-    def _write(self, version: ModelVersion, files: dict[str, Any], checked: str) -> None:
-        self._record = {"version": version, "files": files, "checked": checked}
+    def _write(self, version: ModelVersion, parts: list[tuple[int, str]], checked: str) -> None:
+        self._record = {"version": version, "parts": parts, "checked": checked}
         self._state.write(_RECORD, self._record)
+
+
+def _has_parts(path: Path, parts: list[tuple[int, str]]) -> bool:
+    try:
+        with path.open("rb") as file:
+            return has_digests(file, parts)
+    except FileNotFoundError:
+        return False
 
 
 def _rounds_since(start: ModelVersion, lineage: Lineage) -> list[dict[str, Any]]:

@@ -22,6 +22,7 @@ from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replac
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
 RESUMABLE = "download"
 """Scratch files whose names start with this outlast an interrupted call."""
@@ -99,18 +100,14 @@ class StateFolder:
         file.write_bytes(_checksum(text) + b"\n" + text)
         replace_file(file, self.path / file.name)
 
-    def _lock(self) -> Any:
+    def _lock(self) -> AbstractContextManager[None]:
         # Outside the folder, so that it can be held while the folder is deleted.
         return exclusive_lock(self.path.with_suffix(".lock"))
 
     def _clear_scratch(self, *, keep_downloads: bool) -> None:
         with suppress(OSError):  # Windows cannot delete a file that a traceback keeps mapped
             for path in list(self.scratch.iterdir()):
-                if keep_downloads and path.name.startswith(RESUMABLE):
-                    continue
-                if path.is_dir():
-                    shutil.rmtree(path)
-                else:
+                if not (keep_downloads and path.name.startswith(RESUMABLE)):
                     path.unlink()
 
 

@@ -35,10 +35,8 @@ def compressed(tmp_path):
     with MemoryStore() as store:
         bucket = store.bucket("federation")
 
-        def start(files=(), **options):
+        def start(**options):
             bucket.delete([info.key for info in bucket.list("")])
-            for key, body in dict(files).items():
-                bucket.put(key, body)
             return SteppedSeries(bucket, tmp_path, **options)
 
         yield start

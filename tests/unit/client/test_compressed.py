@@ -12,7 +12,6 @@ import pytest
 import safetensors.numpy
 from support.stepped_series import (
     CONFIG,
-    INDEX,
     POINTER,
     initial_tensors,
     model_key,
@@ -85,7 +84,7 @@ def test_patched_download_into_a_folder_adds_the_config(series, client, tmp_path
         series.bucket.get(model_key(1)),
         (done.path.name,),
     )
-    assert sorted(path.name for path in done.path.parent.iterdir()) == ["model.safetensors", CONFIG]
+    assert sorted(path.name for path in done.path.parent.iterdir()) == [CONFIG, "model.safetensors"]
     assert done.bytes_received < done.bytes / 7
 
 
@@ -172,18 +171,6 @@ def test_interrupted_patch_download_resumes(series, client):
     with pytest.raises(StoreUnreachable):
         series.download(client, piece_bytes=4096, parallel=1, progress=interrupt)
     assert 0 < series.download(client, piece_bytes=4096).bytes_received <= size - 4096
-
-
-def test_multi_file_initial_model_is_patched(compressed, tmp_path):
-    files = {f"0/{name}": body for name, body in checkpoint(initial_tensors()).items()}
-    series = compressed(files, initial=f"0/{INDEX}")
-    client = series.client()
-    tensors = load(client.download(tmp_path / "folder").path)
-    client.upload({**tensors, "w": tensors["w"] + noise(1)}, num_examples=1)
-    size = series.close()["patch"]["bytes"]
-    assert series.download(client).bytes_received == size
-    assert series.train(client, 0).sent.any()
-    assert [name for name in series.state_files() if name.startswith("model-")] == []
 
 
 @pytest.mark.parametrize("kind", ["tensors", "file", "npz", "folder", "shards", "delta", "encoded"])
@@ -326,7 +313,7 @@ def test_default_state_is_in_the_cache_and_abandoned_ones_are_removed(
         os.utime(folder, (0, 0))
     series.download(Federation(urls=series.urls()))
     assert [folder.exists() for folder in (old, recent, foreign)] == [False, True, True]
-    assert len(list(cache.glob("*/model/model.safetensors"))) == 1
+    assert len(list(cache.glob("*/model.safetensors"))) == 1
 
 
 def test_commands_without_a_federation(series, tmp_path, capsys):

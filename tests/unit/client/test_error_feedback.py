@@ -5,7 +5,7 @@ An upload of the unchanged model holds nothing but the residual, which is how th
 
 import os
 import shutil
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from itertools import count
 
 import numpy as np
@@ -72,7 +72,7 @@ def test_rejected_update_keeps_the_earlier_residual(compressed):
 
 
 def test_unchosen_update_keeps_the_earlier_residual(compressed):
-    krum = {"method": "Krum", "byzantine": 1, "updates": {"minCount": 5}}
+    krum = {"method": "Krum", "byzantine": 1, "updates": {"minCount": 5, "maxCount": 5}}
     series, client, residual = started(compressed, others=4, **krum)
     series.train(client, noise(2))
     assert update_key(2) in [row["key"] for row in series.close(others=4)["unchosen"]]
@@ -177,41 +177,41 @@ class Crash(BaseException):
     pass
 
 
-def test_crash_at_every_step_never_repeats_a_residual(compressed, monkeypatch):
+def crashing(operation, calls, step):
+    def call(*arguments, **options):
+        if next(calls) >= step:
+            raise Crash
+        return operation(*arguments, **options)
+
+    return call
+
+
+def test_crash_at_every_step_never_repeats_a_residual(compressed, monkeypatch, tmp_path):
     """The client stops before each change of its files in turn, and makes no further change."""
-    etags, is_kept = set(), set()
+    series, client, residual = started(compressed)
+    shutil.copytree(series.state, tmp_path / "before")
+    residual += series.train(client, noise(2)).error
+    expected, outcomes = series.bucket.get(update_key(2)), set()
+    series.aggregate()
     for step in count():
-        series, client, residual = started(compressed)
-        calls = count()
-
-        def crashing(operation, calls=calls, step=step):
-            def call(*arguments, **options):
-                if next(calls) >= step:
-                    raise Crash
-                return operation(*arguments, **options)
-
-            return call
-
-        with monkeypatch.context() as patched:
+        shutil.rmtree(series.state)
+        shutil.copytree(tmp_path / "before", series.state)
+        series.bucket.delete([update_key(2), update_key(3)])
+        series.round, series.before, calls = 2, 1, count()
+        series.publish()
+        with monkeypatch.context() as patched, suppress(Crash):
             for name in ("replace", "unlink"):
-                patched.setattr(os, name, crashing(getattr(os, name)))
-            try:
-                series.train(client, noise(2))
-            except Crash:
-                pass
-            else:
-                break
+                patched.setattr(os, name, crashing(getattr(os, name), calls, step))
+            series.train(series.client(), noise(2))
         client, is_stored = series.client(), series.bucket.stat(update_key(2)) is not None
         if not is_stored:
             series.train(client, noise(2))
-        weights = load(series.model)["w"]
-        residual += (weights + noise(2)).astype(np.float64) - weights - series.decoded()
-        etags.add(series.bucket.stat(update_key(2)).etag)
-        series.close()
+        assert series.bucket.get(update_key(2)) == expected, step
+        series.advance()
         sent = series.train(client, 0).sent
         assert is_close(sent, residual) or (is_stored and not sent.any()), step
-        assert len(series.state_files()) == 6, step
-        is_kept.add(bool(sent.any()))
-    # Every run uploaded what the one without a crash did, so each held the first residual once.
-    assert etags == {series.bucket.stat(update_key(2)).etag}
-    assert is_kept == {True, False}
+        assert len(series.state_files()) == 5 + sent.any(), step
+        outcomes.add((is_stored, bool(sent.any())))
+        if next(calls) <= step:
+            break
+    assert outcomes == {(False, True), (True, False), (True, True)}
