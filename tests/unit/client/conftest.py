@@ -29,8 +29,8 @@ def embedded(seaweedfs):
 @pytest.fixture
 def compressed(tmp_path):
     """Start a compressed series in a memory store. Starting another deletes the earlier one."""
-    from support.stepped_series import SteppedSeries
     from support.memory_store import MemoryStore
+    from support.stepped_series import SteppedSeries
 
     with MemoryStore() as store:
         bucket = store.bucket("federation")

@@ -10,6 +10,7 @@ import sys
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.round_kit import checkpoint
 from support.stepped_series import (
     CONFIG,
     POINTER,
@@ -18,7 +19,6 @@ from support.stepped_series import (
     noise,
     update_key,
 )
-from support.round_kit import checkpoint
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main

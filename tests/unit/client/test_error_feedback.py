@@ -13,7 +13,7 @@ import pytest
 from support.stepped_series import model_key, noise, update_key
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.client import TooLate, load
+from gradsharding.client import TooLate
 from gradsharding.errors import StoreRefused
 
 
