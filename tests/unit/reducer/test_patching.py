@@ -87,19 +87,26 @@ def test_bits_do_not_depend_on_blocks_or_parts(server, name, patches):
     check(server, case, range_bytes=4096, part_bytes=9001)
 
 
+@pytest.mark.parametrize("name", ["noisy", "even median", "trimmed", "bulyan", "yogi"])
+def test_encoded_updates_are_patched(server, name):
+    case = Case.random(MODEL, encodings=("int4", "BF16", None, "int8", "F64"), **ROUNDS[name])
+    case.state = check(server, case)[1:-1]
+    check(server, case, range_bytes=4096, part_bytes=9001)
+
+
 @pytest.mark.parametrize("name", ["mean", "even median", "diloco"])
 def test_tensors_longer_than_a_tile(server, name):
     tensors = [Tensor("I32", 1), Tensor("BF16", TILE + 40_001, "int4"), Tensor("F32", 40_001)]
-    case = Case.random(tensors, **ROUNDS[name])
+    case = Case.random(tensors, encodings=(None, "int8"), **ROUNDS[name])
     case.put(None, 1, TILE + 33_000, -np.inf)
     case.state = check(server, case)[1:-1]
     check(server, case)
 
 
 def test_sorted_tiles_shorter_than_a_block(server):
-    """The memory for sorting holds only 248 elements of 1,030 updates."""
+    """The memory for sorting holds only 120 decoded elements of 1,030 updates."""
     options = {**ROUNDS["bulyan"], "sources": 1030}
-    check(server, Case.random([Tensor("F32", 600, "int8")], **options))
+    check(server, Case.random([Tensor("F32", 600, "int8")], encodings=("int4",), **options))
 
 
 def test_copied_blocks_add_nothing_to_state_or_patch(server):

@@ -1,7 +1,11 @@
 """Shared code for methods that need the values of all sources at once.
 
 They hold the ranges until the block is complete, then validate and combine them tile by tile. The native
-kernel combines tiles of finite F32, BF16 and F16 values, with the same bits.
+kernel combines tiles of finite floats, with the same bits.
+
+If any source of a segment is encoded, a tile of every source is decoded to float64 and combined as
+F64. Decoding is exact and keeps the order of values, so the bits are those of the definition. The
+decoded tiles share the memory for sorting, which makes them shorter.
 
 Bad values are the same as for the mean: NaN, an infinity that is not shared by every source without
 a NaN there, an integer beyond 2^53 (two of them could not be averaged exactly), and a BOOL byte
@@ -11,11 +15,11 @@ other than 0 or 1. Booleans have no mean, and hence no median for an even count,
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
-from gradsharding_reducer import elements, kernels, shared_infinity
+from gradsharding_reducer import decoding, elements, kernels, shared_infinity
 from gradsharding_reducer.dtypes import Kind
 from gradsharding_reducer.elements import Elements, Scratch
 from gradsharding_reducer.findings import FaultKind
@@ -32,10 +36,14 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from gradsharding_reducer.decoding import Row, Values
     from gradsharding_reducer.elements import Bytes, Doubles
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import FoldMemory, Segment
     from gradsharding_reducer.patching import Quantized
+
+_ALIGNED_ELEMENTS = 256
+"""Decoded tiles are a multiple of this if possible, so that few split a quantization block."""
 
 
 class Target(NamedTuple):
@@ -102,7 +110,7 @@ class GatherFold(ABC):
         )
         self._start = 0
         self._segments: Sequence[Segment] = ()
-        self._data: list[Bytes] = []
+        self._data: list[Row] = []
         self._library = kernels.library()
         self._stepper: Stepper | None = None
         self._aggregate: Doubles = np.empty(0)
@@ -133,7 +141,7 @@ class GatherFold(ABC):
         if self._stepper is not None:
             self._stepper.begin(segments)
 
-    def add(self, source: int, data: Bytes) -> None:
+    def add(self, source: int, data: Row) -> None:
         self._data.append(data)
 
     def before(
@@ -152,16 +160,16 @@ class GatherFold(ABC):
                 kind = elements.of(dtype)
                 where = slice(offset, offset + count * kind.width)
                 results = out[where].view(kind.numpy)
-                rows = [data[where].view(kind.numpy) for data in self._data]
+                rows = [decoding.values_of(data, kind, where) for data in self._data]
                 if self._stepper is not None and kind.dtype.is_float:
                     piece = Piece(kind, where, element, self._start + offset)
                     self._combine_and_step(self._stepper, piece, rows, results)
                 else:
-                    self._combine_tiles(kind, rows, Target(kind, results), self._start + offset)
+                    self._combine_values(kind, rows, Target(kind, results), self._start + offset)
         self._data = []
 
     def _combine_and_step(
-        self, stepper: Stepper, piece: Piece, rows: list[NDArray[Any]], results: NDArray[Any]
+        self, stepper: Stepper, piece: Piece, rows: list[Values], results: NDArray[Any]
     ) -> None:
         """Collect whole tiles of the step, since a sorted tile can be shorter than a patch's block."""
         kind, wide = piece.kind, elements.of("F64")
@@ -169,7 +177,7 @@ class GatherFold(ABC):
             here = slice(start, start + STEP_ELEMENTS)
             out, offset = results[here], piece.offset + start * kind.width
             aggregate = self._aggregate[: len(out)]
-            self._combine_tiles(kind, [row[here] for row in rows], Target(wide, aggregate), offset)
+            self._combine_values(kind, [row[here] for row in rows], Target(wide, aggregate), offset)
             infinities = None
             if wide.first_bad(aggregate, self._scratch) is not None:
                 infinities = Infinities(aggregate == np.inf, aggregate == -np.inf)
@@ -178,29 +186,56 @@ class GatherFold(ABC):
             if infinities is not None:
                 infinities.put(out.view(kind.bits), kind.exponent)
 
+    def _combine_values(self, kind: Elements, rows: list[Values], out: Target, offset: int) -> None:
+        """Decode if necessary, validate and combine the elements from canonical byte ``offset`` on."""
+        if not any(map(decoding.is_encoded, rows)):
+            plain = cast("list[NDArray[Any]]", rows)
+            self._combine_tiles(kind, plain, out, offset, kind.width, ROWS_BYTES)
+            return
+        # Each tile costs a call per source, so the kernel, which needs little room, leaves it more.
+        room = ROWS_BYTES // (8 if self._fits_kernel(ROWS_BYTES // 8) else 2)
+        memory, wide = self._rows[room:].view(np.float64), elements.of("F64")
+        length = min(self._tile, len(memory) // self._sources)
+        if length > _ALIGNED_ELEMENTS:
+            length -= length % _ALIGNED_ELEMENTS
+        for start in range(0, len(out.values), length):
+            tile = out.tile(start, length)
+            count = len(tile.values)
+            decoded = list(memory[: self._sources * count].reshape(-1, count))
+            for row, into in zip(rows, decoded, strict=True):
+                values = row[start : start + count]
+                decoding.widen(kind, values, into, self._scratch, self._findings)
+            self._combine_tiles(wide, decoded, tile, offset + start * kind.width, kind.width, room)
+
     def _combine_tiles(
-        self, kind: Elements, rows: list[NDArray[Any]], out: Target, offset: int
+        self,
+        kind: Elements,
+        rows: list[NDArray[Any]],
+        out: Target,
+        offset: int,
+        width: int,
+        room: int,
     ) -> None:
-        """Validate and combine the elements from canonical byte ``offset`` on."""
-        step = self._step(kind)
-        for start in self._tiles_for_numpy(kind, rows, out, step):
+        """Combine rows whose elements have ``width`` canonical bytes, sorting in ``room`` bytes."""
+        step = self._step(kind, room)
+        for start in self._tiles_for_numpy(kind, rows, out, step, room):
             tile = [row[start : start + step] for row in rows]
-            at = offset + start * kind.width
-            self._validator.validate(kind, tile, at)
+            at = offset + start * width
+            self._validator.validate(kind, tile, at, width)
             if kind.dtype.kind is Kind.BOOL:
                 out.values[start : start + step] = tile[0]
             else:
                 self._combine(kind, tile, out.tile(start, step), at)
 
     def _tiles_for_numpy(
-        self, kind: Elements, rows: list[NDArray[Any]], out: Target, step: int
+        self, kind: Elements, rows: list[NDArray[Any]], out: Target, step: int, room: int
     ) -> Iterator[int]:
         """Combine tiles with the kernel, and yield the first element of each that it declines."""
         starts = range(0, len(out.values), step)
-        fits = self._sources * sorted_mean.ROW_BYTES <= ROWS_BYTES
-        if self._library is None or kind.dtype.name not in sorted_mean.DTYPES or not fits:
+        if not self._fits_kernel(room) or kind.dtype.name not in sorted_mean.DTYPES:
             yield from starts
             return
+        assert self._library is not None
         kernel = sorted_mean.SortedMeanKernel(
             self._library, self._sources, self._averaged, self._rows
         )
@@ -213,21 +248,25 @@ class GatherFold(ABC):
             else:
                 yield start
 
+    def _fits_kernel(self, room: int) -> bool:
+        """Check that the kernel is available and can sort in ``room`` bytes."""
+        return self._library is not None and self._sources * sorted_mean.ROW_BYTES <= room
+
     def _report_overflow(
         self, kind: Elements, result: Doubles, rows: list[NDArray[Any]], offset: int
     ) -> None:
         """Report a sum that overflowed float64, which only F64 inputs can cause.
 
-        An infinity in a source is not an overflow: it is either shared or a bad value. An overflow
-        becomes NaN, so that a step does not take it for a shared infinity.
+        An infinity in a source is not an overflow: it is either shared or a bad value.
         """
         if kind.width == 8 and kind.dtype.infinity is not None:
             overflows = np.isinf(result) & np.isfinite(rows[0])
             if (at := elements.first(overflows)) is not None:
-                result[overflows] = np.nan
                 self._findings.add_fault(FaultKind.OVERFLOW, offset + at * kind.width)
+                if self._stepper is not None:
+                    result[overflows] = 0.0  # the step would take it for a shared infinity
 
-    def _step(self, kind: Elements) -> int:
+    def _step(self, kind: Elements, room: int) -> int:
         """Return a tile length at which all rows fit and 8-byte views stay aligned."""
         each = (self._sources + 1) * selection.row_bytes(kind, self._sources)
-        return min(self._tile, max(8, ROWS_BYTES // each // 8 * 8))
+        return min(self._tile, max(8, room // each // 8 * 8))
