@@ -96,7 +96,7 @@ def test_quantized_deltas_and_patch(server, tokenizer, tmp_path):
         "encoded/",
         2,
         updates={"content": "Deltas"},
-        aggregation={"base": {"bucket": server.store.bucket, "key": "encoded-base.safetensors"}},
+        aggregation={"base": {"key": "encoded-base.safetensors"}},
         patch="Int8",
         statePrefix="encoded-state/",
     )

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load, save, save_file
+from support.encoded_updates import encoded_update
 
 from gradsharding.api.series import load_series
 from gradsharding.formats.content import CONTENT
@@ -196,6 +197,7 @@ def test_init_keeps_a_different_file(init, bucket, prefix):
         (["first.safetensors", "-o", "missing/series.yaml"], "missing"),
         (["truncated.safetensors"], "truncated.safetensors"),
         (["deltas.safetensors"], "deltas.safetensors"),
+        (["encoded.safetensors"], "encoded update"),
         (["model"], "model-00002-of-00002.safetensors"),
         (["model/model-00001-of-00002.safetensors"], "model-00001-of-00002.safetensors"),
     ],
@@ -204,6 +206,7 @@ def test_invalid_input_changes_nothing(init, bucket, prefix, arguments, named):
     (sharded_folder() / "model-00002-of-00002.safetensors").unlink()
     Path("truncated.safetensors").write_bytes(save(TENSORS)[:-1])
     save_file(TENSORS, "deltas.safetensors", {CONTENT: "Deltas"})
+    Path("encoded.safetensors").write_bytes(encoded_update({"w": np.ones(2)}, {"w": "bf16"}, {}))
     status, _, err = init(*arguments)
     assert (status, named in err) == (2, True), err
     assert not stored(bucket, prefix)

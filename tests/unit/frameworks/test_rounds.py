@@ -7,7 +7,7 @@ import sys
 import numpy as np
 import pytest
 
-from gradsharding.frameworks import Place, Rounds
+from gradsharding.frameworks import Place, Rounds, send
 from gradsharding.frameworks.statistics import unnamed_statistics
 from gradsharding_reducer.methods import METHODS
 
@@ -49,6 +49,22 @@ def test_warnings_are_logged_once_and_invalid_updates_each_round(place):
         rounds.run(number, 3)
     assert log[0] == "LowPrecisionBase: 100% F16"
     assert ["'a.safetensors': has a NaN" in line for line in log[1:]] == [True, True]
+
+
+@pytest.mark.slow
+def test_clients_may_differ_in_float_dtype(seaweedfs, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", seaweedfs.access_key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", seaweedfs.secret_key)
+    monkeypatch.delenv("AWS_SESSION_TOKEN", raising=False)
+    place = Place(seaweedfs.endpoint, seaweedfs.create_bucket("mixed-dtypes").name, "us-east-1")
+    command = (sys.executable, "-m", "gradsharding", "run")
+    rounds = Rounds("test", place, "folder", None, {}, {}, 3, command)
+    rounds.begin({"w": np.zeros(2, "f4")})
+    for value, dtype in ((1, "f4"), (2, "f4"), (6, "f2")):
+        key = f"{rounds.updates(1)}{value}.safetensors"
+        send(rounds.store, key, {"w": np.full(2, value, dtype)}, 1)
+    assert rounds.run(1, 3) == set()
+    np.testing.assert_array_equal(rounds.download()["w"], np.full(2, 3, "f4"), strict=True)
 
 
 BATCH_NORM = [(4, 3), (4,), (4,), (4,), (4,), ()]
