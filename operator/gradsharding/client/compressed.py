@@ -1,4 +1,4 @@
-"""Download and upload for a client of a compressed series."""
+"""Download and upload for a client of a compressed series. Importing this loads numpy."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.client.download import PIECE_BYTES, download, download_from_copy
 from gradsharding.client.error_feedback import ErrorFeedback
 from gradsharding.client.lineage import Lineage
+from gradsharding.client.local_update import local_update
 from gradsharding.client.model_copy import ModelCopy, NeedsFullModel
 from gradsharding.client.participation import is_of
 from gradsharding.client.state_folder import RESUMABLE, state_folder
@@ -21,6 +22,10 @@ from gradsharding.client.url_access import UrlAccess
 from gradsharding.errors import ResourceError
 from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
+from gradsharding.model_files.compressing import encode_delta
+from gradsharding.model_files.encoding import NonFiniteDelta
+from gradsharding.model_files.left_out import collected_warnings
+from gradsharding.model_files.locating import read_header
 from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
@@ -39,6 +44,8 @@ if TYPE_CHECKING:
 
     Send = Callable[[Update, UpdateHeader, dict[str, Any]], Uploaded]
     """Checks an update against the model's header, and uploads it with these options."""
+
+__all__ = ["CompressedTransfers", "NonFiniteDelta"]
 
 
 class CompressedTransfers:
@@ -103,9 +110,6 @@ class CompressedTransfers:
         send: Send,
     ) -> Uploaded:
         """Encode an update against the pointer's model, and pass it to ``send``."""
-        from gradsharding.client.local_update import local_update  # these load numpy
-        from gradsharding.model_files.locating import read_header
-
         lineage, scratch = _lineage(store, now), self._state.scratch
         with local_update(update, options.get("num_examples")) as local, self._state.opened():
             feedback, base = self._settle(lineage, now), self._base(lineage, tell)
@@ -132,6 +136,7 @@ class CompressedTransfers:
         if not _update(copy, lineage, tell):
             file = self._state.scratch / f"{RESUMABLE}.safetensors"
             copy.keep(model.key, download(lineage.store, model.key, file, pointed=model))
+            file.unlink()
         return copy.path
 
 
@@ -173,9 +178,6 @@ def _encode(
     local: LocalUpdate, base: Path, target: Path, now: Pointer, residual: Path | None, left: Path
 ) -> list[ModelWarning]:
     """Write the quantized delta, and the residual that it leaves. Returns the warnings."""
-    from gradsharding.model_files.compressing import encode_delta
-    from gradsharding.model_files.left_out import collected_warnings
-
     rules = now.validation or Validation()
     with collected_warnings() as found:
         encode_delta(

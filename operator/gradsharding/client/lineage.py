@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from gradsharding.api.pointer import Model
     from gradsharding.client.access import Access
 
-MAX_ROUNDS = 32
-"""Limits the manifests that one call reads. Far fewer patches are as large as their model."""
+MAX_ROUNDS = 30
+"""The most rounds that are traced. Far fewer patches are as large as their model."""
 
 
 class ModelVersion(NamedTuple):
@@ -49,7 +49,7 @@ class Lineage:
         The last item is None if the rounds cannot be traced back to ``start``.
         """
         version = self.latest
-        for _ in range(MAX_ROUNDS):
+        for _ in range(MAX_ROUNDS + 1):
             if version == start:
                 return
             manifest = self.manifest(version)

@@ -10,6 +10,7 @@ from gradsharding.client.receiving import PartialDownload, has_digests
 from gradsharding.client.state_folder import RESUMABLE, sha256_of
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.model_files.filesystem import replace_file
+from gradsharding.model_files.patching import apply_patch
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -88,8 +89,6 @@ class ModelCopy:
             done += patch.bytes
 
     def _apply(self, patch: Path, version: ModelVersion, parts: list[tuple[int, str]]) -> None:
-        from gradsharding.model_files.patching import apply_patch  # loads numpy
-
         rebuilt = apply_patch(self.path, patch, self._state.scratch / _FILE)
         if not _has_parts(rebuilt, parts):
             raise UpdateError("the rebuilt model does not have the checksums in the manifest")

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from itertools import count
 
 import numpy as np
 import pytest
@@ -314,6 +315,25 @@ def test_default_state_is_in_the_cache_and_abandoned_ones_are_removed(
     series.download(Federation(urls=series.urls()))
     assert [folder.exists() for folder in (old, recent, foreign)] == [False, True, True]
     assert len(list(cache.glob("*/model.safetensors"))) == 1
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell command")
+def test_join_skips_a_round_in_which_training_diverged(series, tmp_path, capsys):
+    urls, trained, runs = tmp_path / "a.json", tmp_path / "trained", tmp_path / "runs"
+    urls.write_text(json.dumps(series.urls().to_document()))
+    safetensors.numpy.save_file(initial_tensors() | {"w": noise(1) * np.nan}, trained)
+    polls = count()
+
+    def finish_after_some_polls(operation, key):
+        if (operation, key) == ("http GET", POINTER) and runs.exists() and next(polls) == 10:
+            series.publish(SeriesState.FINISHED)
+
+    series.bucket.store.before = finish_after_some_polls
+    trainer = f"sh -c 'cp {trained} $GRADSHARDING_UPDATE; echo >> {runs}'"
+    options = ["--dir", str(tmp_path / "a"), "--num-examples", "1", "--poll", "0.05"]
+    assert main(["join", "--urls", str(urls), "--exec", trainer, *options]) == 0
+    assert "skipping round 1" in capsys.readouterr().err
+    assert (runs.read_text(), series.bucket.stat(update_key(1))) == ("\n", None)
 
 
 def test_commands_without_a_federation(series, tmp_path, capsys):

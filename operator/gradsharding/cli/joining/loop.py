@@ -12,6 +12,7 @@ from gradsharding.cli.exits import DONE, FAILED
 from gradsharding.cli.joining.process import run_trainer
 from gradsharding.cli.trainer_output import TrainerOutput
 from gradsharding.cli.ui.terminal import format_bytes, print_error, print_message
+from gradsharding.client.compressed import NonFiniteDelta
 from gradsharding.client.federation import TooLate
 from gradsharding.client.metrics_file import read_metrics
 from gradsharding.client.waiting import retry_until_reachable
@@ -193,6 +194,12 @@ class JoinLoop:
             sent = retry_until_reachable(upload, print_message)
         except TooLate as error:
             print_message(str(error))
+            return
+        except NonFiniteDelta as error:
+            # An uncompressed round would only exclude such an update, so the client stays.
+            print_error("warning", f"skipping round {current.round}: {error}")
+            while retry_until_reachable(self._federation.poll, print_message) == current:
+                time.sleep(self._options.poll_seconds)
             return
         for warning in sent.warnings:
             print_error("warning", warning.message)
