@@ -2,7 +2,6 @@
 
 import os
 import re
-import time
 import warnings
 from functools import partial
 from pathlib import Path
@@ -24,9 +23,7 @@ from gradsharding.cli.transfer_options import (
 )
 
 if TYPE_CHECKING:
-    from gradsharding.client import UrlSet
     from gradsharding.client.access import Access
-    from gradsharding.formats import UpdateHeader
 
 EPILOG = """[bold]Examples[/bold]
 
@@ -115,6 +112,7 @@ def upload(
         from gradsharding.cli.ui.transfer import transfer_bar
         from gradsharding.client import upload as send
         from gradsharding.client.configured import open_store
+        from gradsharding.client.series_check import check_for_series
         from gradsharding.errors import ModelWarning, UpdateError
 
         if urls is None and (target is None or round_number is not None):
@@ -127,7 +125,7 @@ def upload(
         check = None
         if urls is not None:
             store, key = resolve_update(urls, target, round_number, endpoint, region, profile)
-            check = partial(_check_compressed, store.urls)
+            check = partial(check_for_series, store.urls)
         else:
             bucket, key = bucket_and_key(target or "", name)
             store = open_store(bucket, endpoint, region, profile, addressing_style)
@@ -168,26 +166,6 @@ def upload(
             outcome = "uploaded" if done.bytes_sent else "already uploaded"
             print_message(f"{store.bucket}/{done.key} {outcome}: {format_bytes(done.bytes)}")
         return DONE
-
-
-def _check_compressed(urls: "UrlSet", update: "UpdateHeader") -> None:
-    """Raise UpdateError if the URLs are for a compressed series, which would reject the update."""
-    from gradsharding.client import Federation
-    from gradsharding.errors import ResourceError, StoreError, UpdateError
-    from gradsharding.formats.content import is_marked_deltas
-
-    if urls.pointer is None or is_marked_deltas(update.metadata):
-        return
-    try:
-        pointer = Federation(urls=urls).poll(until=time.monotonic())
-    except (StoreError, ResourceError):
-        return  # the round decides
-    if pointer is not None and pointer.compression is not None:
-        raise UpdateError(
-            f"the series {pointer.series!r} is compressed and accepts only marked deltas: use "
-            "gradsharding join, or save the update with save_update(..., as_delta=MODEL, "
-            f'encoding="{pointer.compression.lower()}")'
-        )
 
 
 def _parse_metrics(options: list[str]) -> dict[str, float | None]:
