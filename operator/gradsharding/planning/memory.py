@@ -43,8 +43,8 @@ EXTENT_BYTES = 57
 RUN_BYTES = 60
 """A dtype run's contribution: 40 bytes in JSON, and a measured 240 resident while parsing."""
 
-SPAN_BYTES = 100
-"""A span's contribution: 60 bytes in JSON, and a measured 400 resident at most while parsing."""
+SPAN_BYTES = 120
+"""A span's contribution: 60 bytes in JSON, and a measured 440 allocated while parsing."""
 
 SEGMENT_BYTES = 400
 """Measured resident size of each run in the block that is being folded."""

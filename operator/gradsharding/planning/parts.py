@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -75,6 +75,12 @@ def _with_state(
             low = max(run.start, end)
             end = min(run.end, low + missing) if states.span(run.start, run.end) else run.end
     return end if states.span(end, size) else size
+
+
+def mapped_lengths(parts: Sequence[PlannedPart], at: Callable[[int], int]) -> list[int]:
+    """Return the lengths of consecutive parts in an output to whose offsets ``at`` maps theirs."""
+    borders = map(at, [parts[0].start, *(part.end for part in parts)])
+    return [end - start for start, end in pairwise(borders)]
 
 
 def deal(parts: int, shards: int, files: Iterable[int] = ()) -> tuple[tuple[int, int], ...]:

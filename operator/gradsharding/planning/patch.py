@@ -108,13 +108,15 @@ def shortest_parts(
         return all(at >= target for at, target in zip(position(offset), targets, strict=True))
 
     parts: list[PlannedPart] = []
-    start, filled = 0, headers
+    start, filled, length = 0, headers, 0
     while start < size:
         rows = zip(position(start), minimum, filled, strict=True)
         targets = [at + max(1, least - header) for at, least, header in rows]
-        end = _next_block(
-            runs, bisect_left(range(size), True, start, key=partial(reaches, targets))
-        )
+        is_enough = partial(reaches, targets)
+        end = start + length  # most parts are as long as the one before
+        if end > size or not is_enough(end) or is_enough(end - 1):
+            end = bisect_left(range(size), True, start, key=is_enough)
+        length, end = end - start, _next_block(runs, end)
         if not states.span(end, size):  # the rest would have empty state parts
             end = size
         parts.append(PlannedPart(len(parts) + 1, start, end))

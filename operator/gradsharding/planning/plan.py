@@ -18,7 +18,7 @@ from gradsharding.planning.encodings import SpanTables, span_tables
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.output_header import output_header, output_metadata, padded
 from gradsharding.planning.participant import ExcludedUpdate, Participant
-from gradsharding.planning.parts import PlannedPart
+from gradsharding.planning.parts import PlannedPart, mapped_lengths
 from gradsharding.planning.patch import PatchLayout, PatchParts
 from gradsharding.planning.server import (
     PatchOutput,
@@ -256,17 +256,19 @@ class Plan:
         index = self._state_index
         return PlannedPart(part.number, index.at(part.start), index.at(part.end))
 
-    def companion_part(self, output: int, part: PlannedPart) -> PlannedPart:
-        """Map a part of the model to the corresponding bytes of an output with a number above 0."""
-        if self.patch_layout is not None and output > len(self.vectors):
-            return self.patch_layout.part(part)
-        return self.state_part(part)
-
     def companion_sizes(self, output: int) -> list[int]:
         """Return the uploaded size of each part of an output with a number above 0."""
-        parts = (self.companion_part(output, part) for part in self.parts)
-        first, *rest = (part.end - part.start for part in parts)
+        first, *rest = self._patch_lengths if output > len(self.vectors) else self._state_lengths
         return [self.companions[output - 1].header_length + first, *rest]
+
+    @cached_property
+    def _state_lengths(self) -> list[int]:
+        return mapped_lengths(self.parts, self._state_index.at)
+
+    @cached_property
+    def _patch_lengths(self) -> list[int]:
+        assert self.patch_layout is not None
+        return mapped_lengths(self.parts, self.patch_layout.at)
 
     @cached_property
     def _state_index(self) -> StateIndex:

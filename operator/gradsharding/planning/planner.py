@@ -32,7 +32,7 @@ from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.planning.weights import capped
 from gradsharding.reason import Reason
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import METHODS, Method, has_state
+from gradsharding_reducer.task import METHODS, Extent, Method, has_state
 
 BODY_TOLERANCE = 1.1
 """Factor by which the part bodies may exceed the prediction. The memory reserve covers it."""
@@ -137,6 +137,23 @@ def expected(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> list[Plan
         zeros = [0.0] * wanted.quantities(len(plans[-1].sources))
         plans.append(next_plan(plans[-1], spec, (), "", tuning, zeros))
     return plans
+
+
+def check_patch(
+    spec: RoundSpec, layout: TensorLayout, server: ServerPlan, tuning: Tuning = DEFAULT
+) -> None:
+    """Raise RoundFailed if the base's layout rules out the round's patch, whichever updates arrive."""
+    if server.patch is None:
+        return
+    extents = (Extent(0, layout.size, 0, 0),)
+    fewest = [Participant(str(n), "", None, 1, extents) for n in range(spec.updates.min_count)]
+    try:
+        first = first_plan(spec, "", layout, {}, fewest, (), (), "", tuning=tuning, server=server)
+        expected(first, spec, tuning)
+    except RoundFailed as failure:
+        # The other limits depend on the number and the encodings of the updates.
+        if failure.reason in (Reason.METHOD_NEEDS_MEMORY, Reason.METHOD_REFUSES_DTYPE):
+            raise
 
 
 def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:

@@ -23,6 +23,7 @@ from typing import Any
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed, StoreUnreachable
 from gradsharding.planning.plan import Plan
+from gradsharding.planning.planner import check_patch
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding.rounds.base_model import (
@@ -388,14 +389,16 @@ class Round:
             self._outage_seconds += begun - self._unreachable_since
             self._unreachable_since = None
         try:
-            self._base_inputs = read_base_inputs(context.output, context.spec, self._base_inputs)
+            base = read_base_inputs(context.output, context.spec, self._base_inputs)
+            self._base_inputs = base
             if self._collected is None:
                 # Fail before clients train for nothing. Files deleted later are skipped, since the
                 # model is complete without them.
                 config_files(context.output, context.spec)
+                if base is not None:
+                    check_patch(context.spec, base.layout, base.server, context.tuning)
         except RoundFailed as error:
             return fail(context, observation, error, collected=self._collected)
-        base = self._base_inputs
         self._collected = collected = self._collector.collect(base.layout if base else None)
         limits, accepted = context.spec.updates, len(collected.accepted)
         until = self.started + self._outage_seconds + limits.deadline_seconds

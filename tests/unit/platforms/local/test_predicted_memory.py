@@ -7,8 +7,11 @@ from datetime import timedelta
 
 import numpy as np
 import pytest
+from support.encoded_updates import BF16, blocks_of, encoded_update, packed
 from support.memory_store import MemoryStore
+from support.patch_kit import BASE, patch_spec
 from support.round_kit import PREFIX, document, make_round, run, spec
+from support.sweeps import soak
 from unit.rounds.test_bits import safetensors_bytes
 
 from gradsharding.planning import memory
@@ -180,6 +183,62 @@ def test_server_step_matches_predicted_memory(memory_mib, method, dtype, reads_s
     )
     assert outcomes == {"Done"}
     assert predicted <= memory.usable(memory_mib)
+    assert peak == pytest.approx(predicted, rel=0.1), (
+        f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {plan.sizing}"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("method", "patch", "dtype", "sent"),
+    [
+        ("FedAdam", "Int4", "F32", "int4"),
+        soak("FedAdam", "Int4", "BF16", "int4"),
+        soak("FedAvg", "Int8", "F32", "int8"),
+        soak("FedMedian", "Int4", "F32", "int4"),
+        soak("FedMedian", "Int8", "BF16", "F32"),
+        soak("FedAvg", None, "BF16", "F32"),
+    ],
+)
+def test_encoded_round_matches_predicted_memory(method, patch, dtype, sent):
+    """Run a round of 26 Mi elements, 104 MiB in F32, with a previous state in 256 MiB."""
+    values = np.tile(np.linspace(-1, 1, 1024, dtype="f4"), 26 * 1024)
+    base = values.astype(BF16) if dtype == "BF16" else values
+    if sent == "F32":
+        update = encoded_update({"w": values})
+    else:
+        blocks = np.tile(packed(*blocks_of(values[:1024], sent), sent), 26 * 1024)
+        update = encoded_update({"w": base}, {"w": sent}, stored={"w": blocks})
+    aggregation = {"weighting": "Uniform"} | ({"state": {"prefix": "before/"}} if patch else {})
+    prefix = "state/" if patch else None
+    wanted = patch_spec(
+        method, patch, aggregation, output_statePrefix=prefix, function_memoryMiB=256, function_shards=1
+    )  # fmt: skip
+    plans = []
+    with MemoryStore(min_part=memory.MIN_PART) as store:
+        bucket = store.bucket("federation")
+        bucket.put(BASE, encoded_update({"w": base}, metadata={}))
+        state = encoded_update({"w": np.zeros_like(values)}, metadata={})
+        for key in wanted.state_keys("before/").values():
+            bucket.put(key, state)
+        for number in range(7):
+            bucket.put(f"{PREFIX}{number}.safetensors", update)
+        round_ = make_round(bucket, wait=False, spec=wanted)
+        finished = run(round_, LocalPlatform(), watch=lambda step, _calls: plans.append(step.plan))
+    assert finished.succeeded, finished
+    assert {attempt["outcome"] for attempt in finished.document["attempts"]} == {"Done"}
+    plan, peak = next(filter(None, plans)), finished.document["max_reducer_rss_bytes"]
+    predicted = memory.predict_peak(
+        plan.sizing,
+        header_bytes=plan.header_length,
+        sources=len(plan.sources),
+        task_bytes=plan.task_bytes,
+        width=plan.tasks.width,
+        method=plan.work,
+        bodies=plan.tasks.bodies,
+    )
+    assert predicted <= memory.usable(256)
     assert peak == pytest.approx(predicted, rel=0.1), (
         f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {plan.sizing}"
     )

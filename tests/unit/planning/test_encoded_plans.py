@@ -1,0 +1,310 @@
+"""Plans and tasks of rounds with encoded updates and patches, for models of real size."""
+
+import json
+import random
+import re
+import runpy
+from dataclasses import replace
+from functools import cache
+from itertools import product
+from pathlib import Path
+
+import pytest
+from support.memory_store import MemoryStore
+from support.round_kit import OUTPUT, spec
+
+from gradsharding.errors import RoundFailed
+from gradsharding.execution.task_builder import TaskBuilder
+from gradsharding.formats.encoding import chosen_encodings
+from gradsharding.planning import memory
+from gradsharding.planning.equal_parts import part_sizes
+from gradsharding.planning.layout import TensorLayout
+from gradsharding.planning.participant import ExcludedUpdate, Participant, UpdateObject
+from gradsharding.planning.plan import Plan
+from gradsharding.planning.planner import expected, first_plan, next_plan, shard_count
+from gradsharding.planning.server import (
+    PatchOutput,
+    PinnedInput,
+    ServerPlan,
+    StateVector,
+    state_layout,
+)
+from gradsharding.planning.tuning import DEFAULT, Tuning
+from gradsharding.rounds.keys import Keys
+from gradsharding_reducer.task import (
+    DELTAS,
+    FLOATS,
+    METHODS,
+    ContractError,
+    Extent,
+    ReduceTask,
+    spans_of,
+    stored_bytes,
+)
+
+LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
+AGGREGATIONS = {
+    name: {"method": name, **({} if method.takes_weights else {"weighting": "Uniform"})}
+    for name, method in METHODS.items()
+    if method.takes_base
+} | {
+    "private FedAdam": {
+        "method": "FedAdam",
+        "weighting": "Uniform",
+        "clipping": {"maxNorm": 1.0},
+        "noise": {"multiplier": 1.0},
+    }
+}
+
+
+@cache
+def real_model(name, dtype):
+    """Return a model's tensors. ResNet has its buffers, and the decoder has F32 norm weights."""
+    layouts = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/harness/layouts.py"))
+    shapes = {
+        "VGG-16": layouts["vgg16"],
+        "ResNet": layouts["resnet18"],
+        "GPT-2": layouts["gpt2_large"],
+        "7B": lambda: layouts["decoder"](32, 4096, 11_008),
+    }[name]().tensors
+    tensors = [(one, "F32" if "norm" in one else dtype, shape) for one, shape in shapes]
+    for one, shape in shapes:
+        if re.search(r"bn\d\.bias$", one):
+            tensors += [(one[:-4] + kind, dtype, shape) for kind in ("running_mean", "running_var")]
+            tensors.insert(0, (one[:-4] + "num_batches_tracked", "I64", ()))
+    return TensorLayout.of(tensors)
+
+
+def client(layout, number, encoding, is_shuffled=False):
+    """Describe an update whose large tensors have an encoding, or none."""
+    large = chosen_encodings((t[:3] for t in layout.combined), "int8", ()) if encoding else ()
+    rows = [
+        (t.dtype, t.start, t.end, encoding if t.name in large else t.dtype) for t in layout.combined
+    ]
+    is_encoded = any(row[0] != row[3] for row in rows)
+    extents, at = [], 0
+    for row in rows:
+        for span in spans_of([row]):
+            length = stored_bytes(span.encoding, span.elements)
+            start = at if is_encoded else span.start
+            extents.append(Extent(start, length, 0, 8 + at + 9 * len(extents)))
+            at += length
+    if not is_shuffled and (is_encoded or not layout.copied):
+        extents = [Extent(0, at, 0, 8)]
+    spans = spans_of(rows) if is_encoded else ()
+    return Participant(f"{number:04}", "e", None, 1, tuple(extents), spans=spans)
+
+
+def clients(layout, count, encoding):
+    first = client(layout, 0, encoding)
+    return [replace(first, key=f"{number:04}") for number in range(count)]
+
+
+def planned(layout, participants, patch=None, aggregation=None, tuning=DEFAULT, **function):
+    """Return the spec and the plan of each pass, for deltas with a base and a previous state."""
+    aggregation = {"method": "FedAvg", **(aggregation or {}), "base": {"key": "base.safetensors"}}
+    changes = {"output_patch": patch} if patch else {}
+    if patch or METHODS[aggregation["method"]].vectors:
+        changes["output_statePrefix"] = "state/"
+    wanted = spec(
+        aggregation=aggregation,
+        updates_content=DELTAS,
+        updates_minCount=len(participants),
+        updates_maxCount=len(participants),
+        function={"memoryMiB": 256, **function},
+        **changes,
+    )
+
+    def pinned(key, size):
+        return PinnedInput(UpdateObject(key, "e", None), (Extent(0, size, 0, 8),))
+
+    vectors = tuple(
+        StateVector(name, pinned(name, state_layout(layout).size), key, "", 0)
+        for name, key in wanted.state_keys("state/").items()
+    )
+    output = PatchOutput(patch.lower(), wanted.output.patch_key) if patch else None
+    server = ServerPlan(DELTAS, pinned("base", layout.size), vectors, output)
+    first = first_plan(wanted, "uid", layout, {}, participants, (), (), "", None, tuning, server)
+    return wanted, expected(first, wanted, tuning)
+
+
+def tasks_of(plan):
+    """Build each shard's task, as the reducer parses and validates it."""
+    plan = plan.with_uploads(dict.fromkeys(plan.uploads, "upload"))
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+        build = TaskBuilder(Keys(OUTPUT, "uid"), bucket, bucket, 300, 5.0, b"secret" * 8)
+        tasks = [build(plan, n, plan.shard_parts(n), plan.sizing) for n in range(len(plan.shards))]
+    return [ReduceTask.from_json(task.to_json()) for task in tasks]
+
+
+def assert_valid_parts(plan, min_part):
+    for key, sizes in part_sizes(plan).items():
+        assert min(sizes[:-1], default=min_part) >= min_part, key
+    for output, companion in enumerate(plan.companions, 1):
+        first, *rest = plan.companion_sizes(output)
+        assert all([first - companion.header_length, *rest]), "a part has no data"
+    assert plan.parts[-1].end == plan.layout.size
+
+
+def assert_fits(layout, patch, aggregation, **function):
+    participants = clients(layout, 20, patch.lower())
+    _, passes = planned(layout, participants, patch, aggregation, **function)
+    for plan in passes:
+        assert plan.fitted(256) == plan.sizing
+    plan = passes[-1]
+    assert_valid_parts(plan, memory.MIN_PART)
+    held = sum(map(max, part_sizes(plan).values()))
+    assert memory.body(plan.sizing.part_bytes, plan.header_length) * plan.tasks.bodies >= held - 1
+    return plan
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("patch", ["Int8", "Int4"])
+@pytest.mark.parametrize("dtype", ["F32", "BF16"])
+@pytest.mark.parametrize("model", ["VGG-16", "ResNet", "GPT-2", "7B"])
+def test_every_method_fits_256_mib(model, dtype, patch):
+    for aggregation in AGGREGATIONS.values():
+        assert_fits(real_model(model, dtype), patch, aggregation)
+
+
+@pytest.mark.parametrize("method", ["FedAdam", "FedMedian", "Bulyan"])
+@pytest.mark.parametrize("dtype", ["F32", "BF16"])
+def test_int4_fits_256_mib_on_lambda(dtype, method):
+    plan = assert_fits(real_model("VGG-16", dtype), "Int4", AGGREGATIONS[method], **LAMBDA)
+    assert all(task.server.patch for task in tasks_of(plan))
+
+
+def test_limits_page_shows_the_smallest_memory():
+    page = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text()
+    rows = re.findall(r"^\| (Fed\w+) \|((?: \d+ \|){4})$", page, re.MULTILINE)
+    assert rows
+    for method, cells in rows:
+        columns = product(["F32", "BF16"], ["Int8", "Int4"])
+        for (dtype, patch), cell in zip(columns, re.findall(r"\d+", cells), strict=True):
+            layout = real_model("VGG-16", dtype)
+            arguments = (layout, clients(layout, 20, patch.lower()), patch, {"method": method})
+            planned(*arguments, memoryMiB=int(cell))
+            if int(cell) > memory.MIN_MEMORY_MIB:
+                with pytest.raises(RoundFailed, match=f"set it to {cell} "):
+                    planned(*arguments, memoryMiB=int(cell) - 1)
+
+
+def test_mixed_widths_need_no_more_memory_than_f32():
+    tensors = [("a", "F32", (30_000_000,)), ("b", "BF16", (30_000_000,)), ("c", "F64", (5000,))]
+    assert_fits(TensorLayout.of(tensors), "Int4", {"method": "FedAdam"})
+
+
+@pytest.mark.parametrize("copied", [(), ["classifier.0.weight"]])
+def test_failure_names_sufficient_memory(copied):
+    layout = replace(real_model("VGG-16", "F32"), copied=frozenset(copied))
+    arguments = (layout, clients(layout, 3, "int4"), "Int4", {"method": "FedAdam"})
+    with pytest.raises(RoundFailed, match=r"patch.*memoryMiB is 128: set it to") as raised:
+        planned(*arguments, memoryMiB=128)
+    assert raised.value.reason == "MethodNeedsMemory"
+    needed = int(re.search(r"set it to (\d+)", str(raised.value))[1])
+    planned(*arguments, memoryMiB=needed)
+    with pytest.raises(RoundFailed):
+        planned(*arguments, memoryMiB=needed - 1)
+
+
+def test_patch_requires_floats():
+    layout = TensorLayout.of([("counts", "I64", (9,))])
+    with pytest.raises(RoundFailed, match=r"spec\.output\.patch requires") as raised:
+        planned(layout, clients(layout, 2, None), "Int8")
+    assert raised.value.reason == "MethodRefusesDtype"
+
+
+def random_layout(rng):
+    tensors = [("first", "F32", (5000,))]
+    for number in range(rng.randint(0, 25)):
+        name = f"{number}.{rng.choice(['weight', 'weight', 'running_var'])}"
+        size = rng.choice([0, 1, 300, 4096, 8192, rng.randint(4096, 40_000)])
+        tensors.append((name, rng.choice([*FLOATS, "F32", "I64", "BOOL"]), (size,)))
+    rng.shuffle(tensors)
+    copied = [name for name, _, _ in tensors if name != "first" and rng.random() < 0.2]
+    return TensorLayout(TensorLayout.of(tensors).tensors, frozenset(copied * rng.randint(0, 1)))
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_any_layout_gives_valid_tasks_within_their_bounds(seed):
+    rng = random.Random(seed)
+    layout, tuning = random_layout(rng), Tuning(min_part=4096)
+    encodings = [rng.choice([None, "int8", "int4", "F64", "BF16"]) for _ in range(4)]
+    participants = [client(layout, *one, rng.random() < 0.5) for one in enumerate(encodings)]
+    patch = rng.choice(["Int8", "Int4", None])
+    aggregation = AGGREGATIONS[rng.choice(["FedAvg", "Krum", "FedAdam", "private FedAdam"])]
+    shards = rng.choice([1, 3, 50])
+    wanted, passes = planned(layout, participants, patch, aggregation, tuning, shards=shards)
+    assert_valid_parts(passes[-1], 4096)
+    for plan in passes:
+        assert Plan.from_json(plan.to_json()) == plan
+        bound = plan.tasks.at_most(shard_count(plan, wanted), tuning)
+        assert plan.task_bytes <= bound.memory_bytes
+        for task in tasks_of(plan):
+            own = task.server.patch.spans if task.server and task.server.patch else ()
+            assert sum(map(len, task.encodings)) + len(own) <= bound.spans
+            assert sum(len(source.extents) for source in task.read) <= bound.extents
+
+
+def test_stored_plan_lists_each_table_once():
+    layout = real_model("ResNet", "F32")
+    encodings = ["int4", None, "int8", "int4", "int8"]
+    wanted, [plan] = planned(layout, [client(layout, *one) for one in enumerate(encodings)])
+    stored = json.loads(plan.to_json())
+    assert [row.get("encoding") for row in stored["participants"]] == [0, None, 1, 0, 1]
+    assert len(stored["encodings"]) == 2
+    drop = [ExcludedUpdate(key, "e", "NaN") for key in ("0000", "0002", "0003", "0004")]
+    following = next_plan(plan, wanted, drop, "")
+    assert b"encoding" not in following.to_json()
+    assert all(b"encoding" not in task.to_json() for task in tasks_of(following))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(b'"encoding":0', b'"encoding":7'), (b'"patch":"int4"', b'"patch":"int2"')]
+)
+def test_stored_plan_with_unknown_encoding_is_rejected(old, new):
+    layout = real_model("ResNet", "F32")
+    _, [plan] = planned(layout, clients(layout, 2, "int4"), "Int4")
+    with pytest.raises(ContractError):
+        Plan.from_json(plan.to_json().replace(old, new))
+
+
+def test_measurement_runs_do_not_depend_on_the_patch():
+    layout = real_model("ResNet", "F32")
+    _, [patched, last] = planned(layout, clients(layout, 5, "int4"), "Int4", AGGREGATIONS["Krum"])
+    _, [plain, _] = planned(layout, clients(layout, 5, None), None, AGGREGATIONS["Krum"])
+    assert patched.treated == plain.treated != last.treated
+    assert patched.uploads == {}
+    assert list(last.uploads) == ["state/residual.safetensors", OUTPUT + ".patch", OUTPUT]
+
+
+def test_bytes_to_read_counts_stored_bytes():
+    layout = TensorLayout.of([("w", "F32", (256_000,))])
+    participants = [client(layout, *one) for one in enumerate(["int4", "int8", "F64", None])]
+    _, [plan] = planned(layout, participants, "Int8")
+    base = residual = 1_024_000
+    assert plan.bytes_to_read == 132_000 + 260_000 + 2_048_000 + 1_024_000 + base + residual
+
+
+def test_wider_updates_shorten_blocks_and_fill_ranges():
+    layout = TensorLayout.of([("w", "BF16", (50_000_000,))])
+    _, [plain] = planned(layout, clients(layout, 3, None), None, AGGREGATIONS["FedMedian"])
+    _, [wide] = planned(layout, clients(layout, 3, "F64"), None, AGGREGATIONS["FedMedian"])
+    assert (plain.tasks.read_length(4096), plain.tasks.width) == (4096, 2)
+    assert (wide.tasks.read_length(4096), wide.tasks.width) == (1024, 4)
+    # The prediction limits a slot to the part, which is valid because no range is longer.
+    assert wide.sizing.range_bytes <= wide.sizing.part_bytes + 4096
+
+
+def test_timeout_accounts_for_stored_bytes():
+    layout = TensorLayout.of([("w", "F32", (50_000_000,))])
+
+    def needed(encoding):
+        with pytest.raises(RoundFailed) as raised:
+            planned(layout, clients(layout, 400, encoding), timeoutSeconds=10)
+        assert raised.value.reason == "TimeoutTooShort"
+        return int(re.search(r"set it to (\d+)", str(raised.value))[1])
+
+    assert needed("F64") == pytest.approx(2 * needed(None), abs=2)
+    assert needed("int8") == pytest.approx(needed(None) * 260 / 1024, abs=2)
