@@ -33,6 +33,8 @@ class Participant(NamedTuple):
     """The weight before capping, or None if it was not capped."""
     files: tuple[UpdateObject, ...] = ()
     """The files of a multi-file update, whose ``key`` is that of the index."""
+    is_encoded: bool = False
+    """Whether it stores an aggregated tensor in another dtype or encoding than the output."""
 
     @property
     def objects(self) -> tuple[UpdateObject, ...]:
@@ -81,7 +83,9 @@ def participants_of(
                     raise unreadable(key + MANIFEST_SUFFIX)
                 files = row.get("files", [])
                 pinned = [_pinned(file, key) for file in files] if isinstance(files, list) else []
-                one = Participant(update, etag, version_id, weight, own, tuple(pinned))
+                one = Participant(
+                    update, etag, version_id, weight, own, tuple(pinned), "bytes" in row
+                )
                 if any(format_of(single.key) is None for single in one.objects):
                     raise unreadable(key + MANIFEST_SUFFIX)
                 participants.append(one)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import RoundFailed
@@ -16,6 +16,7 @@ from gradsharding_reducer.task import DTYPES, Run
 if TYPE_CHECKING:
     from gradsharding.planning.layout import TensorLayout
     from gradsharding.verification.reading import Read
+    from gradsharding.verification.values import Values
 
 
 def measured_of(document: Mapping[str, Any], key: str) -> list[Participant]:
@@ -27,7 +28,7 @@ def measured_of(document: Mapping[str, Any], key: str) -> list[Participant]:
 def check_choice(
     document: Mapping[str, Any],
     key: str,
-    readers: Sequence[Read],
+    readers: Sequence[Callable[[Run], Values]],
     layout: TensorLayout,
     elements: int,
 ) -> None:
@@ -69,7 +70,7 @@ def measured_factors(
     max_norm: float,
     document: Mapping[str, Any],
     key: str,
-    readers: Sequence[Read],
+    readers: Sequence[Callable[[Run], Values]],
     base: Read | None,
     layout: TensorLayout,
     elements: int,

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
 from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.checkpoint import joined
 from gradsharding.formats.content import floating_only
-from gradsharding.planning.layout import TensorLayout, extents
+from gradsharding.formats.encoding import as_update
+from gradsharding.planning.layout import TensorLayout, extents, placed
+from gradsharding.planning.locating import locate
 from gradsharding.planning.output_header import PLAN_TAG, output_metadata
 from gradsharding.planning.participant import UpdateObject
 from gradsharding.planning.split import OutputFile, index_text
 from gradsharding.reason import Reason
 from gradsharding.rounds.output import MAX_HEADER
 from gradsharding.rounds.update_reader import UpdateReader
+from gradsharding.verification.encoded import EncodedUpdate
 from gradsharding.verification.manifest import file_keys_of
 from gradsharding_reducer.task import Extent, Run
 
@@ -25,10 +29,18 @@ if TYPE_CHECKING:
     from gradsharding.planning.selection import Selection
     from gradsharding.store import Bucket, ObjectInfo
     from gradsharding.verification.manifest import Participant
+    from gradsharding.verification.values import Values
 
 
 Read = Callable[[Run], bytes]
 """Return one object's bytes for a block of the model."""
+
+
+class Update(NamedTuple):
+    """A client's update: a reader of its blocks, and the stored size of any runs."""
+
+    read: Callable[[Run], Values]
+    size: Callable[[Sequence[Run]], int]
 
 
 def output_header(
@@ -110,33 +122,59 @@ def update_reader(
     selection: Selection | None = None,
     *,
     omits_integers: bool = False,
-) -> Callable[[Run], bytes]:
-    """Return a block reader for the version of an update that the round read.
+) -> Update:
+    """Open the version of an update that the round read.
 
-    The tensors that ``selection`` keeps must match the layout. ``omits_integers`` means that the
-    round left out the integer tensors that only some of its deltas contain.
+    The tensors that ``selection`` keeps must match the layout, in its dtypes unless the manifest
+    lists the update as encoded. ``omits_integers`` means that the round left out the integer tensors
+    that only some of its deltas contain.
     """
-    sizes = []
-    for one in participant.objects:
-        info = updates.stat(one.key, one.version_id)
-        if info is None or info.etag != one.etag:
-            raise update_gone(participant, info is None)
-        sizes.append(info.size)
-    reader = UpdateReader(updates, participant.objects)
-    try:
-        header = joined([reader.header(n, size, MAX_HEADER) for n, size in enumerate(sizes)])
+    with _reading(participant):
+        reader, whole = _open(updates, participant)
+        header = whole
         if selection is not None:
             header = replace(header, tensors=selection.of(header.tensors))
         if omits_integers:
             header = replace(header, tensors=floating_only(header.tensors))
-        found = extents(layout, header)
+        if not participant.is_encoded:
+            read = partial(_read_block, reader, participant, extents(layout, header))
+            return Update(read, lambda runs: sum(run.end - run.start for run in runs))
+        locate(layout, header)  # only to validate it
+    data = placed((Extent(0, max(one.end for one in whole.tensors), 0, 0),), whole)
+    encoded = EncodedUpdate(layout, header, partial(_read_range, reader, participant, data))
+    return Update(encoded.read, encoded.size)
+
+
+def plain_reader(bucket: Bucket, pinned: Participant, layout: TensorLayout) -> Read:
+    """Return a block reader for a base model or a previous state vector."""
+    with _reading(pinned):
+        reader, header = _open(bucket, pinned)
+        return partial(_read_block, reader, pinned, extents(layout, header))
+
+
+def _open(bucket: Bucket, participant: Participant) -> tuple[UpdateReader, UpdateHeader]:
+    sizes = []
+    for one in participant.objects:
+        info = bucket.stat(one.key, one.version_id)
+        if info is None or info.etag != one.etag:
+            raise update_gone(participant, info is None)
+        sizes.append(info.size)
+    reader = UpdateReader(bucket, participant.objects)
+    headers = [reader.header(n, size, MAX_HEADER) for n, size in enumerate(sizes)]
+    return reader, joined([*map(as_update, headers)] if participant.is_encoded else headers)
+
+
+@contextmanager
+def _reading(participant: Participant) -> Iterator[None]:
+    """Report a missing or mismatched input as RoundFailed."""
+    try:
+        yield
     except ObjectGone as error:
         raise update_gone(participant, error.status == 404) from None
     except UpdateError as error:
         raise RoundFailed(
             Reason.UPDATE_UNREADABLE, f"{participant.key} does not match the output: {error}"
         ) from None
-    return partial(_read_update, reader, participant, found)
 
 
 def update_gone(participant: Participant, removed: bool) -> RoundFailed:
@@ -160,13 +198,17 @@ def output_changed(output: Bucket, info: ObjectInfo) -> RoundFailed:
     )
 
 
-def _read_update(
+def _read_block(
     reader: UpdateReader, participant: Participant, found: Sequence[Extent], block: Run
 ) -> bytes:
-    try:
-        return reader.read(found, block.start, block.end)
-    except ObjectGone as error:
-        raise update_gone(participant, error.status == 404) from None
+    return _read_range(reader, participant, found, block.start, block.end)
+
+
+def _read_range(
+    reader: UpdateReader, participant: Participant, found: Sequence[Extent], start: int, end: int
+) -> bytes:
+    with _reading(participant):
+        return reader.read(found, start, end)
 
 
 def read_output_block(output: Bucket, info: ObjectInfo, data_start: int, block: Run) -> bytes:

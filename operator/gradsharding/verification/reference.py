@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from gradsharding.api.shares import exact_fraction
+from gradsharding.verification.values import Decoded, Values, verbatim
 from gradsharding_reducer.normal import quantile
 
 if TYPE_CHECKING:
@@ -68,21 +69,20 @@ def extend_sum(terms: list[float], more: Iterable[float]) -> None:
         compacted.append(rest)
 
 
-def weighted_mean(dtype: str, clients: Iterable[bytes], weights: Sequence[int]) -> bytes:
+def weighted_mean(dtype: str, clients: Iterable[Values], weights: Sequence[int]) -> bytes:
     """Compute FedAvg. ``clients`` is consumed lazily, so only one client is held in memory."""
-    clients = iter(clients)
     if dtype == "BOOL":
-        first = next(clients)
+        first = next(clients := iter(clients))
         for _ in clients:
             pass
-        return first
+        return verbatim(first)
     with np.errstate(all="ignore"):
         return narrow(dtype, _mean(dtype, clients, weights))
 
 
 def _mean(
     dtype: str,
-    clients: Iterable[bytes],
+    clients: Iterable[Values],
     weights: Sequence[int],
     factors: Sequence[float] | None = None,
 ) -> NDArray[np.float64]:
@@ -148,7 +148,7 @@ def is_float(dtype: str) -> bool:
 
 def clipped_mean(
     dtype: str,
-    clients: Iterable[bytes],
+    clients: Iterable[Values],
     weights: Sequence[int],
     factors: Sequence[float],
     base: bytes | None,
@@ -171,7 +171,7 @@ def clipped_mean(
 
 def server_step(
     dtype: str,
-    clients: Iterable[bytes],
+    clients: Iterable[Values],
     weights: Sequence[int],
     base: bytes,
     state: Sequence[Any],
@@ -243,7 +243,7 @@ OPTIMIZERS: dict[str, Callable[..., Any]] = {
 keywords, and returns the step and the new state, all in float64."""
 
 
-def median(dtype: str, clients: Iterable[bytes], weights: Sequence[int]) -> bytes:
+def median(dtype: str, clients: Iterable[Values], weights: Sequence[int]) -> bytes:
     """Compute the coordinate-wise median, sorting -0.0 before 0.0.
 
     An even count gives the float64 mean of the two middle values. All clients are held in memory,
@@ -252,7 +252,7 @@ def median(dtype: str, clients: Iterable[bytes], weights: Sequence[int]) -> byte
     bodies = list(clients)
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
-        return bodies[0]
+        return verbatim(bodies[0])
     values = np.stack([widen(dtype, body) for body in bodies])
     order = np.lexsort((~np.signbit(values), values), axis=0)
     low, high = (
@@ -265,7 +265,7 @@ def median(dtype: str, clients: Iterable[bytes], weights: Sequence[int]) -> byte
 
 
 def trimmed_mean(
-    dtype: str, clients: Iterable[bytes], weights: Sequence[int], beta: float
+    dtype: str, clients: Iterable[Values], weights: Sequence[int], beta: float
 ) -> bytes:
     """Compute each element's mean without its ``floor(beta * n)`` lowest and highest values.
 
@@ -275,7 +275,7 @@ def trimmed_mean(
     bodies = list(clients)
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
-        return bodies[0]
+        return verbatim(bodies[0])
     values = np.stack([widen(dtype, body) for body in bodies])
     order = np.lexsort((~np.signbit(values), values), axis=0)
     cut = int(Decimal(str(beta)) * len(bodies))
@@ -288,14 +288,14 @@ def trimmed_mean(
 
 
 def chosen_mean(
-    dtype: str, clients: Iterable[bytes], weights: Sequence[int], **_parameters: Any
+    dtype: str, clients: Iterable[Values], weights: Sequence[int], **_parameters: Any
 ) -> bytes:
     """Compute the weighted mean of the clients that Krum or MultiKrum selected."""
     return weighted_mean(dtype, clients, weights)
 
 
 def around_median(
-    dtype: str, clients: Iterable[bytes], weights: Sequence[int], byzantine: int
+    dtype: str, clients: Iterable[Values], weights: Sequence[int], byzantine: int
 ) -> bytes:
     """Compute Bulyan's second step: each element's mean without its farthest values.
 
@@ -306,7 +306,7 @@ def around_median(
     bodies = list(clients)
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
-        return bodies[0]
+        return verbatim(bodies[0])
     values = np.stack([widen(dtype, body) for body in bodies])
     order = np.lexsort((~np.signbit(values), values), axis=0)
     values = np.take_along_axis(values, order, 0)
@@ -326,7 +326,7 @@ TILE = 4096
 """Number of squares that are summed in a fixed order, counted from the start of a dtype run."""
 
 
-def squared_distances(dtype: str, clients: Sequence[bytes]) -> list[list[float]]:
+def squared_distances(dtype: str, clients: Sequence[Values]) -> list[list[float]]:
     """Return per-tile sums of squared differences for each pair of clients.
 
     The block must start at a tile boundary. Shared infinities contribute nothing.
@@ -337,7 +337,7 @@ def squared_distances(dtype: str, clients: Sequence[bytes]) -> list[list[float]]
     return [_tile_sums(other - row) for i, row in enumerate(rows) for other in rows[i + 1 :]]
 
 
-def squared_norm(dtype: str, client: bytes, base: bytes | None) -> list[float]:
+def squared_norm(dtype: str, client: Values, base: bytes | None) -> list[float]:
     """Return per-tile sums of squares of a client, or of its difference from the base.
 
     Non-finite values contribute nothing.
@@ -374,17 +374,20 @@ def krum_choice(name: str, scores: Sequence[float], byzantine: int, keep: int = 
     return sorted(np.argsort(scores, kind="stable")[:count].tolist())
 
 
-def modular_sum(dtype: str, clients: Iterable[bytes], weights: Sequence[int]) -> bytes:
+def modular_sum(dtype: str, clients: Iterable[Values], weights: Sequence[int]) -> bytes:
     """Sum unsigned integers with wraparound. All weights must be 1."""
-    rows = (np.frombuffer(data, _NUMPY[dtype]) for _, data in zip(weights, clients, strict=True))
+    bodies = (verbatim(data) for _, data in zip(weights, clients, strict=True))
+    rows = (np.frombuffer(data, _NUMPY[dtype]) for data in bodies)
     total: NDArray[Any] = next(rows).copy()
     for values in rows:
         total += values
     return total.tobytes()
 
 
-def widen(dtype: str, data: bytes) -> NDArray[np.float64]:
+def widen(dtype: str, data: Values) -> NDArray[np.float64]:
     """Convert little-endian elements to float64, exactly (integers up to 2^53)."""
+    if isinstance(data, Decoded):
+        return data.values
     if dtype == "BF16":  # the upper half of a float32
         upper = np.frombuffer(data, "<u2").astype(np.uint32)
         return (upper << np.uint32(16)).view(np.float32).astype(np.float64)
@@ -437,4 +440,4 @@ METHODS: dict[str, Reference] = {
     "ModularSum": modular_sum,
 }
 """Reference implementations by method name. Each takes a dtype, an iterable of the clients'
-elements, the weights, and the method's parameters as keywords. Elements are little-endian bytes."""
+elements, the weights, and the method's parameters as keywords, and returns little-endian bytes."""

@@ -16,6 +16,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.keys import MANIFEST_SUFFIX
 from gradsharding.verification import reference
 from gradsharding.verification.manifest import Participant, unreadable
+from gradsharding.verification.values import Values, verbatim
 from gradsharding_reducer.task import Run
 
 
@@ -68,12 +69,13 @@ def shared_bytes(
     key: str,
     layout: TensorLayout,
     block: Run,
-    clients: Iterable[tuple[Participant, bytes]],
+    clients: Iterable[tuple[Participant, Values]],
     base: bytes | None,
 ) -> bytes:
     """Return a quantized block. Raises RoundFailed if a participant should have been excluded."""
     shared = base
-    for participant, data in clients:
+    for participant, values in clients:
+        data = verbatim(values)
         shared = data if shared is None else shared
         at = reference.first_difference(data, shared)
         if at is not None:

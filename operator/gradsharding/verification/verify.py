@@ -5,24 +5,24 @@ Data is processed in blocks, so memory use depends on neither model size nor num
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
-
-import numpy as np
+from itertools import islice, pairwise
+from typing import TYPE_CHECKING
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.keys import MANIFEST_SUFFIX
 from gradsharding.rounds.warnings import warnings_in
-from gradsharding.verification import reference
+from gradsharding.verification import quantized, reference
 from gradsharding.verification.added_noise import noise_of
+from gradsharding.verification.expected import Block, Expected
 from gradsharding.verification.manifest import (
     Participant,
     base_state_of,
@@ -35,39 +35,21 @@ from gradsharding.verification.manifest import (
     unreadable,
 )
 from gradsharding.verification.measured import check_choice, measured_factors, measured_of
-from gradsharding.verification.reading import (
-    Read,
-    model_reader,
-    update_reader,
-)
+from gradsharding.verification.outputs import Compared, Output
+from gradsharding.verification.outputs import Difference as Difference
+from gradsharding.verification.patch import patch_of
+from gradsharding.verification.reading import Read, model_reader, plain_reader, update_reader
 from gradsharding.verification.roles import Role, roles_of, shared_bytes
-from gradsharding.verification.server import Compute, Output, server_work
-from gradsharding.verification.watching import ReadCounter, Watch
+from gradsharding.verification.state import state_of
+from gradsharding.verification.values import verbatim
+from gradsharding.verification.watching import Body, ReadCounter, Watch
 from gradsharding_reducer.methods.base import Shape
 from gradsharding_reducer.task import DTYPES, Run
 
 if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
     from gradsharding.store import Bucket, ObjectInfo
 
 READS_AHEAD = 4
-
-
-class Difference(NamedTuple):
-    """The first element that differs from the reference.
-
-    Attributes:
-        tensor: The tensor's name.
-        position: The element's index in the tensor.
-        output: Its value and bits in the output.
-        reference: Its value and bits according to the reference.
-    """
-
-    tensor: str
-    position: tuple[int, ...]
-    output: str
-    reference: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +78,7 @@ def verify(
     block_elements: int = 1 << 20,
     noise_secret: bytes | None = None,
 ) -> Verified:
-    """Compare an output with the reference implementation, stopping at the first difference.
+    """Compare an output, its state and its patch with the reference, up to the first difference.
 
     Args:
         updates: The bucket that contains the updates.
@@ -138,106 +120,95 @@ def verify(
     roles = roles_of(document, key, layout)
     model = Output("", layout, read_model)
     omits = any(one.code == WarningCode.TENSORS_LEFT_OUT for one in warnings_in(document))
-    clients = [
-        update_reader(updates, one, layout, selection, omits_integers=omits) for one in participants
-    ]
-    before, before_bytes, written, server = list[Read](), 0, [model], None
-    base_state = base_state_of(document, key) if "base" in document else None
+    open_update = partial(
+        update_reader, updates, layout=layout, selection=selection, omits_integers=omits
+    )
+    clients = [*map(open_update, participants)]
     max_norm = max_norm_of(document, key)
-    if method.needs_base:
-        server = server_work(document, key, method, parameters, output, layout, sum(weights))
-        before, before_bytes = server.before, server.before_bytes
-        written = [model, *server.vectors]
-    elif max_norm is not None and base_state is not None and not base_state.deltas:
-        before = [update_reader(output, Participant(*base_state.base, 1), layout.whole)]
-        before_bytes = layout.bytes_combined
-    if layout.copied and not (before and layout.runs):
+    base, deltas = None, False
+    if method.needs_base or "base" in document:
+        deltas, pinned, _ = base_state_of(document, key)
+        if method.needs_base or deltas or max_norm is not None:
+            base = plain_reader(output, Participant(*pinned, 1), layout.whole)
+    exact = roles.statistics | roles.quantized
+    patch = patch_of(document, output, info, header.data_start, layout, exact, sum(weights))
+    state = state_of(document, key, method.vectors, output, layout, sum(weights))
+    if layout.copied and not (base and layout.runs):
         raise unreadable(key + MANIFEST_SUFFIX)  # copying needs a base and an aggregated tensor
     noise = None
     if max_norm is not None:
         planned = replace(layout, statistics=roles.statistics, quantized=roles.quantized)
         noise = noise_of(document, key, participants, planned, max_norm, noise_secret)
-    base = (
-        before[0]
-        if base_state is not None and not base_state.deltas and max_norm is not None
-        else None
+    center = None if deltas or max_norm is None else base
+    candidates = [*map(open_update, measured_of(document, key))] if method.chooses else []
+    measured = [*candidates, *(clients if max_norm is not None else ())]
+    to_read = (
+        sum(one.size(layout.runs) for one in clients)
+        + sum(one.size(roles.measured.runs) for one in measured)
+        + (roles.measured.bytes_combined if center else 0)
+        + layout.size * (2 if base else 1)
+        + state.size
+        + (patch.size if patch else 0)
     )
-    measured = measured_of(document, key) if method.chooses else []
-    measuring = len(measured) + (0 if max_norm is None else len(clients) + (base is not None))
-    reads = len(clients) + 1  # plus the output
-    states = sum(vector.layout.size for vector in written[1:])
-    to_read = layout.bytes_combined * reads + states + before_bytes + 2 * layout.bytes_copied
-    counter = ReadCounter(to_read + roles.measured.bytes_combined * measuring, watch)
-    if layout.copied:
-        found = _changed_copy(model, before[0], counter, block_elements)
+    counter = ReadCounter(to_read, watch)
+    if layout.copied and base:
+        found = _changed_copy(model, base, counter, block_elements)
         if found is not None:
             return Verified(len(participants), counter.bytes_read, info, found)
     if method.chooses:
-        candidates = [
-            update_reader(updates, one, layout, selection, omits_integers=omits) for one in measured
-        ]
-        check_choice(
-            document, key, [*map(counter.reader, candidates)], roles.measured, 4 * block_elements
-        )
+        readers = [counter.reader(one.read) for one in candidates]
+        check_choice(document, key, readers, roles.measured, 4 * block_elements)
     factors = None
     if max_norm is not None:
         factors = measured_factors(
             max_norm,
             document,
             key,
-            [*map(counter.reader, clients)],
-            None if base is None else counter.reader(base),
+            [counter.reader(one.read) for one in clients],
+            None if center is None else counter.reader(center),
             roles.measured,
             block_elements,
         )
-    compute: Compute
-    if server is not None:
-        compute = server.compute(factors)
-    elif factors is not None:
-        compute = partial(_clipped, factors)
-    else:
-        compute = partial(_without_base, reference.METHODS[method.name], parameters)
-    deltas = base_state is not None and base_state.deltas
-    statistic = compute if server is None else partial(_unstepped, factors, deltas)
-    readers = [*before, *clients, *(one.read for one in written)]
+    expected = Expected(method, parameters, weights, deltas, factors, noise, patch)
+    before = [base, *state.before] if base else []
+    written: list[Compared] = [model, *state.written, *([patch] if patch else [])]
+    reads = [*before, *(one.read for one in clients), *(one.read for one in written)]
     step = (
         4 * block_elements // len(participants) + 1
         if method.shape is Shape.GATHER
         else block_elements
     )
+    step += -step % quantized.BLOCK if patch else 0
+    borders = sorted(patch.borders) if patch else []
 
     def blocks() -> Iterator[tuple[Run, Role]]:
-        return ((block, role) for run, role in roles.runs for block in _blocks([run], step))
+        for run, role in roles.runs:
+            yield from ((block, role) for block in _blocks(_split(run, borders), step))
 
-    jobs = (partial(read, block) for block, _ in blocks() for read in readers)
+    jobs = (partial(read, block) for block, _ in blocks() for read in reads)
     with closing(_prefetched(jobs)) as ahead:
         bodies = counter.each(ahead)
         for block, role in blocks():
-            earlier = list(islice(bodies, len(before)))
-            client_bodies = islice(bodies, len(clients))
-            expected: Sequence[bytes]
+            earlier = [*map(verbatim, islice(bodies, len(before)))]
+            values = islice(bodies, len(clients))
             if role is Role.QUANTIZED:
-                named = zip(participants, client_bodies, strict=True)
-                expected = [shared_bytes(key, layout, block, named, next(iter(earlier), None))]
+                named = zip(participants, values, strict=True)
+                due = Block(shared_bytes(key, layout, block, named, next(iter(earlier), None)))
             elif role is Role.FROZEN:
-                deque(client_bodies, maxlen=0)  # skip them
-                expected = earlier[:1] or [bytes(block.end - block.start)]
+                deque(values, maxlen=0)  # skip them
+                due = Block(earlier[0] if earlier else bytes(block.end - block.start))
             elif role is Role.STATISTIC:
-                expected = statistic(block.dtype, client_bodies, weights, earlier, None)
+                due = expected.statistic(block, values, earlier)
             else:
-                added = None
-                if noise is not None and reference.is_float(block.dtype):
-                    count = (block.end - block.start) // DTYPES[block.dtype]
-                    added = noise(block.start, block.dtype, count)
-                expected = compute(block.dtype, client_bodies, weights, earlier, added)
-            if role is not Role.WEIGHT:  # the optimizer state of other tensors is +0
-                spans = (vector.span(block) for vector in written[1:])
-                expected = [expected[0], *(bytes(span.end - span.start) for span in spans)]
-            for one, wanted in zip(written, expected, strict=True):
-                actual = next(bodies)
+                due = expected.combined(block, values, earlier)
+            spans = (vector.span(block) for vector in state.written)
+            vectors = due.state or [bytes(span.end - span.start) for span in spans]
+            patched = [due.patch or due.model] if patch else []
+            for one, wanted in zip(written, [due.model, *vectors, *patched], strict=True):
+                actual = verbatim(next(bodies))
                 at = reference.first_difference(actual, wanted)
                 if at is not None:
-                    found = _difference(one, one.span(block), at, actual, wanted)
+                    found = one.difference(block, at, actual, wanted)
                     return Verified(len(participants), counter.bytes_read, info, found)
     return Verified(len(participants), counter.bytes_read, info, None)
 
@@ -254,54 +225,14 @@ def _changed_copy(
             wanted, actual = next(bodies), next(bodies)
             at = reference.first_difference(actual, wanted)
             if at is not None:
-                return _difference(model, block, at, actual, wanted)
+                return model.difference(block, at, actual, wanted)
     return None
 
 
-def _without_base(
-    method: reference.Reference,
-    parameters: Mapping[str, Any],
-    dtype: str,
-    clients: Iterable[bytes],
-    weights: Sequence[int],
-    _before: Sequence[bytes],
-    _noise: NDArray[np.float64] | None,
-) -> list[bytes]:
-    """Compute the output of a method that has no base."""
-    return [method(dtype, clients, weights, **parameters)]
-
-
-def _clipped(
-    factors: Sequence[float],
-    dtype: str,
-    clients: Iterable[bytes],
-    weights: Sequence[int],
-    before: Sequence[bytes],
-    noise: NDArray[np.float64] | None,
-) -> list[bytes]:
-    """Compute the mean of updates clipped by ``factors``, towards the base if there is one."""
-    base = before[0] if before else None
-    return [reference.clipped_mean(dtype, clients, weights, factors, base, noise)]
-
-
-def _unstepped(
-    factors: Sequence[float] | None,
-    deltas: bool,
-    dtype: str,
-    clients: Iterable[bytes],
-    weights: Sequence[int],
-    before: Sequence[bytes],
-    _noise: NDArray[np.float64] | None,
-) -> list[bytes]:
-    """Compute statistics in a round with a server optimizer, which they bypass."""
-    if deltas:
-        model, _ = reference.server_step(
-            dtype, clients, weights, before[0], [], True, lambda change, _: (change, []), factors
-        )
-        return [model]
-    if factors is None:
-        return [reference.weighted_mean(dtype, clients, weights)]
-    return [reference.clipped_mean(dtype, clients, weights, factors, before[0])]
+def _split(run: Run, borders: Sequence[int]) -> list[Run]:
+    """Split a run at those of the sorted offsets that lie inside it."""
+    inside = borders[bisect_right(borders, run.start) : bisect_left(borders, run.end)]
+    return [Run(run.dtype, *ends) for ends in pairwise([run.start, *inside, run.end])]
 
 
 def _blocks(runs: Sequence[Run], max_elements: int) -> Iterator[Run]:
@@ -312,10 +243,10 @@ def _blocks(runs: Sequence[Run], max_elements: int) -> Iterator[Run]:
             yield Run(run.dtype, start, min(start + step, run.end))
 
 
-def _prefetched(jobs: Iterable[Callable[[], bytes]]) -> Generator[bytes]:
+def _prefetched(jobs: Iterable[Callable[[], Body]]) -> Generator[Body]:
     """Yield the jobs' results in order, running ``READS_AHEAD`` of them concurrently."""
     pool = ThreadPoolExecutor(READS_AHEAD, thread_name_prefix="verify")
-    waiting: deque[Future[bytes]] = deque()
+    waiting: deque[Future[Body]] = deque()
     try:
         for job in jobs:
             waiting.append(pool.submit(job))
@@ -325,16 +256,3 @@ def _prefetched(jobs: Iterable[Callable[[], bytes]]) -> Generator[bytes]:
             yield waiting.popleft().result()
     finally:
         pool.shutdown(cancel_futures=True)
-
-
-def _difference(one: Output, block: Run, at: int, actual: bytes, expected: bytes) -> Difference:
-    tensor = one.layout.tensor_at(block.start + at)
-    width = DTYPES[tensor.dtype]
-    first = at // width * width  # blocks start at an element boundary
-    number = (block.start + first - tensor.start) // width
-    position = tuple(int(i) for i in np.unravel_index(number, tensor.shape))
-    values = (
-        reference.element(tensor.dtype, data[first : first + width]) for data in (actual, expected)
-    )
-    name = f"{one.name} of {tensor.name}" if one.name else tensor.name
-    return Difference(name, position, *values)

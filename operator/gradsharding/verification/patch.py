@@ -1,0 +1,169 @@
+"""Check the header of a round's patch, and locate the model's blocks in its data."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from gradsharding.errors import RoundFailed, UpdateError
+from gradsharding.formats.encoding import encoded_tensors
+from gradsharding.formats.patch import patch_target
+from gradsharding.reason import Reason
+from gradsharding.rounds.keys import MANIFEST_SUFFIX
+from gradsharding.verification import quantized, reference
+from gradsharding.verification.manifest import base_state_of, unreadable
+from gradsharding.verification.outputs import Difference, Output, position
+from gradsharding.verification.reading import output_header, read_output_block
+from gradsharding_reducer.task import DTYPES, Run
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from gradsharding.formats import UpdateHeader
+    from gradsharding.planning.layout import TensorLayout
+    from gradsharding.store import Bucket, ObjectInfo
+
+MIN_QUANTIZED_ELEMENTS = 4096
+
+
+class Patch:
+    """A patch as an output to compare.
+
+    A block of the model must lie within one quantized tensor and start at one of its quantization
+    blocks, or else contain no quantized tensor.
+    """
+
+    def __init__(
+        self,
+        output: Bucket,
+        info: ObjectInfo,
+        header: UpdateHeader,
+        layout: TensorLayout,
+        encodings: Mapping[str, str],
+    ) -> None:
+        self._output, self._info, self._data_start = output, info, header.data_start
+        self._layout, self._encodings = layout, encodings
+        self._starts = {tensor.name: tensor.start for tensor in header.tensors}
+        self.size = info.size - header.data_start
+        self.borders = frozenset(
+            at for one in layout.combined if one.name in encodings for at in (one.start, one.end)
+        )
+        """The canonical offsets at which quantized tensors start and end."""
+
+    def encoding(self, block: Run) -> str | None:
+        """Return the quantization of a block, or None if the patch holds the model's bytes."""
+        return self._encodings.get(self._layout.tensor_at(block.start).name)
+
+    def read(self, block: Run) -> bytes:
+        """Implement ``Compared``."""
+        tensor, encoding = self._layout.tensor_at(block.start), self.encoding(block)
+        start, end = block.start - tensor.start, block.end - tensor.start
+        if encoding is not None:
+            width = DTYPES[block.dtype]
+            start, end = (quantized.encoded_bytes(encoding, at // width) for at in (start, end))
+        at = self._data_start + self._starts[tensor.name]
+        return read_output_block(self._output, self._info, at, Run("U8", start, end))
+
+    def difference(self, block: Run, at: int, actual: bytes, expected: bytes) -> Difference:
+        """Implement ``Compared``. A scale has the position of its block's first element."""
+        encoding = self.encoding(block)
+        if encoding is None:
+            return Output("patch", self._layout, self.read).difference(block, at, actual, expected)
+        size = quantized.block_bytes(encoding)
+        number, within = divmod(at, size)
+        blocks = [data[number * size : (number + 1) * size] for data in (actual, expected)]
+        if within < quantized.SCALE_BYTES:
+            index = 0
+            scales = (one[: quantized.SCALE_BYTES] for one in blocks)
+            values = [f"scale {reference.element('F32', scale)}" for scale in scales]
+        else:
+            codes = [quantized.unpack(encoding, one)[1][0] for one in blocks]
+            index = int((codes[0] != codes[1]).argmax())
+            values = [f"code {row[index]}" for row in codes]
+        tensor = self._layout.tensor_at(block.start)
+        index += (block.start - tensor.start) // DTYPES[block.dtype] + number * quantized.BLOCK
+        last = math.prod(tensor.shape) - 1
+        if index > last:
+            index, values = last, [f"padding {value}" for value in values]
+        return Difference(f"patch of {tensor.name}", position(tensor, index), *values)
+
+
+def patch_of(
+    document: Mapping[str, Any],
+    output: Bucket,
+    model: ObjectInfo,
+    data_start: int,
+    layout: TensorLayout,
+    verbatim: Collection[str],
+    weight: int,
+) -> Patch | None:
+    """Open the round's patch, if it wrote one, and check its header. Raises RoundFailed.
+
+    Args:
+        document: The manifest.
+        output: The bucket of the outputs.
+        model: The round's model.
+        data_start: The length of the model's header.
+        layout: The model's layout.
+        verbatim: The names of the statistics and of the tensors of a quantized model.
+        weight: The participants' total weight.
+    """
+    match document.get("patch"):
+        case None:
+            return None
+        case {"key": str(key), "encoding": "int8" | "int4" as encoding} if "files" not in document:
+            base_state = base_state_of(document, model.key)
+        case _:
+            raise unreadable(model.key + MANIFEST_SUFFIX)
+    if not base_state.deltas:
+        raise unreadable(model.key + MANIFEST_SUFFIX)
+    info = output.stat(key)
+    if info is None:
+        raise RoundFailed(
+            Reason.NO_OUTPUT,
+            f"{output.name}/{key} no longer exists, so the patch cannot be verified",
+        )
+    header = output_header(output, info, document, weight)
+    described = {
+        name: (encoding, dtype, shape)
+        for name, dtype, shape, _, _ in layout.combined
+        if reference.is_float(dtype)
+        and math.prod(shape) >= MIN_QUANTIZED_ELEMENTS
+        and name not in verbatim
+    }
+    stored = [
+        (name, "U8", (quantized.encoded_bytes(encoding, math.prod(shape)),))
+        if name in described
+        else (name, dtype, shape)
+        for name, dtype, shape, _, _ in layout.combined
+    ]
+
+    def foreign(problem: str) -> RoundFailed:
+        return RoundFailed(
+            Reason.FOREIGN_OUTPUT,
+            f"{output.name}/{key} is not the patch of {model.key}: {problem}",
+        )
+
+    try:
+        target, found = patch_target(header.metadata), encoded_tensors(header)
+    except UpdateError as error:
+        raise foreign(str(error)) from None
+    if found != described or not _same_tensors([one[:3] for one in header.tensors], stored):
+        raise foreign("its tensors or their encodings do not match the model")
+    if (target.base_key, target.base_etag) != (base_state.base.key, base_state.base.etag):
+        raise foreign("it names another base than the manifest")
+    if target.header != read_output_block(output, model, 0, Run("U8", 0, data_start)):
+        raise foreign("it carries another header than the model's")
+    return Patch(output, info, header, layout, dict.fromkeys(described, encoding))
+
+
+def _same_tensors(
+    actual: list[tuple[str, str, tuple[int, ...]]], expected: list[tuple[str, str, tuple[int, ...]]]
+) -> bool:
+    """Compare tensors and their order, except that of empty ones, which have no position."""
+    return sorted(actual, key=_empty_last) == sorted(expected, key=_empty_last)
+
+
+def _empty_last(tensor: tuple[str, str, tuple[int, ...]]) -> tuple[bool, str]:
+    name, _, shape = tensor
+    return (True, name) if 0 in shape else (False, "")
