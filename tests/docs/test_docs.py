@@ -196,6 +196,7 @@ def test_rejection_reference_is_current():
     assert all(rejections.messages(module) for module in listed)
     parsers = {f"formats/{file.name}" for file in (CODE / "formats").glob("*.py")}
     parsers.remove("formats/serialize.py")  # writes updates on the client
+    parsers.remove("formats/patch.py")  # only clients parse patches
     assert not [module for module in parsers - listed if rejections.messages(module)]
 
 

@@ -228,15 +228,23 @@ def _split_metadata(header: bytes, object_size: int) -> tuple[bytes, bytes | Non
     if name < 0:
         return hashlib.sha256(memoryview(header)[_LENGTH_BYTES:]).digest(), None
     start = name + len(_NAME)
-    description = _DESCRIPTION.search(header, start, start + _MAX_DESCRIPTION_BYTES)
-    first, last = description.span() if description else (start, start)
-    value = _STRINGS.match(header, start, start + IN_PLACE_BYTES + last - first)
-    if value is None or value.end() < last:
+    value = _STRINGS.match(header, start, start + IN_PLACE_BYTES) or _long_metadata(header, start)
+    if value is None:
         return None
     digest = hashlib.sha256(memoryview(header)[_LENGTH_BYTES : value.start(1)])
     digest.update(b"\0")  # marks the cut; valid JSON never contains it
     digest.update(memoryview(header)[value.end(1) :])
     return digest.digest(), value[1]
+
+
+def _long_metadata(header: bytes, start: int) -> re.Match[bytes] | None:
+    """Match metadata that is long only because of its description of encoded tensors."""
+    description = _DESCRIPTION.search(header, start, start + _MAX_DESCRIPTION_BYTES)
+    if description is None:
+        return None
+    first, last = description.span()
+    value = _STRINGS.match(header, start, start + IN_PLACE_BYTES + last - first)
+    return value if value is not None and value.end() > last else None
 
 
 def _parse_metadata(metadata: bytes) -> dict[str, str]:
