@@ -188,7 +188,7 @@ class GatherFold(ABC):
 
     def _combine_values(self, kind: Elements, rows: list[Values], out: Target, offset: int) -> None:
         """Decode if necessary, validate and combine the elements from canonical byte ``offset`` on."""
-        if not any(map(decoding.is_encoded, rows)):
+        if decoding.EncodedValues not in map(type, rows):
             plain = cast("list[NDArray[Any]]", rows)
             self._combine_tiles(kind, plain, out, offset, kind.width, ROWS_BYTES)
             return
@@ -240,13 +240,15 @@ class GatherFold(ABC):
             self._library, self._sources, self._averaged, self._rows
         )
         native = Rows(kind.dtype.name, rows)
-        for start in starts:
-            results = out.values[start : start + step]
+        tiles = ROWS_BYTES // room  # unlike numpy, the kernel needs no more room for more elements
+        for first in range(0, len(starts), tiles):
+            start = starts[first]
+            results = out.values[start : start + tiles * step]
             means = self._wide[0, : len(results)]
             if kernel.average(native, start, means):
                 out.kind.narrow(means, results, self._scratch)
             else:
-                yield start
+                yield from starts[first : first + tiles]
 
     def _fits_kernel(self, room: int) -> bool:
         """Check that the kernel is available and can sort in ``room`` bytes."""
