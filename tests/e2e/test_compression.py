@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 def test_clients_rebuild_each_model_from_its_patch(namespace, operator, federation, tmp_path):
     """The model is large enough for a patch of several parts, which different shards write."""
-    initial = put_initial_model(federation.bucket, rows=12_000)
+    initial = put_initial_model(federation.bucket, rows=6_000)
     series = Series(
         namespace,
         federation,

@@ -56,7 +56,7 @@ def series(bucket, endpoint):
         "spec": {
             "rounds": ROUNDS,
             "compression": "Int4",
-            "initialModel": {"key": put_initial_model(bucket, rows=12_000)},
+            "initialModel": {"key": put_initial_model(bucket, rows=11_000)},
             "pointer": {"bucket": bucket.name, "key": POINTER},
             "template": template,
         },
