@@ -11,6 +11,7 @@ import safetensors.numpy
 from contract.test_series import NO_KEYS, POINTER, write
 
 from gradsharding.client import Federation, Store, load
+from gradsharding.errors import StoreRefused
 from gradsharding.verification.verify import verify
 
 pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
@@ -43,9 +44,26 @@ def start(desk, compression, aggregation, clients):
     return str(file)
 
 
-def take_part(desk, client):
+class WriteOnly(Store):
+    """Credentials that may write updates, but not read them."""
+
+    def ask(self, action, method, key, *arguments, **options):
+        if method != "PUT":
+            self._check(key)
+        return super().ask(action, method, key, *arguments, **options)
+
+    def head(self, key):
+        self._check(key)
+        return super().head(key)
+
+    def _check(self, key):
+        if "/updates/" in key:
+            raise StoreRefused("denied", "AccessDenied")
+
+
+def take_part(desk, client, kind):
     """Add STEP in every round. Returns the bytes of each download and of each upload."""
-    store = Store(desk.store.endpoint, desk.name, desk.store.access_key, desk.store.secret_key)
+    store = kind(desk.store.endpoint, desk.name, desk.store.access_key, desk.store.secret_key)
     member = Federation(store, POINTER, client=client, state_dir=desk.folder / "state")
     path, received, sent = desk.folder / f"{client}.safetensors", [], []
     while True:
@@ -58,13 +76,13 @@ def take_part(desk, client):
         sent.append(member.upload({**model, "w": model["w"] + STEP}, num_examples=10).bytes_sent)
 
 
-def check_result(desk, levels):
-    """With error feedback, the total error is about that of one round in each direction."""
+def check_result(desk, levels, residuals=2):
+    """The total error is the outstanding residuals, each at most half a quantization step."""
     for number in range(1, ROUNDS + 1):
         assert verify(desk.bucket, desk.bucket, f"digits/{number}.safetensors").difference is None
     final = safetensors.numpy.load(desk.bucket.get(f"digits/{ROUNDS}.safetensors"))
     error = final["w"] - START["w"] - ROUNDS * STEP
-    assert np.abs(error).max() < 1.3 * np.abs(STEP).max() / levels
+    assert np.abs(error).max() < 0.65 * residuals * np.abs(STEP).max() / levels
     assert final["steps"].tolist() == [7]
 
 
@@ -72,7 +90,7 @@ def check_result(desk, levels):
     ("compression", "aggregation"),
     [
         ("Int8", {"method": "FedMedian", "weighting": "Uniform"}),
-        ("Int4", {"method": "FedAvgM", "serverMomentum": 0}),
+        pytest.param("Int4", {"method": "FedAvgM", "serverMomentum": 0}, marks=pytest.mark.soak),
         pytest.param("Int4", {"clipping": {"maxNorm": 100}}, marks=pytest.mark.soak),
         pytest.param("Int8", {"method": "MultiKrum", "byzantine": 1}, marks=pytest.mark.soak),
     ],
@@ -80,7 +98,10 @@ def check_result(desk, levels):
 def test_python_clients_transfer_only_patches_and_deltas(desk, compression, aggregation):
     file = start(desk, compression, aggregation, CLIENTS)
     with ThreadPoolExecutor(CLIENTS) as pool:
-        clients = [pool.submit(take_part, desk, f"client-{i}") for i in range(CLIENTS)]
+        clients = [
+            pool.submit(take_part, desk, f"client-{i}", WriteOnly if i % 2 else Store)
+            for i in range(CLIENTS)
+        ]
         status, _, err = desk.call("run", file)
         assert status == 0, err
     levels, ratio = {"Int8": (127, 3.8), "Int4": (7, 7)}[compression]
@@ -88,7 +109,8 @@ def test_python_clients_transfer_only_patches_and_deltas(desk, compression, aggr
         (full, *patches), updates = client.result()
         assert len(patches) == len(updates) == ROUNDS
         assert max(*patches, *updates) < full / ratio
-    check_result(desk, levels)
+    # Krum selects another client in each round, and each keeps its own residual.
+    check_result(desk, levels, 1 + (ROUNDS if "byzantine" in aggregation else 1))
     assert list((desk.folder / "state").iterdir()) == []
 
 
