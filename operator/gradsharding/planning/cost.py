@@ -13,6 +13,7 @@ The model of one shard follows the reducer (``reduce.py``) and uses a platform's
 Here ``share = min(1, memory / mib_per_processor)`` is the function's CPU share. Each invocation
 uploads its last part and then its record after all reads have finished. Uploads do not reduce
 download bandwidth. A round takes the slowest shard of each wave, plus the operator's own requests.
+Encoded updates shorten each read, but not the blocks, so they need as many requests as others.
 Request counts cover the clients' uploads, the reducers, the operator and the readers' downloads.
 
 Assumptions about the reducer and the protocol are constants in this module and its imports.
@@ -32,6 +33,7 @@ from gradsharding.planning import memory
 from gradsharding.planning.cheapest import to_open
 from gradsharding.planning.cpu import CPU_TO_COMPARE, CPU_TO_READ, CPU_TO_SORT, CPU_TO_WRITE
 from gradsharding.planning.pace import BYTES_PER_SECOND
+from gradsharding.planning.parts import deal
 from gradsharding.planning.requests import (
     BEFORE,
     MEASURING,
@@ -40,6 +42,7 @@ from gradsharding.planning.requests import (
     VECTOR,
     of_readers,
     of_updates,
+    repeated_checks,
     total,
 )
 from gradsharding.planning.scatter import Scatter
@@ -113,6 +116,12 @@ class Work:
     """Total bytes that functions read. None assumes ``size`` per source, base and state vector."""
     files: int = 0
     """The file count of a multi-file output, or 0 for a single file without an index."""
+    saved_bytes: int = 0
+    """The bytes that encodings save, over all sources. Negative if these have wider dtypes."""
+    update_bytes: int | None = None
+    """The mean size of an update. None assumes that of the output."""
+    patch_bytes: int = 0
+    """The size of the patch, if the method writes one."""
 
     @property
     def beside(self) -> int:
@@ -130,10 +139,22 @@ class Work:
 
     @property
     def readings(self) -> float:
-        """The bytes read, as a multiple of the model size."""
+        """The bytes read, counted in the output's dtypes, as a multiple of the model size."""
         if self.read_bytes is None:
             return self.sources + self.method.beside
-        return self.read_bytes / self.size
+        return (self.read_bytes + self.saved_bytes) / self.size
+
+    @property
+    def density(self) -> float:
+        """The bytes transferred for each byte that ``readings`` counts."""
+        return self.read_bytes / (self.read_bytes + self.saved_bytes) if self.read_bytes else 1.0
+
+    @property
+    def writings(self) -> float:
+        """The bytes written, as a multiple of the model size."""
+        if not self.patch_bytes:
+            return self.method.outputs
+        return self.method.outputs - 1 + self.patch_bytes / self.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +189,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     Raises RoundFailed, as planning does, if it exceeds the memory, timeout or task size limit.
     """
     sizing = _sizing(work, memory_mib, shards, rates.platform)
-    loads = list(_deal(work.size + work.header_bytes, sizing.part_bytes, shards))
+    loads = _loads(work, sizing.part_bytes, shards)
     times = [
         shard_time(work, sizing, memory_mib, *load, rates, read_bytes)
         for load, read_bytes in zip(loads, _reads(work, loads), strict=True)
@@ -187,11 +208,12 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     fixed = total((1, ROUND), (outputs - 1 + work.files, VECTOR)) if outputs else MEASURING
     operator = total(
         (1, fixed),
+        (1, repeated_checks(max(0, outputs - 1))),
         (work.beside if outputs else 0, BEFORE),
         (len(loads), SHARD),
     )
     waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
-    updates = of_updates(work.size + work.header_bytes, clients, work.folders)
+    updates = of_updates(work.update_bytes or work.size + work.header_bytes, clients, work.folders)
     headers, records = max(outputs, work.files), calls
     billed = sum(time.seconds for time in times)
     at_once = min(len(loads), concurrency)
@@ -238,7 +260,8 @@ def shard_time(
 ) -> ShardTime:
     """Estimate the duration of a shard with ``parts`` parts and ``output_bytes`` of the output.
 
-    ``read_bytes`` defaults to the average for a shard of that size.
+    ``read_bytes`` are counted in the output's dtypes, and default to the average for a shard of that
+    size.
     """
     share = rates.platform.share(memory_mib)
     if read_bytes is None:
@@ -247,24 +270,22 @@ def shard_time(
     if sizing.is_streamed:
         rate = min(sizing.prefetch, work.objects) * rates.connection_rate
     else:
-        one = length / (rates.request_seconds + length / rates.connection_rate)
+        stored = length * work.density
+        one = stored / (rates.request_seconds + stored / rates.connection_rate)
         rate = sizing.prefetch * one
     rate = min(rates.function_rate, rate)
     ranges = max(1, ceil(output_bytes / parts / length))
-    one_output = output_bytes
-    output_bytes *= work.method.outputs
-    part_bytes = output_bytes / parts
-    hashed_meanwhile = output_bytes - part_bytes
-    read = max(
-        read_bytes / rate, (read_bytes * CPU_TO_READ + hashed_meanwhile * CPU_TO_WRITE) / share
-    )
+    written, received = output_bytes * work.writings, read_bytes * work.density
+    part_bytes = written / parts
+    hashed_meanwhile = written - part_bytes
+    read = max(received / rate, (received * CPU_TO_READ + hashed_meanwhile * CPU_TO_WRITE) / share)
     # Reading pauses while the ranges of all updates are sorted or compared.
     if work.method.shape is Shape.GATHER and work.method.outputs:
         read += read_bytes * CPU_TO_SORT / share
     if isinstance(work.method, Distances):
-        read += work.method.quantities(work.sources) * one_output * CPU_TO_COMPARE / share
+        read += work.method.quantities(work.sources) * output_bytes * CPU_TO_COMPARE / share
     else:
-        read += work.method.calculation(work.sources) * one_output / BYTES_PER_SECOND / share
+        read += work.method.calculation(work.sources) * output_bytes / BYTES_PER_SECOND / share
     block = read / (parts * ranges)
     upload = 0.0
     if part_bytes:  # a measurement pass uploads nothing
@@ -304,6 +325,17 @@ def straggling(calls: int, spread: float) -> float:
     Estimates and Transformed Beta-Variables, 1958): ``E = quantile((n - 0.375) / (n + 0.25))``.
     """
     return 1 + spread * NormalDist().inv_cdf((calls - 0.375) / (calls + 0.25)) if calls > 1 else 1.0
+
+
+def _loads(work: Work, part_bytes: int, shards: int) -> list[tuple[int, int]]:
+    """Return each shard's part count and size. The parts of a round with a patch are known."""
+    if work.tasks is None or work.tasks.patch is None:
+        return list(_deal(work.size + work.header_bytes, part_bytes, shards))
+    parts = work.tasks.patch.parts
+    ends = [0, *(part.end + work.header_bytes for part in parts)]
+    return [
+        (last - first + 1, ends[last] - ends[first - 1]) for first, last in deal(len(parts), shards)
+    ]
 
 
 def _deal(total: int, part_bytes: int, shards: int) -> Iterator[tuple[int, int]]:

@@ -64,6 +64,15 @@ def of_updates(size: int, clients: int, folders: Collection[int] = ()) -> Reques
     return total((read, CLIENT), (1, Requests(0, sent)))
 
 
+def repeated_checks(companions: int) -> Requests:
+    """Count the GETs beyond ``VECTOR`` in a round with this many state vectors and patches.
+
+    The outputs are completed one by one, and all are checked again after each. ``VECTOR`` includes
+    those checks for up to two.
+    """
+    return Requests(3 * companions * max(0, companions - 2), 0)
+
+
 def of_readers(readers: int, files: int) -> int:
     """Count the GETs that download the output, including the index if it has ``files``."""
     return readers * (files + 1 if files else 1)

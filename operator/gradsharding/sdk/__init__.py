@@ -16,6 +16,7 @@ and everything else the `operator` extra.
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from gradsharding.planning.traffic import ClientBytes
     from gradsharding.sdk.arguments import UsageError
     from gradsharding.sdk.averaging import AverageResult, average
     from gradsharding.sdk.checks import CheckResult, StoreReport, check_store
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AverageResult",
     "CheckResult",
+    "ClientBytes",
     "CostEstimate",
     "IssuedUrls",
     "Participation",

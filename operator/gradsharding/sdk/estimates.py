@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.planning.compare import Estimate, compare, together
 from gradsharding.planning.cost import Work
 from gradsharding.planning.planner import shard_count
+from gradsharding.planning.traffic import planned_bytes
 from gradsharding.planning.tuning import DEFAULT, Tuning
-from gradsharding.platforms.aws_lambda.prices import MEMORIES, PRICES, estimate
+from gradsharding.platforms.aws_lambda.prices import MEMORIES, PRICES, egress_usd, estimate
 from gradsharding.platforms.registry import pricing_of
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def estimated(
         )
         for work, plan in zip(works, plans, strict=True)
     ]
-    return _row(together(each))
+    return _row(together(each), _egress(plans[-1]))
 
 
 def comparison(spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT) -> dict[str, Any]:
@@ -52,9 +53,10 @@ def comparison(spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT)
         )
 
     found = compare(price, function.max_concurrency, memories=MEMORIES, also=own)
+    egress = _egress(plans[-1])
     return {
         "prices": {"date": PRICES.date, "source": PRICES.source, "arch": "x86_64"},
-        "rows": [{**_row(row), "marks": list(found.marks(row))} for row in found.rows],
+        "rows": [{**_row(row, egress), "marks": list(found.marks(row))} for row in found.rows],
         "misfits": [
             {"memory_mib": memory_mib, "message": message} for memory_mib, message in found.misfits
         ],
@@ -69,6 +71,8 @@ def _works(spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning) -> list[Work]
 def _work(spec: RoundSpec, plan: Plan, tuning: Tuning) -> Work:
     """Describe one pass. Client uploads and downloads are counted only in the last one."""
     sent = () if plan.measuring else plan.participants
+    sizes = None if plan.measuring else planned_bytes(plan)
+    combined = plan.layout.bytes_combined
     return Work(
         plan.layout.size,
         plan.header_length,
@@ -81,10 +85,17 @@ def _work(spec: RoundSpec, plan: Plan, tuning: Tuning) -> Work:
         method=plan.work,
         read_bytes=plan.bytes_to_read,
         files=len(plan.files),
+        saved_bytes=sum(combined - (p.encoded_bytes or combined) for p in plan.sources),
+        update_bytes=sizes.upload if sizes else None,
+        patch_bytes=sizes.download if sizes and sizes.is_patch else 0,
     )
 
 
-def _row(row: Estimate) -> dict[str, Any]:
+def _egress(plan: Plan) -> float:
+    return egress_usd(len(plan.participants), planned_bytes(plan).download)
+
+
+def _row(row: Estimate, egress: float) -> dict[str, Any]:
     return {
         "memory_mib": row.memory_mib,
         "shards": row.shards,
@@ -92,6 +103,7 @@ def _row(row: Estimate) -> dict[str, Any]:
         "usd": round(row.usd, 8),
         "usd_functions": round(row.usd_functions, 8),
         "usd_store": round(row.usd_store, 8),
+        "usd_egress": round(egress, 8),
         "gets": row.gets,
         "puts": row.puts,
     }

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.series import SeriesSpec
+from gradsharding.planning.traffic import ClientBytes
 from gradsharding.reason import Reason
 from gradsharding.rounds.warnings import warnings_in
 from gradsharding.sdk.arguments import require_posix
@@ -40,12 +41,14 @@ class CostEstimate:
         shards: The number of shards.
         seconds: The duration of the aggregation.
         usd: The cost of functions and store requests, including those of clients.
+        usd_egress: The additional cost of the participants' downloads if they are outside AWS.
     """
 
     memory_mib: int
     shards: int
     seconds: float
     usd: float
+    usd_egress: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +70,7 @@ class PlanResult:
         comparison: Estimates for other function sizes, if `compare` was true.
         warnings: The warnings that the round would report, each with a `code` and a `message`.
         round: The round's number in its series, or None for a single round.
+        bytes_per_client: The bytes that each client uploads and downloads.
     """
 
     has_quorum: bool
@@ -82,6 +86,7 @@ class PlanResult:
     _document: dict[str, Any] = field(repr=False)
     warnings: tuple[ModelWarning, ...] = ()
     round: int | None = None
+    bytes_per_client: ClientBytes | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding plan --json` prints."""
@@ -139,6 +144,7 @@ def execute_plan(
             document = preview(spec, updates, output, compare, runtime.tuning, number)
     if number is not None:
         document["round"] = number
+    sizes = document.get("bytes_per_client")
     return PlanResult(
         has_quorum=document["reason"] == Reason.PLANNED,
         message=document["message"],
@@ -153,6 +159,7 @@ def execute_plan(
         _document=document,
         warnings=warnings_in(document),
         round=number,
+        bytes_per_client=ClientBytes(**sizes) if sizes else None,
     )
 
 
@@ -165,4 +172,6 @@ def _default_round(series: SeriesSpec, output: Bucket) -> int:
 
 
 def _estimate(row: Mapping[str, Any]) -> CostEstimate:
-    return CostEstimate(row["memory_mib"], row["shards"], row["seconds"], row["usd"])
+    return CostEstimate(
+        row["memory_mib"], row["shards"], row["seconds"], row["usd"], row["usd_egress"]
+    )

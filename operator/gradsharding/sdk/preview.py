@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import RoundFailed
 from gradsharding.planning import memory
-from gradsharding.planning.planner import expected
+from gradsharding.planning.planner import check_patch, expected
+from gradsharding.planning.traffic import planned_bytes
 from gradsharding.planning.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding.rounds.base_model import read_base_inputs
@@ -53,6 +54,8 @@ def preview(
     limits = spec.updates
     base = read_base_inputs(output, spec, None)
     config = config_files(output, spec)
+    if base is not None:
+        check_patch(spec, base.layout, base.server, tuning)
     collector = Collector.of(updates, spec, tuning.max_listed, output)
     collected = collector.collect(base.layout if base else None)
     if not collected.accepted:
@@ -68,6 +71,7 @@ def preview(
         return _without_plan(spec, collected)
     *measured, plan = passes
     unused = collector.wanted.unused(collected)
+    sizes = planned_bytes(plan)
     document = {
         "succeeded": True,
         "reason": Reason.PLANNED
@@ -77,10 +81,10 @@ def preview(
         "output": {
             "bucket": spec.output.bucket,
             "key": spec.output.key,
-            "bytes": (sum(file.header_length for file in plan.files) or plan.header_length)
-            + plan.layout.size,
+            "bytes": sizes.model,
             "exists": output.stat(spec.output.key) is not None,
             **({"state": [vector.key for vector in plan.vectors]} if plan.vectors else {}),
+            **({"patch": plan.patch.key} if plan.patch else {}),
             **({"config": config} if config else {}),
             **({"files": [file.key for file in plan.files]} if plan.files else {}),
         },
@@ -102,6 +106,7 @@ def preview(
         **({"copied": copied_of(plan)} if plan.layout.copied else {}),
         **roles_of(plan),
         "bytes_to_read": sum(one.bytes_to_read for one in passes),
+        "bytes_per_client": asdict(sizes),
         **({"measured_first": [_measured(one) for one in measured]} if measured else {}),
         **({"chosen": len(plan.sources)} if plan.aggregation.chooses else {}),
         "shards": {"total": len(plan.shards)},

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from gradsharding.api.pointer import Pointer
 from gradsharding.errors import ResourceError, StoreRefused, TooManyObjects
 from gradsharding.formats.names import is_candidate, name_of
+from gradsharding.planning.traffic import recorded_bytes
 from gradsharding.rounds.results import ended_document
 from gradsharding.sdk.resources import Resource, read_series
 from gradsharding.sdk.round_choice import any_round, current_round
@@ -197,6 +198,7 @@ def _with_figures(
         aggregation_seconds=_elapsed(started, ended),
         bytes_read=sum(int(_amount(one.get("bytes_read"))) for one in attempts),
         bytes_written=sum(int(_amount(one.get("bytes_written"))) for one in attempts),
+        bytes_per_client=recorded_bytes(document),
     )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from gradsharding.planning.traffic import ClientBytes
     from gradsharding.series.best import Best
 
 RoundState = Literal["Succeeded", "Failed", "Skipped", "Open", "Missing"]
@@ -51,6 +52,7 @@ class RoundSummary:
         aggregation_seconds: The time from the first reducer invocation to the end of the round.
         bytes_read: Bytes that the reducers read.
         bytes_written: Bytes that the reducers wrote.
+        bytes_per_client: The bytes that each client uploaded, and downloads to get the output.
     """
 
     round: int
@@ -66,6 +68,7 @@ class RoundSummary:
     aggregation_seconds: float | None = None
     bytes_read: int | None = None
     bytes_written: int | None = None
+    bytes_per_client: ClientBytes | None = None
 
     @property
     def used(self) -> int:

@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 
 class _Piece(NamedTuple):
-    """``count`` elements of one tensor, after the first ``skip`` in bytes ``[start, end)``."""
+    """``length`` elements of one tensor, after the first ``skip`` in bytes ``[start, end)``."""
 
     encoding: str
     start: int
     end: int
     skip: int
-    count: int
+    length: int
 
     @property
     def own_bytes(self) -> int:
@@ -43,7 +43,7 @@ class _Piece(NamedTuple):
     def decode(self, data: bytes) -> NDArray[np.float64]:
         """Return the elements, given the piece's bytes."""
         if self.encoding in quantized.BITS:
-            return quantized.decode(self.encoding, data)[self.skip : self.skip + self.count]
+            return quantized.decode(self.encoding, data)[self.skip : self.skip + self.length]
         return widen(self.encoding, data)
 
 

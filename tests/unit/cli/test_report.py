@@ -59,7 +59,11 @@ def test_succeeded_round(bucket, command, round_file, tmp_path):
     assert {"script", "link", "img", "iframe"}.isdisjoint(found.tags)
     assert not [value for name, value in found.attributes if name in ("src", "href")]
     status, out, _ = command("report", round_file(), "--json")
-    assert json.loads(out) == json.loads(bucket.get(OUTPUT + ".manifest.json"))
+    size = bucket.stat(OUTPUT).size
+    sizes = {"upload": size, "download": size, "model": size, "is_patch": False}
+    manifest = json.loads(bucket.get(OUTPUT + ".manifest.json"))
+    assert json.loads(out) == manifest | {"bytes_per_client": sizes}
+    assert "down (full model)" in text
 
 
 def test_failed_round(bucket, command, round_file, tmp_path):

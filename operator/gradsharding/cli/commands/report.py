@@ -1,5 +1,6 @@
 """``gradsharding report``: summarize a finished round or a series."""
 
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -57,9 +58,10 @@ def report(
         from gradsharding.api.series import SeriesSpec
         from gradsharding.cli.exits import DONE
         from gradsharding.cli.ui.report_page import page
-        from gradsharding.cli.ui.summary import metric_rows, warning_rows
+        from gradsharding.cli.ui.summary import client_rows, egress_rows, metric_rows, warning_rows
         from gradsharding.cli.ui.terminal import format_bytes, print_json, print_table
         from gradsharding.errors import RoundFailed
+        from gradsharding.planning.traffic import recorded_bytes
         from gradsharding.reason import Reason
         from gradsharding.rounds.results import ended_document
         from gradsharding.sdk.report import execute_report
@@ -83,8 +85,9 @@ def report(
             )
         if html is not None:
             _write_page(html, page(document, where))
+        sizes = recorded_bytes(document)
         if as_json:
-            print_json(dict(document))
+            print_json({**document, **({"bytes_per_client": asdict(sizes)} if sizes else {})})
             return DONE
         attempts = document.get("attempts") or []
         rows = [
@@ -95,6 +98,8 @@ def report(
             ("left out", f"{len(document.get('excluded') or ())} excluded, {len(document.get('rejected') or ())} rejected"),
             ("invocations", str(len(attempts))),
             ("read", format_bytes(sum(attempt["bytes_read"] for attempt in attempts))),
+            *client_rows(sizes),
+            *egress_rows(document.get("cost")),
             *metric_rows(document),
             ("HTML report", str(html or "use --html FILE to write one")),
             *warning_rows(document),

@@ -34,4 +34,8 @@ def print_comparison(comparison: Mapping[str, Any]) -> None:
             Text(f"{row['memory_mib']:>6}  does not fit: {printable(row['message'])}"),
             soft_wrap=True,
         )
-    out.print(Text(f"\n{comparison['why']}\n{_ASSUMPTIONS}"), soft_wrap=True)
+    egress = (
+        f"Egress adds ${comparison['rows'][0]['usd_egress']:.6f} at any size if the clients are "
+        f"outside AWS (${PRICES.egress} per GB)."
+    )
+    out.print(Text(f"\n{comparison['why']}\n{egress}\n{_ASSUMPTIONS}"), soft_wrap=True)

@@ -5,8 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.fields import shown
-from gradsharding.cli.ui.summary import from_base, named, role_rows, update_rows, warning_rows
+from gradsharding.cli.ui.summary import (
+    client_rows,
+    egress_rows,
+    from_base,
+    named,
+    role_rows,
+    update_rows,
+    warning_rows,
+)
 from gradsharding.cli.ui.terminal import format_bytes, format_mib
+from gradsharding.planning.traffic import ClientBytes
 from gradsharding.rounds.candidates import describe_ignored
 from gradsharding.sdk.preview import preview
 
@@ -59,6 +68,8 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield from role_rows(document)
     if "state" in output:
         yield "state", ", ".join(output["state"])
+    if "patch" in output:
+        yield "patch", output["patch"]
     if "config" in output:
         yield "config files", named(output["config"])
     if "files" in output:
@@ -72,6 +83,7 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         "data",
         f"{document['tensors']} tensors, {format_bytes(document['bytes_to_read'])} to read",
     )
+    yield from client_rows(ClientBytes(**document["bytes_per_client"]))
     yield (
         "shards",
         f"{document['shards']['total']}, {plan['parts']} parts of {format_mib(plan['part_bytes'])}",
@@ -88,5 +100,6 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             "estimate",
             f"{document['estimate']['seconds']:.1f} s, ${document['estimate']['usd']:.6f}; --compare shows other sizes",
         )
+        yield from egress_rows(document["estimate"])
     conflict = ": already exists, and a round never overwrites" if output["exists"] else ""
     yield "output", f"{output['bucket']}/{output['key']}, {format_bytes(output['bytes'])}{conflict}"

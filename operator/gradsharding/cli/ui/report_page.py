@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from gradsharding.cli.ui.summary import from_base, metric_rows, role_rows
+from gradsharding.cli.ui.summary import client_rows, egress_rows, from_base, metric_rows, role_rows
 from gradsharding.cli.ui.terminal import format_bytes
+from gradsharding.planning.traffic import recorded_bytes
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.results import ended_at
 from gradsharding.rounds.warnings import warnings_in
@@ -104,6 +105,7 @@ def _overview(document: Document) -> Iterable[tuple[str, str]]:
         yield "plan", layout + (", one request per update" if plan.get("is_streamed") else "")
     if output:
         yield "output", f"{format_bytes(_number(output.get('bytes')))}, ETag {output.get('etag')}"
+    yield from client_rows(recorded_bytes(document))
     if attempts:
         retried = sum(a.get("outcome") not in RESPONDED for a in attempts)
         yield "invocations", f"{len(attempts)}, of which {retried} had to be retried"
@@ -167,7 +169,8 @@ def _invocation(attempt: Document) -> tuple[object, ...]:
 def _cost(cost: Any) -> list[tuple[str, object]]:
     if not isinstance(cost, dict):
         return []
-    return [(str(name).replace("_", " "), value) for name, value in sorted(cost.items())]
+    fields = sorted(item for item in cost.items() if item[0] != "usd_egress")
+    return [*((str(name).replace("_", " "), value) for name, value in fields), *egress_rows(cost)]
 
 
 def _span(attempt: Document) -> str:

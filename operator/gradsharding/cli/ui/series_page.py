@@ -104,6 +104,10 @@ def _bars(report: SeriesReport, rounds: range) -> Iterator[charts.Chart]:
         values = {one.round: value for one in report.rounds if (value := getattr(one, name))}
         if values:
             yield charts.chart(title, rounds, values, label, from_zero=True)
+    sizes = {one.round: one.bytes_per_client for one in report.rounds if one.bytes_per_client}
+    for title, name in (("Upload per client", "upload"), ("Download per client", "download")):
+        if values := {number: getattr(one, name) for number, one in sizes.items()}:
+            yield charts.chart(title, rounds, values, format_bytes, from_zero=True)
 
 
 def _cells(report: SeriesReport, client: str) -> Iterator[Cells]:

@@ -42,6 +42,12 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
         yield "best model", f"{report.bucket}/{best.model}, which round {best.round} started from"
     elif report.best_metric is not None:
         yield "best", f"none yet for {report.best_metric}"
+    if sizes := [one.bytes_per_client for one in report.rounds if one.bytes_per_client]:
+        up, down = sum(one.upload for one in sizes), sum(one.download for one in sizes)
+        what = "full models"
+        if any(one.is_patch for one in sizes):
+            what = f"patches; the full models are {format_bytes(sum(one.model for one in sizes))}"
+        yield "per client", f"{format_bytes(up)} up, {format_bytes(down)} down in total ({what})"
     for warning in report.warnings:
         yield "warning", warning
 
@@ -50,7 +56,8 @@ def round_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and one row per round."""
     names = metric_names(report)[:MAX_METRIC_COLUMNS]
     best = None if report.best is None else report.best.round
-    header = ["round", "state", "used", *names, "time", "aggregation", "read", "written", "notes"]
+    header = ["round", "state", "used", *names, "time", "aggregation", "read", "written"]
+    header += ["up/client", "down/client", "notes"]
     return [header, *(_row(one, names, one.round == best) for one in report.rounds)]
 
 
@@ -78,7 +85,8 @@ def _row(one: RoundSummary, names: list[str], is_best: bool) -> list[str]:
         *(f"{count} {status.lower()}" for status, count in sorted(unused.items())),
         one.message,
     ]
-    times, sizes = (one.seconds, one.aggregation_seconds), (one.bytes_read, one.bytes_written)
+    times, each = (one.seconds, one.aggregation_seconds), one.bytes_per_client
+    sizes = (one.bytes_read, one.bytes_written, *((each.upload, each.download) if each else (0, 0)))
     return [
         str(one.round),
         one.state,

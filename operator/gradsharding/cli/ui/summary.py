@@ -13,6 +13,8 @@ from gradsharding.rounds.warnings import warnings_in
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from gradsharding.planning.traffic import ClientBytes
+
 _MAX_LISTED = 20
 """Maximum number of updates listed by name. The manifest lists all of them."""
 
@@ -61,8 +63,29 @@ def summary(
             "cost",
             f"${cost['usd_x86_64']:.6f} on x86 (arm ${cost['usd_arm64']:.6f}), {cost['gb_seconds']:.1f} GB-s",
         )
+    yield from egress_rows(cost)
     yield "time", f"{result['seconds']:.1f} s"
     yield from warning_rows(result)
+
+
+def client_rows(sizes: ClientBytes | None) -> Iterator[tuple[str, str]]:
+    """Yield the bytes that each client uploads and downloads, if they are known."""
+    if sizes is None:
+        return
+    what = (
+        f"patch; the full model is {format_bytes(sizes.model)}" if sizes.is_patch else "full model"
+    )
+    yield (
+        "per client",
+        f"{format_bytes(sizes.upload)} up, {format_bytes(sizes.download)} down ({what})",
+    )
+
+
+def egress_rows(cost: object) -> Iterator[tuple[str, str]]:
+    """Yield the price of the clients' downloads, if an estimate or a recorded cost has one."""
+    match cost:
+        case {"usd_egress": float(usd)} if usd:
+            yield "egress", f"${usd:.6f} more if the clients are outside AWS"
 
 
 def metric_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

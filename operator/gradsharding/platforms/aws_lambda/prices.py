@@ -1,9 +1,9 @@
 """Estimate and measure the time and cost of a round on AWS Lambda. No I/O.
 
 Costs cover the whole round: client uploads, reducers, the operator and downloads of the result.
-They exclude egress ($0.09 per GB to clients outside AWS), storage, logs, the operator's machine,
-taxes and free tiers. Each assumption cites its source, and ``docs/benchmarks/cost.md`` compares
-them with the measurements in arXiv 2604.22072.
+Egress applies only to clients outside AWS, so it is priced separately and is in no total. Storage,
+logs, the operator's machine, taxes and free tiers are excluded. Each assumption cites its source,
+and ``docs/benchmarks/cost.md`` compares them with the measurements in arXiv 2604.22072.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ from gradsharding.planning.requests import (
     VECTOR,
     of_readers,
     of_updates,
+    repeated_checks,
     total,
 )
+from gradsharding.planning.traffic import recorded_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,6 +46,7 @@ class Prices:
 
     The x86 and S3 prices reproduce the paper's bill for that date to within 0.3%. A GB is 1024 MB,
     and request prices are per request. ``put`` covers PUT, POST and LIST; DELETE is free.
+    ``egress`` is the price of 10^9 bytes sent from S3 to the internet.
     """
 
     date: str
@@ -53,6 +56,7 @@ class Prices:
     invocation: float
     get: float
     put: float
+    egress: float = 0.09
 
     def gb_second(self, arch: Arch) -> float:
         """Return the price of one GB-second."""
@@ -117,13 +121,18 @@ def function_usd(
     return gb_seconds * prices.gb_second(arch) + calls * prices.invocation
 
 
+def egress_usd(clients: int, download_bytes: int, prices: Prices = PRICES) -> float:
+    """Return the charge in US dollars if each of ``clients`` downloads from outside AWS."""
+    return clients * download_bytes / 1e9 * prices.egress
+
+
 def measured_cost(document: Mapping[str, Any], prices: Prices = PRICES) -> dict[str, Any] | None:
     """Compute a round's cost from its manifest or Failed outcome; None if it did not use Lambda.
 
     Durations are ``billed_ms`` from Lambda's REPORT line. Attempts without one use their elapsed
     time and are counted in ``estimated_calls``. Functions count their own reads. Other S3 requests
     are derived from what was written, with the planner's constants for clients, readers and the
-    operator. The total is priced for both x86_64 and arm64.
+    operator. The total is priced for both x86_64 and arm64, and excludes ``usd_egress``.
     """
     # An attempt known only from its shard record has no platform, but a round uses only one.
     ran = [
@@ -145,9 +154,10 @@ def measured_cost(document: Mapping[str, Any], prices: Prices = PRICES) -> dict[
     plan, state = document.get("plan") or {}, document.get("state", ())
     files = document.get("files", ())
     sent = [*document["participants"], *document.get("unchosen", ())]
-    # Update sizes are not recorded, so assume the actual or planned size of the output.
-    done = document.get("output")
-    size = done["bytes"] if done else plan["parts"] * plan["part_bytes"]
+    done = recorded_bytes(document)
+    # A failed round does not record all sizes, so assume the planned size of the output.
+    size = done.upload if done else plan["parts"] * plan["part_bytes"]
+    companions = len(state) + ("patch" in document)
     updates = of_updates(size, len(sent), [len(p["files"]) for p in sent if "files" in p])
     before = ("base" in document) + len(document.get("state_before", ()))
     operator = total(
@@ -155,10 +165,11 @@ def measured_cost(document: Mapping[str, Any], prices: Prices = PRICES) -> dict[
         (len({a["revision"] for a in document["attempts"]}) - 1, MEASURING),
         (len({(a["revision"], a["shard"]) for a in document["attempts"]}), SHARD),
         (before, BEFORE),
-        (len(state) + len(files), VECTOR),
+        (companions + len(files), VECTOR),
+        (1, repeated_checks(companions)),
     )
     wrote = [a for a in ran if a["bytes_written"]]
-    outputs = 1 + len(state)
+    outputs = 1 + companions
     begin = {file["parts"][0] for file in files} or {1}
     headers = outputs * sum(a["first_part"] in begin for a in wrote)
     parts = outputs * sum(a["last_part"] - a["first_part"] + 1 for a in wrote)
@@ -180,5 +191,6 @@ def measured_cost(document: Mapping[str, Any], prices: Prices = PRICES) -> dict[
         "puts": puts,
         "usd_x86_64": round(usd["x86_64"], 9),
         "usd_arm64": round(usd["arm64"], 9),
+        "usd_egress": round(egress_usd(len(sent), done.download if done else 0, prices), 9),
         "prices": prices.date,
     }

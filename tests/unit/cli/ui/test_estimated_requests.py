@@ -6,6 +6,7 @@ from collections import Counter
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.encoded_updates import encoded_update
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import (
@@ -59,7 +60,7 @@ class Billed(InlinePlatform):
         return dataclasses.replace(result, runtime=Runtime("lambda", "id", "Lambda, 256 MB", 2000))
 
 
-def fill(bucket, dtype, folders):
+def fill(bucket, dtype, folders, encoding=None):
     elements = 100_000 if dtype == "F32" else 4_500_000  # F16 is read in shorter ranges
     values = tensors(0, elements)
     floats = {name: np.abs(array) for name, array in values.items() if array.dtype.kind == "f"}
@@ -69,7 +70,11 @@ def fill(bucket, dtype, folders):
         values |= {name: array.astype(np.float16) for name, array in floats.items()}
     bucket.put("base.safetensors", safetensors.numpy.save(values))
     for i in range(CLIENTS):
-        if i < folders:
+        if encoding:
+            bucket.put(
+                f"{PREFIX}{i}.safetensors", encoded_update(values, {"layer.weight": encoding})
+            )
+        elif i < folders:
             upload_checkpoint(bucket, str(i), values)
         else:
             upload(bucket, f"{i}.safetensors", values)
@@ -99,13 +104,19 @@ def test_requests_for_narrow_elements(method):
     compare(ROUNDS[method], 1, "F16")
 
 
-def compare(aggregation, shards, dtype, folders=0, files=1, **changes):
+@pytest.mark.parametrize("patch", [{}, {"output_patch": "Int8"}])
+@pytest.mark.parametrize("method", ["mean", "median", "one vector", "clipped, with a state"])
+def test_requests_for_encoded_updates(method, patch):
+    compare(ROUNDS[method] | BASE, 2, "F32", encoding="int4", updates_content="Deltas", **patch)
+
+
+def compare(aggregation, shards, dtype, folders=0, files=1, encoding=None, **changes):
     seen = Counter()
     with MemoryStore(before=lambda op, _: seen.update([op]), min_part=4096) as store:
         bucket = store.bucket("federation")
-        fill(bucket, dtype, folders)
+        fill(bucket, dtype, folders, encoding)
         sent = sum(1 for _ in bucket.list(PREFIX))
-        outputs = METHODS[aggregation["method"]].outputs
+        outputs = METHODS[aggregation["method"]].outputs + 2 * ("output_patch" in changes)
         wanted = spec(
             aggregation=aggregation,
             updates_minCount=CLIENTS,
