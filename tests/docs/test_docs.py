@@ -272,7 +272,7 @@ def test_every_field_of_a_manifest_is_listed():
         assert run(make_round(bucket, wait=False), InlinePlatform(store.origin)).succeeded
         manifest = document(bucket)
     assert manifest_fields("Fields") == manifest.keys()
-    of_a_base = {"content", "base", "state_before", "state", "copied"}
+    of_a_base = {"content", "base", "state_before", "state", "patch", "copied"}
     assert manifest_fields("Optional fields") == {
         "cost",
         "config",

@@ -7,7 +7,7 @@ SHARED = (
     "gradsharding_reducer.quantization",
     "gradsharding_reducer.decoding",
     "gradsharding_reducer.methods.folds",
-    "gradsharding_reducer.kernels",
+    "gradsharding_reducer.kernels.",
     "gradsharding.model_files",
 )
 
