@@ -33,9 +33,11 @@ class Buffers:
         elements: int,
         body_bytes: Sequence[int],
         fold: Memory,
+        reserved_bytes: Sequence[int] = (),
     ) -> None:
         """``elements`` is the size of the largest block. Raises MemoryError above the cap."""
         sizes = [slot_bytes] * slots + [
+            *reserved_bytes,
             elements * fold.accumulator,
             fold.scratch,
             *body_bytes,
@@ -57,6 +59,7 @@ class Buffers:
             for size, start in zip(sizes, starts[:-1], strict=True)
         ]
         self.slots = [slot.data for slot in pieces[:slots]]
-        accumulator, scratch, *bodies = pieces[slots:]
+        self.reserved = [slot.data for slot in pieces[slots : slots + len(reserved_bytes)]]
+        accumulator, scratch, *bodies = pieces[slots + len(reserved_bytes) :]
         self.bodies: list[Bytes] = bodies
         self.fold = FoldMemory(accumulator, scratch)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeGuard
 import numpy as np
 
 from gradsharding_reducer import elements
+from gradsharding_reducer.dtypes import OVERFLOW_LIMITS
 from gradsharding_reducer.findings import BadKind
 from gradsharding_reducer.kernels import decode as decode_kernels
 from gradsharding_reducer.quantization import dequantize
@@ -35,14 +36,6 @@ if TYPE_CHECKING:
     """One update's bytes of a block."""
     Values: TypeAlias = "NDArray[Any] | EncodedValues"
     """Consecutive elements of one update, all of one output dtype."""
-
-_OVERFLOW = {
-    "F16": 65520.0,
-    "BF16": (2 - 2.0**-8) * 2.0**127,
-    "F32": (2 - 2.0**-24) * 2.0**127,
-    "F64": np.inf,
-}
-"""The smallest magnitude that rounds to infinity in each dtype."""
 
 _NUMPY_ELEMENTS = 32 * BLOCK
 """The elements that numpy decodes at once, which keeps its temporaries below 100 KiB."""
@@ -108,7 +101,7 @@ class EncodedValues:
                 (min(end, span.end) - first) // width,
                 span.stored + stored_bytes(encoding, element - skipped) - window.start,
                 skipped,
-                np.inf if is_safe else _OVERFLOW[span.dtype],
+                np.inf if is_safe else OVERFLOW_LIMITS[span.dtype],
             )
 
     def decode(self, out: Doubles, scratch: Scratch, findings: Findings) -> None:

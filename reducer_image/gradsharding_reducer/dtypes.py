@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
+from math import inf
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
@@ -87,3 +88,8 @@ ALL: Mapping[str, Dtype] = MappingProxyType({dtype.name: dtype for dtype in _ALL
 
 WIDTHS: Mapping[str, int] = MappingProxyType({dtype.name: dtype.width for dtype in _ALL})
 """Bytes per element, by type name."""
+
+OVERFLOW_LIMITS: Mapping[str, float] = MappingProxyType(
+    {"F16": 2.0**16 - 2.0**4, "BF16": 2.0**128 - 2.0**119, "F32": 2.0**128 - 2.0**103, "F64": inf}
+)
+"""The smallest float64 magnitude that rounds to infinity, by float type."""

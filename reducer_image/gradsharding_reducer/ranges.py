@@ -79,7 +79,8 @@ class Ring:
     """A fixed ring of prefetch slots. Leaving the context cancels ``stop`` and joins the threads.
 
     Each of ``fills`` runs in its own thread. ``fill(job, slot)`` must honor ``stop``. Its
-    exceptions are re-raised by ``take`` when that job is due.
+    exceptions are re-raised by ``take`` when that job is due. If there are ``reserved`` slots, they
+    serve all the jobs for which ``is_reserved`` is true, and no others.
     """
 
     def __init__(
@@ -88,13 +89,19 @@ class Ring:
         jobs: int,
         slots: Sequence[memoryview],
         stop: Cancellation,
+        reserved: Sequence[memoryview] = (),
+        is_reserved: Callable[[int], bool] = lambda _job: False,
     ) -> None:
         self._jobs = jobs
-        self._free = deque(slots)
+        self._free, self._free_reserved = deque(slots), deque(reserved)
+        self._reserved, self._is_reserved = {id(slot) for slot in reserved}, is_reserved
         self._ready: dict[int, tuple[memoryview, BaseException | None]] = {}
         self._next_job = 0
         self._next_taken = 0
-        self._changed = threading.Condition()
+        # Two conditions, so that each event wakes one thread instead of all of them.
+        self._lock = threading.RLock()
+        self._filled = threading.Condition(self._lock)
+        self._freed = threading.Condition(self._lock)
         self._stop = stop
         self._threads = [
             threading.Thread(target=self._work, args=(fill,), daemon=True) for fill in fills
@@ -122,6 +129,7 @@ class Ring:
         # `stop` and the ring form a reference cycle, which would keep the slots alive until the
         # next garbage collection.
         self._free.clear()
+        self._free_reserved.clear()
         self._ready.clear()
 
     def is_ready(self) -> bool:
@@ -130,9 +138,9 @@ class Ring:
 
     def take(self) -> memoryview:
         """Wait for the next job in order and return its slot. Hand it back with ``release``."""
-        with self._changed:
+        with self._lock:
             while not self._stop.requested and self._next_taken not in self._ready:
-                self._changed.wait()
+                self._filled.wait()
             if self._stop.requested:
                 raise cancelled()
             slot, error = self._ready.pop(self._next_taken)
@@ -146,33 +154,42 @@ class Ring:
         return slot
 
     def release(self, slot: memoryview) -> None:
-        with self._changed:
-            self._free.append(slot)
-            self._changed.notify_all()
+        with self._lock:
+            (self._free_reserved if id(slot) in self._reserved else self._free).append(slot)
+            self._freed.notify()
+
+    def _candidates(self) -> deque[memoryview]:
+        """Return the free slots that the next job may use."""
+        is_reserved = self._reserved and self._is_reserved(self._next_job)
+        return self._free_reserved if is_reserved else self._free
 
     def _work(self, fill: Callable[[int, memoryview], None]) -> None:
         while True:
-            with self._changed:
+            with self._lock:
                 # Get a slot before claiming a job: a job without a slot could block `take` forever.
-                while not self._free and not self._stop.requested:
-                    self._changed.wait()
+                while not self._candidates() and not self._stop.requested:
+                    self._freed.wait()
                 if self._stop.requested or self._next_job == self._jobs:
                     return
-                slot = self._free.popleft()
+                slot = self._candidates().popleft()
                 job = self._next_job
                 self._next_job += 1
+                if self._candidates():
+                    self._freed.notify()
             error: BaseException | None = None
             try:
                 fill(job, slot)
             except BaseException as raised:  # noqa: BLE001 - raised again by `take`
                 error = raised
-            with self._changed:
+            with self._lock:
                 self._ready[job] = (slot, error)
-                self._changed.notify_all()
+                if job == self._next_taken:
+                    self._filled.notify()
                 if error is not None:
                     del error  # as in `take`
                     return
 
     def _wake(self) -> None:
-        with self._changed:
-            self._changed.notify_all()
+        with self._lock:
+            self._filled.notify_all()
+            self._freed.notify_all()

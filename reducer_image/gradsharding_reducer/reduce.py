@@ -184,12 +184,12 @@ class _Invocation:
         all_blocks = [block for part_blocks in plan for block in part_blocks]
         vectors = [self._state_range(block) for block in all_blocks] if self._reads_state else []
         jobs = len(all_blocks) * len(sources)
+        slots = stored.slots(all_blocks, max((end - start for start, end in vectors), default=0))
         # Allocate all of the invocation's buffers at once, no larger than this task needs.
         self._buffers = Buffers(
-            slots=min(task.tuning.prefetch + self._method.ranges(len(task.sources)), jobs),
-            slot_bytes=max(
-                [stored.slot_bytes(all_blocks), *(end - start for start, end in vectors)]
-            ),
+            slots=slots.number,
+            slot_bytes=slots.length,
+            reserved_bytes=slots.reserved,
             elements=max((block.elements for block in all_blocks), default=0),
             body_bytes=[
                 max(map(output.body_bytes, range(len(task.parts)))) for output in self._outputs
@@ -206,9 +206,11 @@ class _Invocation:
             self._fold = BypassFold(task, self._fold, self._buffers.fold, self._findings)
         fills = self._sources.fills(all_blocks, vectors)
         is_paced = False
-        with Ring(fills, jobs, self._buffers.slots, self._stop) as ring:
-            slots = len(self._buffers.slots)
-            feeder = Feeder(task, self._fold, ring, slots, self._seconds, self._count)
+        with Ring(
+            fills, jobs, self._buffers.slots, self._stop,
+            self._buffers.reserved, lambda job: job % len(sources) >= len(task.sources),
+        ) as ring:  # fmt: skip
+            feeder = Feeder(task, self._fold, ring, slots.number, self._seconds, self._count)
             for number, part_blocks in enumerate(plan):
                 started = time.monotonic()
                 size = self._size(number)

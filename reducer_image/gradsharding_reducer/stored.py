@@ -6,10 +6,11 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding_reducer.blocks import blocks
+from gradsharding_reducer.methods.base import MAX_GROUP, Shape
 from gradsharding_reducer.task.encodings import StoredIndex
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from gradsharding_reducer.blocks import Block
     from gradsharding_reducer.task import ReduceTask
@@ -29,6 +30,20 @@ class Window(NamedTuple):
     block_start: int
     start: int
     end: int
+
+
+class Slots(NamedTuple):
+    """The size of an invocation's ring.
+
+    Attributes:
+        number: The number of slots.
+        length: The bytes of each.
+        reserved: The bytes of each further slot, which only the base and the state may use.
+    """
+
+    number: int
+    length: int
+    reserved: tuple[int, ...] = ()
 
 
 class StoredRanges:
@@ -58,6 +73,28 @@ class StoredRanges:
             windows = () if block.is_copied else self.windows(block)
             longest = max([longest, block.end - block.start, *(w.end - w.start for w in windows)])
         return longest
+
+    def slots(self, all_blocks: Sequence[Block], state_bytes: int) -> Slots:
+        """Divide the planned memory of the ring, given the longest range of a state vector.
+
+        If all updates are much smaller than the model, their share becomes more and shorter slots, so
+        that the mean can add whole groups per pass.
+        """
+        task, method, updates = self._task, self._task.work, len(self._task.sources)
+        planned = task.tuning.prefetch + method.ranges(updates)
+        length = max(self.slot_bytes(all_blocks), state_bytes)
+        uniform = Slots(min(planned, len(all_blocks) * len(task.read)), length)
+        if task.measure or method.shape is Shape.GATHER or None in self._encodings[:updates]:
+            return uniform
+        windows = (window for block in all_blocks for window in self.windows(block))
+        short = max((window.end - window.start for window in windows), default=0)
+        if not short:
+            return uniform
+        reserved = (length,) * (len(task.read) - updates)
+        # With more slots than updates, the next block's base would wait for a reserved slot.
+        number = min(task.tuning.prefetch + MAX_GROUP, updates)
+        number = min(number, (planned - len(reserved)) * length // short)
+        return Slots(number, short, reserved) if number > task.tuning.prefetch + 1 else uniform
 
     def windows(self, block: Block) -> list[Window]:
         """Return the block's window in each of the task's ``encodings``."""

@@ -8,7 +8,7 @@
 
 enum { INT8 = 4, INT4 = 5 }; /* after the dtypes of vector.h */
 enum { BLOCK = 256, SCALE_BYTES = 4, MAX_ROWS = 32 };
-enum { VECTORS = 8, STEP = VECTORS * LANES };
+enum { VECTORS = 8, STEP = VECTORS * LANES, AHEAD = 256 };
 
 typedef int32_t i32x4 __attribute__((vector_size(16)));
 
@@ -34,11 +34,6 @@ INLINE double scale_of(const uint8_t *block) {
 /* Check that no code reaches `limit` with this scale, which must also be finite. */
 INLINE int is_safe(int encoding, double scale, double limit) {
     return __builtin_fabs(scale) * (encoding == INT8 ? 128 : 8) < limit;
-}
-
-/* Return a mask of the lanes that are NaN or reach `limit`. */
-INLINE i64x4 beyond(f64x4 x, double limit) {
-    return ~(i64x4)((f64x4)((i64x4)x & INT64_MAX) < splat(limit));
 }
 
 /* Return code i of a block. */
@@ -145,32 +140,45 @@ INLINE size_t add_floats(int dtype, Group group, size_t first, size_t count, dou
 }
 
 INLINE size_t add_codes(int encoding, Group group, size_t first, size_t count, double *sums) {
-    double scales[MAX_ROWS];
+    /* code * scale is exact. So is scale * weight for a weight of at most 29 significant bits, and
+     * then either order rounds the same product once. Clipping factors have more bits. */
+    double scales[MAX_ROWS], weights[MAX_ROWS];
+    int is_merged = 1;
+    for (size_t s = 0; s < group.sources; s++) {
+        double weight = group.weights[s];
+        is_merged &= weight >= 1.0 && weight < 0x1p29 && weight == (int32_t)weight;
+    }
+    for (size_t s = 0; s < group.sources; s++) weights[s] = is_merged ? 1.0 : group.weights[s];
     size_t done = 0;
     while (done < count) {
         size_t block = group.offset + block_of(encoding, first + done);
         for (size_t s = 0; s < group.sources; s++) {
             scales[s] = scale_of(group.rows[s] + block);
             if (!is_safe(encoding, scales[s], group.limit)) return done;
+            if (is_merged) scales[s] *= group.weights[s];
         }
         size_t i = (first + done) % BLOCK, end = least(BLOCK, i + count - done);
         while (i < end) {
             if (i % STEP || i + STEP > end) {
                 double sum = group.is_first ? -0.0 : sums[done];
                 for (size_t s = 0; s < group.sources; s++)
-                    sum += code(encoding, group.rows[s] + block, i) * scales[s] * group.weights[s];
+                    sum += code(encoding, group.rows[s] + block, i) * scales[s] * weights[s];
                 if (any(non_finite(splat(sum)))) return done;
                 sums[done++] = sum, i++;
                 continue;
             }
+            /* The sums exceed the cache, and a step is too long for the CPU to load them early. */
+            for (size_t v = 0; done + AHEAD + STEP <= count && v < VECTORS; v += 2)
+                __builtin_prefetch(sums + done + AHEAD + v * LANES, 1);
             f64x4 sum[VECTORS];
             for (size_t v = 0; v < VECTORS; v++)
                 sum[v] = group.is_first ? splat(-0.0) : load(sums + done + v * LANES);
-            for (size_t s = 0; s < group.sources; s++) {
-                f64x4 scale = splat(scales[s]), weight = splat(group.weights[s]);
+            for (size_t s = 0; is_merged && s < group.sources; s++)
                 for (size_t v = 0; v < VECTORS; v++)
-                    sum[v] += codes(encoding, group.rows[s] + block, i, v) * scale * weight;
-            }
+                    sum[v] += codes(encoding, group.rows[s] + block, i, v) * scales[s];
+            for (size_t s = 0; !is_merged && s < group.sources; s++)
+                for (size_t v = 0; v < VECTORS; v++)
+                    sum[v] += codes(encoding, group.rows[s] + block, i, v) * scales[s] * weights[s];
             f64x4 all = ((sum[0] + sum[1]) + (sum[2] + sum[3])) + ((sum[4] + sum[5]) + (sum[6] + sum[7]));
             if (any(non_finite(all))) return done;
             for (size_t v = 0; v < VECTORS; v++) store(sums + done + v * LANES, sum[v]);

@@ -61,3 +61,25 @@ EXPORT size_t gs_mean_divide(int dtype, const double *sums, double total, uint8_
                              size_t count) {
     return FOR_DTYPE(dtype, divide, sums, total, out, count);
 }
+
+INLINE size_t add_to_base(int dtype, const double *sums, double total, const uint8_t *base,
+                          double limit, uint8_t *out, size_t count) {
+    size_t i = 0;
+    for (; i + LANES <= count; i += LANES) {
+        f64x4 model = widen(dtype, base, i) + load(sums + i) / splat(total);
+        if (any(beyond(model, limit))) return i;
+        narrow(dtype, out, i, model);
+    }
+    for (; i < count; i++) {
+        double model = widen_one(dtype, base, i) + sums[i] / total;
+        if (any(beyond(splat(model), limit))) break;
+        narrow_one(dtype, out, i, model);
+    }
+    return i;
+}
+
+/* Round `base + sums / total` once into `out`. Also stop before a result that reaches `limit`. */
+EXPORT size_t gs_mean_add_to_base(int dtype, const double *sums, double total, const uint8_t *base,
+                                  double limit, uint8_t *out, size_t count) {
+    return FOR_DTYPE(dtype, add_to_base, sums, total, base, limit, out, count);
+}

@@ -148,6 +148,11 @@ INLINE i64x4 non_finite(f64x4 x) {
     return (i64x4)(zero_or_nan != zero_or_nan);
 }
 
+/* Return a mask of the lanes that are NaN or whose magnitude reaches `limit`. */
+INLINE i64x4 beyond(f64x4 x, double limit) {
+    return ~(i64x4)((f64x4)((i64x4)x & INT64_MAX) < splat(limit));
+}
+
 /* Check whether any lane of a mask is set. */
 INLINE int any(i64x4 mask) {
 #if defined(__x86_64__)

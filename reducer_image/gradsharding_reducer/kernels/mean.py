@@ -46,7 +46,12 @@ class MeanKernels:
         self._decode_add.argtypes = [
             c_int, c_void_p, c_void_p, *[c_size_t] * 4, c_double, c_void_p, c_int,
         ]  # fmt: skip
-        self._add.restype = self._divide.restype = self._decode_add.restype = c_size_t
+        self._add_to_base = library.gs_mean_add_to_base
+        self._add_to_base.argtypes = [
+            c_int, c_void_p, c_double, c_void_p, c_double, c_void_p, c_size_t,
+        ]  # fmt: skip
+        for function in (self._add, self._divide, self._decode_add, self._add_to_base):
+            function.restype = c_size_t
 
     def adder(
         self,
@@ -68,6 +73,22 @@ class MeanKernels:
         if out.nbytes != count * dtypes.ALL[dtype].width or not out.flags.writeable:
             raise ValueError(f"expected a writable buffer for {count} elements of {dtype}")
         done: int = self._divide(CODES[dtype], _address(sums), total, _address(out), count)
+        return done
+
+    def add_to_base(
+        self, dtype: str, sums: NDArray[Any], total: float, base: NDArray[Any], out: NDArray[Any]
+    ) -> int:
+        """Like ``divide``, but add ``base`` before rounding, and stop before an overflow too."""
+        count = sums.nbytes // 8
+        size = count * dtypes.ALL[dtype].width
+        if out.nbytes != size or base.nbytes != size or not out.flags.writeable:
+            raise ValueError(
+                f"expected a base and a writable buffer of {count} elements of {dtype}"
+            )
+        done: int = self._add_to_base(
+            CODES[dtype], _address(sums), total, _address(base), dtypes.OVERFLOW_LIMITS[dtype],
+            _address(out), count,
+        )  # fmt: skip
         return done
 
 

@@ -17,6 +17,7 @@ from gradsharding_reducer.task import (
     Part,
     ReduceTask,
     Run,
+    ServerStep,
     Source,
     SourceObject,
     Tuning,
@@ -144,6 +145,13 @@ def make_task(model, updates, weights=None, *, is_reversed=False, **fields):
         encodings=tuple(tables),
     )  # fmt: skip
     return replace(task, **fields), objects
+
+
+def with_base(task, objects, base):
+    """Return the task that adds the updates to these tensors, and its objects."""
+    data = b"".join(one.data for one in base)
+    source = Source("base", 1, (SourceObject("base", "etag"),), (Extent(0, len(data), 0, 0),))
+    return replace(task, server=ServerStep("Deltas", source, (), ())), {**objects, "base": data}
 
 
 def in_parts(task, rng, count, tile=1):

@@ -41,12 +41,13 @@ def mixed_updates(rng):
 
 def run_on(server, task, objects):
     """Run a task as a reducer receives it, and return the output's bytes and the result."""
-    sources = tuple(
+    read = tuple(
         replace(source, objects=(SourceObject(server.url(url), server.put(url, body)),))
-        for source, (url, body) in zip(task.sources, objects.items(), strict=True)
+        for source, (url, body) in zip(task.read, objects.items(), strict=True)
     )
+    sources, step = read[: len(task.sources)], task.server and replace(task.server, base=read[-1])
     parts = tuple(replace(part, url=part.url and server.url(part.url)) for part in task.parts)
-    sent = replace(task, sources=sources, parts=parts, record_url=server.url("record"))
+    sent = replace(task, sources=sources, server=step, parts=parts, record_url=server.url("record"))
     result = reduce(ReduceTask.from_json(sent.to_json()), AllowedOrigins((server.origin,)))
     return b"".join(server.objects.get(part.url, b"") for part in task.parts), result
 
@@ -193,6 +194,23 @@ def test_stored_ranges_fit_the_planned_slots(tile):
     assert sum(block.elements for block in blocks) == sum(count for _, count in MODEL)
     assert 4000 < stored.slot_bytes(blocks) <= 5000
     assert blocks[0].elements == 625 // tile * tile
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("prefetch", [1, 2, 7])
+def test_small_updates_get_more_slots_in_the_same_memory(server, prefetch, is_streamed):
+    rng, model = np.random.default_rng(0), [("F32", 9000), ("F32", 5000)]
+    *updates, base = encoded.random_updates(rng, model, [["int8"]] * 9 + [["int4"], ["F32"]])
+    task, objects = make_task(model, updates, tuning=Tuning(8192, prefetch, is_streamed))
+    task, objects = encoded.with_base(encoded.in_parts(task, rng, 2), objects, base)
+    stored = StoredRanges(task)
+    slots = stored.slots(list(stored.blocks(0, 56_000, 2048)), 0)
+    assert slots.number > prefetch + 1
+    assert slots.reserved == (8192,)
+    assert slots.number * slots.length <= (prefetch + 1) * 8192
+    means = [sum(update[i].values for update in updates) / len(updates) for i in range(2)]
+    expected = np.concatenate([one.values + mean for one, mean in zip(base, means, strict=True)])
+    assert run_on(server, task, objects)[0] == expected.astype("<f4").tobytes()
 
 
 def test_block_has_at_least_one_tile():

@@ -231,12 +231,11 @@ class MeanFold:
 
     def _divide(self, piece: Piece, results: NDArray[Any]) -> None:
         kind, element, name = piece.kind, piece.element, piece.kind.dtype.name
-        is_plain = self._noise is None and self._rounds_mean() and name in mean_kernels.CODES
-        native = self._native if is_plain else None
+        native = self._native if self._noise is None and name in mean_kernels.CODES else None
         for start in range(0, len(results), self._tile):
             y = results[start : start + self._tile]
             mean = self._accumulator[element + start : element + start + len(y)]
-            if native is not None and native.divide(name, mean, self._total, y) == len(y):
+            if native is not None and self._finish_natively(native, piece, start, mean, y):
                 continue
             infinities = shared_infinity.take(mean) if element + start in self._marked else None
             np.divide(mean, self._total, out=mean)
@@ -245,6 +244,18 @@ class MeanFold:
             self._round(piece, start, mean, y, infinities)
             if infinities is not None and kind.dtype.infinity is not None:
                 infinities.put(y.view(kind.bits), kind.dtype.infinity)
+
+    def _finish_natively(
+        self,
+        native: mean_kernels.MeanKernels,
+        piece: Piece,
+        start: int,
+        sums: Doubles,
+        y: NDArray[Any],
+    ) -> bool:
+        """Try to divide and ``_round`` a tile in a kernel, which leaves ``sums`` unchanged."""
+        name = piece.kind.dtype.name
+        return self._rounds_mean() and native.divide(name, sums, self._total, y) == len(y)
 
     def _rounds_mean(self) -> bool:
         """Check whether ``_round`` only rounds finite floats, which a kernel can then do instead."""

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from gradsharding_reducer.elements import Bytes, Doubles
     from gradsharding_reducer.findings import Findings
+    from gradsharding_reducer.kernels.mean import MeanKernels
     from gradsharding_reducer.methods.base import FoldMemory, Segment
     from gradsharding_reducer.methods.folds.mean import Piece
     from gradsharding_reducer.methods.folds.optimizers import Optimizer
@@ -52,6 +53,9 @@ class ServerStepFold(MeanFold):
             patches=patches,
             rest=share_of_base(weights, factors),
         )
+        self._only_adds = optimizer is None and not patches
+        self._added_base: Bytes | None = None
+        """The block's base, if the whole step is to add the mean to it."""
 
     def begin(self, start: int, segments: Sequence[Segment]) -> None:
         super().begin(start, segments)
@@ -61,12 +65,18 @@ class ServerStepFold(MeanFold):
         self, deltas: bool, base: Bytes, vectors: Sequence[Bytes], results: Sequence[Bytes]
     ) -> None:
         self._stepper.before(deltas, base, vectors, results)
+        self._added_base = base if deltas and self._only_adds else None
 
     def quantize_into(self, spans: Sequence[Quantized]) -> None:
         self._stepper.quantize_into(spans)
 
-    def _rounds_mean(self) -> bool:
-        return False
+    def _finish_natively(
+        self, native: MeanKernels, piece: Piece, start: int, sums: Doubles, y: NDArray[Any]
+    ) -> bool:
+        if self._added_base is None:
+            return False
+        base = self._added_base[piece.where].view(piece.kind.numpy)[start : start + len(y)]
+        return native.add_to_base(piece.kind.dtype.name, sums, self._total, base, y) == len(y)
 
     def _round(
         self,

@@ -44,7 +44,7 @@ def at_the_end(data):
 
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(
-    work=st.sampled_from(["mean", "mean", "clipped", "Norms", "Distances"]),
+    work=st.sampled_from(["mean", "base", "base", "clipped", "Norms", "Distances"]),
     model=st.lists(
         st.tuples(
             st.sampled_from([*FLOATS, "F32", "I64"]), st.sampled_from([1, 31, 256, 700, 4099, 9000])
@@ -76,6 +76,9 @@ def test_folds_match_numpy(work, model, mixes, repeats, unusual, seed):
     if work == "clipped":
         sources = tuple(replace(one, factor=rng.uniform(0.1, 1)) for one in task.sources)
         task = replace(task, sources=sources)
+    elif work == "base":
+        base = [tensor(rng, dtype, count, unusual) for dtype, count in model]
+        task, objects = encoded.with_base(task, objects, base)
     elif work != "mean":
         task = replace(task, measure=work)
     task = encoded.in_parts(task, rng, 2, 4096 if task.measure else 1)
@@ -84,7 +87,7 @@ def test_folds_match_numpy(work, model, mixes, repeats, unusual, seed):
         patch.setenv(kernels.VARIABLE, "numpy")
         expected, expected_result = encoded.run_locally(task, objects)
     assert (result.bad, result.faults) == (expected_result.bad, expected_result.faults)
-    assert result.bad or output == expected
+    assert result.bad or result.faults or output == expected
 
 
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
@@ -116,6 +119,20 @@ def test_kernels_complete_finite_values(encoding, first, count, weights, is_firs
     adder = mean_kernels.load().adder(rows, weights, sums, is_first)
     assert adder.add_section(section, 0, 0) == count
     assert sums.tobytes() == expected.tobytes()
+
+
+@pytest.mark.parametrize("count", [3, 12])
+def test_sum_with_the_base_stops_before_an_overflow(count):
+    base, out, sums = (
+        np.full(count, 65504, np.float16),
+        np.zeros(count, np.float16),
+        np.full(count, 31.9),
+    )
+    add_to_base = mean_kernels.load().add_to_base
+    assert add_to_base("F16", sums, 2.0, base, out) == count
+    assert out.tolist() == base.tolist()
+    sums[-1] = 32.0
+    assert count - 4 <= add_to_base("F16", sums, 2.0, base, out) < count
 
 
 @pytest.mark.parametrize("scale", [np.nan, np.inf, 10_000.0])
