@@ -113,6 +113,18 @@ def test_round_cpu_run_renders(launch, render_run, tmp_path):
     assert f"| {row['ratio']:.2f} |" in render_run("round_cpu", run)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+def test_decoding_run_renders(launch, render_run, tmp_path):
+    file = tmp_path / "run.json"
+    status, output = launch("decoding", "--clients=2", "--mib=1", "--repeats=1", f"--output={file}")
+    assert status == 0, output
+    (run,) = read_json(file)
+    rows = run["results"]["HTTPS"]
+    assert rows["int8"]["ratio"] == rows["int8"]["seconds"] / rows["F32"]["seconds"]
+    assert f"| {rows['int8']['ratio']:.2f} |" in render_run("decoding", run)
+
+
 def test_tree_stops_when_a_leaf_runs_out_of_memory(compare):
     (trial,) = compare(
         Workload(layouts.small(), 4, "oom"), (Tree("tree", "published"),), 32
