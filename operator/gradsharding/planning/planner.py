@@ -40,6 +40,9 @@ BODY_TOLERANCE = 1.1
 MAX_MERGED_TASK_BYTES = 4 << 20
 """The largest task that saving shards may produce. It fits Lambda's 6 MiB even uncompressed."""
 
+PATCH_FAILURES = frozenset({Reason.METHOD_NEEDS_MEMORY, Reason.METHOD_REFUSES_DTYPE})
+"""The failures of ``check_patch``. Other limits depend on the updates' number and encodings."""
+
 
 def first_plan(
     spec: RoundSpec,
@@ -151,8 +154,7 @@ def check_patch(
         first = first_plan(spec, "", layout, {}, fewest, (), (), "", tuning=tuning, server=server)
         expected(first, spec, tuning)
     except RoundFailed as failure:
-        # The other limits depend on the number and the encodings of the updates.
-        if failure.reason in (Reason.METHOD_NEEDS_MEMORY, Reason.METHOD_REFUSES_DTYPE):
+        if failure.reason in PATCH_FAILURES:
             raise
 
 

@@ -196,7 +196,7 @@ class Reason(StrEnum):
         "Increase `memoryMiB` to the value in the message.")
     METHOD_NEEDS_MEMORY = "MethodNeedsMemory", failure(
         "The [method](../concepts/methods.md) needs 64 KiB of every update in memory at once, "
-        "which does not fit.",
+        "or the [parts of its outputs](limits.md#patches), which does not fit.",
         "Increase `memoryMiB` to the value in the message, or use fewer updates.")
     BASE_UNUSABLE = "BaseUnusable", failure(
         "The `aggregation.base` model is missing, unreadable, changed during the round, has "

@@ -6,6 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.pointer import MAX_UNUSABLE
+from gradsharding.planning.planner import PATCH_FAILURES
 from gradsharding.reason import Reason
 from gradsharding.rounds.keys import MANIFEST_SUFFIX, ROUND_STORE_SUFFIX, Keys
 from gradsharding.rounds.revise import OVERWRITTEN
@@ -52,15 +53,22 @@ def has_failed(output: Bucket, spec: RoundSpec) -> bool:
 def failed_digests(output: Bucket, key: str) -> set[str]:
     """Return the spec digests of the failed runs for an output key. Raises StoreError.
 
-    A run does not count if it was deleted, or if an unusable base or state kept it from starting.
-    That round must run again, because the next one would start from the same inputs.
+    A run does not count if it was deleted, or if its base or state kept it from starting. That round
+    must run again, because the next one would start from the same inputs.
     """
     return {
         str(one.get("spec_digest"))
         for one in _all_failed(output, key + ROUND_STORE_SUFFIX)
-        if one.get("reason") != Reason.DELETED
-        and not (one.get("reason") in _BASE_INPUT_FAILURES and one.get("plan") is None)
+        if one.get("reason") != Reason.DELETED and not _could_not_start(one)
     }
+
+
+def _could_not_start(outcome: Mapping[str, Any]) -> bool:
+    if outcome.get("plan") is not None:
+        return False
+    # Only the check of a patch against the base fails like this before any update is accepted.
+    is_patch = outcome.get("reason") in PATCH_FAILURES and not outcome.get("surplus")
+    return is_patch or outcome.get("reason") in _BASE_INPUT_FAILURES
 
 
 def unusable_updates(output: Bucket, spec: RoundSpec) -> list[str]:
