@@ -268,13 +268,7 @@ def test_reports_bytes_read(bucket, platform):
             },
             "clipping.*FedAvg.*MultiKrum.*FedMedian",
         ),
-        (
-            {
-                "aggregation": {"clipping": {"maxNorm": 1}, "base": {"key": BASE}},
-                "updates_content": "Deltas",
-            },
-            "aggregation.base.*only",
-        ),
+        ({"aggregation": {"base": {"key": BASE}}}, "aggregation.base.*only"),
     ],
 )
 def test_rejects_invalid_clipping_spec(changes, pattern):
