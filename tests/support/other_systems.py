@@ -19,7 +19,7 @@ import os
 import re
 import runpy
 import select
-import shutil  # noqa: F401
+import shutil
 import signal
 import socket
 import subprocess  # noqa: F401
@@ -118,6 +118,7 @@ def simulate(system):
     if system == "win32":
         _remove(ALSO_MISSING_ON_WINDOWS)
         sys.modules.update(dict.fromkeys(MODULES_MISSING_ON_WINDOWS), msvcrt=_msvcrt())
+        shutil._USE_CP_SENDFILE = False  # decided on import
         sys.addaudithook(_enforce_windows_rules)
     _show_platform(system)
 

@@ -81,9 +81,10 @@ class CompressedTransfers:
         model, options = lineage.model, {"config": now.config, **options}
         with self._state.opened():
             copy, known = ModelCopy(self._state), self._state.read("config")
-            if not is_last:
-                self._settle(lineage, now)
-            if _update(copy, lineage, tell, **options):
+            with self._state.writing():
+                self._settle(lineage, now)  # frees the space of one residual for the rebuilt model
+                is_current = _update(copy, lineage, tell, **options)
+            if is_current:
                 manifest = lineage.manifest(lineage.latest)
                 done = download_from_copy(
                     lineage.store, model, copy.path, path, manifest, known_config=known, **options
@@ -94,7 +95,8 @@ class CompressedTransfers:
                     lineage.store, model.key, path, pointed=model, known_config=known, **options
                 )
                 if not is_last:
-                    copy.keep(model.key, done)
+                    with self._state.writing():
+                        copy.keep(model.key, done)
             self._state.write("config", known)
         if is_last:
             self._state.remove()
@@ -111,7 +113,14 @@ class CompressedTransfers:
     ) -> Uploaded:
         """Encode an update against the pointer's model, and pass it to ``send``."""
         lineage, scratch = _lineage(store, now), self._state.scratch
-        with local_update(update, options.get("num_examples")) as local, self._state.opened():
+        weighted, snapshot = options.get("weighted", True), options.get("snapshot", False)
+        with (
+            local_update(
+                update, options.get("num_examples"), weighted=weighted, snapshot=snapshot
+            ) as local,
+            self._state.opened(),
+            self._state.writing(),
+        ):
             feedback, base = self._settle(lineage, now), self._base(lineage, tell)
             header = read_header(base, safetensors)
             if local.is_encoded:

@@ -7,7 +7,6 @@ versions where that loader cannot be made to run code (CVE-2025-32434).
 from __future__ import annotations
 
 import codecs
-import errno
 import re
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -18,9 +17,11 @@ from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.header import check_header_length
 from gradsharding.formats.json_text import read_object
+from gradsharding.model_files.filesystem import explain_full_disk
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
 CONVERTED_SUFFIXES = (".pt", ".pth", ".pth.tar", ".bin", ".ckpt", ".npz")
 PICKLE_INDEX = ".bin.index.json"
@@ -72,10 +73,9 @@ def listed_files(index: Path) -> dict[str, set[str]]:
     return files
 
 
-@contextmanager
 def converted(
     source: Path, num_examples: int | None
-) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
+) -> AbstractContextManager[tuple[Path, Sequence[ModelWarning]]]:
     """Yield a temporary safetensors file, and warnings about what it leaves out.
 
     Equal sources give equal bytes, so the upload of the result is idempotent and can resume.
@@ -83,20 +83,21 @@ def converted(
     Raises:
         UpdateError: The source is invalid or cannot be loaded safely.
     """
+    return temporary_update(lambda target: _convert(source, target, num_examples))
+
+
+@contextmanager
+def temporary_update(
+    write: Callable[[Path], Sequence[ModelWarning]],
+) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
+    """Yield the temporary safetensors file that ``write`` creates, and the warnings it returns."""
     import tempfile  # imported here, so that importing the client stays fast
 
     with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
         target = Path(folder) / "update.safetensors"
-        try:
-            warnings = _convert(source, target, num_examples)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            raise OSError(
-                error.errno,
-                "No space left for the converted model. Set TMPDIR to a larger disk",
-                str(Path(folder).parent),
-            ) from None
+        message = "No space left for the converted model. Set TMPDIR to a larger disk"
+        with explain_full_disk(Path(folder).parent, message):
+            warnings = write(target)
         yield target, warnings
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.client.content import content_of, header_of
-from gradsharding.client.conversion import converted, needs_conversion
+from gradsharding.client.conversion import converted, needs_conversion, temporary_update
 from gradsharding.client.model_folder import config_metadata, find_model
+from gradsharding.client.upload import require_weight
 from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.names import incomplete_reason
 from gradsharding.formats.num_examples import NUM_EXAMPLES, read_num_examples, written
@@ -40,24 +42,35 @@ class LocalUpdate(NamedTuple):
 
 
 @contextmanager
-def local_update(update: Update, num_examples: float | None = None) -> Iterator[LocalUpdate]:
+def local_update(
+    update: Update,
+    num_examples: float | None = None,
+    *,
+    weighted: bool = False,
+    snapshot: bool = False,
+) -> Iterator[LocalUpdate]:
     """Find the weights of an update. Tensors and checkpoints are written to a temporary file.
 
+    The other arguments are those of ``upload``.
+
     Raises:
-        UpdateError: The update is invalid, or its weight conflicts with ``num_examples``.
+        UpdateError: The update is invalid, or its weight is missing or conflicts.
     """
     count = None if num_examples is None else int(written(num_examples))
     metadata = {} if count is None else {NUM_EXAMPLES: str(count)}
     warnings: list[ModelWarning] = []
     with ExitStack() as stack:
         if not isinstance(update, str | os.PathLike):
-            path = stack.enter_context(_saved(update))
+            require_weight(count, weighted=weighted)
+            save = partial(_save, update, snapshot=snapshot)
+            path, _ = stack.enter_context(temporary_update(save))
         elif (path := Path(update)).is_dir():
             folder = find_model(path)
             metadata |= config_metadata(path)
             warnings += folder.warnings
             path = folder.weights
         if needs_conversion(path):
+            require_weight(count, weighted=weighted)
             path, left_out = stack.enter_context(converted(path, count))
             warnings += left_out
         elif path.suffix != ".json" and (problem := incomplete_reason(path.name)) is not None:
@@ -69,16 +82,14 @@ def local_update(update: Update, num_examples: float | None = None) -> Iterator[
         yield LocalUpdate(path, metadata, tuple(warnings), is_encoded)
 
 
-@contextmanager
-def _saved(tensors: Update) -> Iterator[Path]:
+def _save(tensors: Update, path: Path, *, snapshot: bool) -> tuple[ModelWarning, ...]:
     """Write tensors without a weight, which ``content_of`` would default to 1."""
-    import tempfile  # imported here, so that importing the client stays fast
-
-    with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
-        path = Path(folder, "update.safetensors")
-        with content_of(tensors, path.name, None) as content, path.open("wb") as file:
-            header = header_of(content, safetensors, HEADER_LIMIT)
-            file.write(safetensors.write(header.tensors, safetensors.PYTORCH))
-            file.writelines(content.blocks(header.data_start, content.size))
-            content.check_unchanged()
-        yield path
+    with (
+        content_of(tensors, path.name, None, snapshot=snapshot) as content,
+        path.open("wb") as file,
+    ):
+        header = header_of(content, safetensors, HEADER_LIMIT)
+        file.write(safetensors.write(header.tensors, safetensors.PYTORCH))
+        file.writelines(content.blocks(header.data_start, content.size))
+        content.check_unchanged()
+    return ()

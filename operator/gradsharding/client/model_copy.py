@@ -49,7 +49,7 @@ class ModelCopy:
     def keep(self, key: str, done: Downloaded) -> None:
         """Replace the copy with a model that was just downloaded in full."""
         self.path.unlink(missing_ok=True)
-        shutil.copyfile(done.path, self.path)
+        replace_file(shutil.copyfile(done.path, self._state.scratch / _FILE), self.path)
         parts = [(done.bytes, str(sha256_of(self.path)))]
         self._write(ModelVersion(key, done.etag), parts, done.checked)
 

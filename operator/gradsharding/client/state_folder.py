@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replace_file
+from gradsharding.model_files.filesystem import (
+    LockHeld,
+    exclusive_lock,
+    explain_full_disk,
+    replace_file,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -79,6 +84,11 @@ class StateFolder:
                 raise
             finally:
                 self._clear_scratch(keep_downloads=is_interrupted)
+
+    def writing(self) -> AbstractContextManager[None]:
+        """Attribute a full disk to this folder, around a block that writes nowhere else."""
+        message = "No space left in the state folder. Choose another with state_dir= or join --dir"
+        return explain_full_disk(self.path, message)
 
     def remove(self) -> None:
         """Delete the folder, unless it is in use."""

@@ -138,10 +138,10 @@ def upload(
         source, key = model.weights, f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
     with ExitStack() as stack:
         if source is None:
-            _require_weight(num_examples, weighted=weighted)
+            require_weight(num_examples, weighted=weighted)
         elif needs_conversion(source):
             key = converted_key(key)
-            _require_weight(num_examples, weighted=weighted)
+            require_weight(num_examples, weighted=weighted)
             source, left_out = stack.enter_context(converted(source, num_examples))
             found.extend(left_out)
         content = stack.enter_context(
@@ -198,7 +198,8 @@ def _metrics_need_header(key: str) -> ModelWarning:
     )
 
 
-def _require_weight(num_examples: int | None, *, weighted: bool) -> None:
+def require_weight(num_examples: int | None, *, weighted: bool) -> None:
+    """Raise UpdateError if an update that cannot hold its own weight needs one and has none."""
     if weighted and num_examples is None:
         raise UpdateError(
             "num_examples is required to weight the update: pass it (--num-examples), or pass "

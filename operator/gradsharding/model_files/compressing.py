@@ -5,15 +5,13 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, BinaryIO
 
-import numpy as np
-
 from gradsharding.errors import UpdateError
-from gradsharding.formats import safetensors, shown
+from gradsharding.formats import safetensors
 from gradsharding.formats.content import CONTENT, marked_content
 from gradsharding.formats.differences import difference
 from gradsharding.formats.encoding import describe
 from gradsharding.formats.selection import NOTHING_SELECTED
-from gradsharding.formats.tensor_roles import quantized
+from gradsharding.formats.tensor_roles import quantized, statistics
 from gradsharding.model_files import floats
 from gradsharding.model_files.deltas import check_encoding
 from gradsharding.model_files.encoding import Difference, encode, encodings_of
@@ -31,10 +29,6 @@ if TYPE_CHECKING:
     from gradsharding.formats.encoding import EncodedTensor
     from gradsharding.model_files.reading import StoredTensor
     from gradsharding_reducer.elements import Doubles
-
-
-class DamagedResidual(UpdateError):
-    """The residual file is invalid. Encoding without it loses only one delta's quantization error."""
 
 
 def encode_delta(
@@ -74,9 +68,8 @@ def encode_delta(
         ``target``.
 
     Raises:
-        DamagedResidual: ``residual`` is invalid.
         NonFiniteDelta: A difference is not finite or overflows.
-        UpdateError: Another file is invalid, or the update does not match the base.
+        UpdateError: A file is invalid, or the update does not match the base.
     """
     check_encoding(encoding, {CONTENT: DELTAS})
     model = locate(update, safetensors)
@@ -87,9 +80,15 @@ def encode_delta(
     wanted = {name: one for name, one in start.items() if is_selected(name)}
     found = {name: one for name, one in stored_tensors(model.headers).items() if is_selected(name)}
     _check_fit(found, wanted, packed)
+    replaced = statistics(start, buffers)
     tensors: list[Difference | TensorToWrite] = [
         # At least F32, so that the tensors that are too small to encode need no residual.
-        Difference(found[name].plain(), None if holds_deltas else one, _at_least_f32(one.dtype))
+        Difference(
+            found[name].plain(),
+            None if holds_deltas else one,
+            _at_least_f32(one.dtype),
+            name in replaced,
+        )
         if one.dtype in FLOATS and name not in packed
         else found[name].plain()
         for name, one in wanted.items()
@@ -138,10 +137,7 @@ def _read_residual(
 ) -> dict[str, StoredTensor]:
     if path is None or not path.stat().st_size:
         return {}
-    try:
-        tensors = stored_tensors(locate(path, safetensors).headers)
-    except UpdateError as error:
-        raise DamagedResidual(f"the residual {path} is invalid ({error}): delete it") from None
+    tensors = stored_tensors(locate(path, safetensors).headers)
     return {
         name: one
         for name, one in tensors.items()
@@ -156,18 +152,8 @@ class _Residuals:
         self._earlier, self._file = earlier, file
 
     def earlier(self, name: str) -> Iterator[Doubles] | None:
-        return _finite(self._earlier[name]) if name in self._earlier else None
+        return self._earlier[name].tiles() if name in self._earlier else None
 
     def keep(self, error: Doubles) -> None:
         if self._file is not None:
             self._file.write(floats.encoded(error, "F32"))
-
-
-def _finite(residual: StoredTensor) -> Iterator[Doubles]:
-    for values in residual.tiles():
-        if not np.isfinite(values).all():
-            raise DamagedResidual(
-                f"tensor {shown(residual.name)} of the residual {residual.path} is not finite: "
-                "delete the file"
-            )
-        yield values

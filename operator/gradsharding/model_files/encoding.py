@@ -53,11 +53,13 @@ class Difference(NamedTuple):
         values: The weights, or the deltas if there is no ``base``.
         base: The tensor to subtract.
         dtype: The dtype that the delta declares, and in which it is stored if it is not encoded.
+        is_statistic: Whether a changed value replaces the base's, instead of moving it by a step.
     """
 
     values: TensorToWrite
     base: StoredTensor | None
     dtype: str
+    is_statistic: bool = False
 
 
 def encodings_of(
@@ -124,11 +126,11 @@ def encoded_update(
 
 def _chunks(tensor: Difference, stored_as: str, feedback: Feedback | None) -> Iterator[memoryview]:
     name, dtype, shape, chunks = tensor.values
-    starts = None if tensor.base is None else _as_loaded(tensor.base, dtype)
+    starts = None if tensor.base is None else tensor.base.tiles()
     residual = None if feedback is None else feedback.earlier(name)
     limit = min(_MAX_VALUE[tensor.dtype], _MAX_VALUE.get(stored_as, _MAX_F32))
     for number, values in enumerate(floats.tiles(chunks, dtype, math.prod(shape))):
-        start = None if starts is None else next(starts)
+        start = None if starts is None else _start(tensor, values, next(starts))
         with np.errstate(all="ignore"):
             delta = values if start is None else values - start
             if residual is not None:
@@ -143,14 +145,18 @@ def _chunks(tensor: Difference, stored_as: str, feedback: Feedback | None) -> It
         yield data
 
 
-def _as_loaded(base: StoredTensor, dtype: str) -> Iterator[Doubles]:
-    """Yield the base as a model of this dtype loaded it, so that an untrained model's delta is 0.
+def _start(tensor: Difference, values: Doubles, base: Doubles) -> Doubles:
+    """Round a tile of the base as the model loaded it, so that an untrained model's delta is 0.
 
     Otherwise the error of that rounding would replace the small steps that a wider base has kept.
+    A statistic that changed is subtracted exactly, or that error could make a variance negative.
     """
-    is_exact = base.dtype == dtype or base.dtype in _HOLDS_EXACTLY.get(dtype, ())
-    for values in base.tiles():
-        yield values if is_exact else floats.decoded(floats.encoded(values, dtype), dtype)
+    assert tensor.base is not None
+    dtype = tensor.values.dtype
+    if tensor.base.dtype in (dtype, *_HOLDS_EXACTLY.get(dtype, ())):
+        return base
+    loaded = floats.decoded(floats.encoded(base, dtype), dtype)
+    return np.where(values == loaded, loaded, base) if tensor.is_statistic else loaded
 
 
 def _check_range(name: str, delta: Doubles, limit: float, offset: int) -> None:

@@ -98,6 +98,17 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
     replace_file(partial, path)
 
 
+@contextmanager
+def explain_full_disk(folder: Path, message: str) -> Iterator[None]:
+    """Add a message and the folder to the error of a full disk, which otherwise names no file."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise OSError(error.errno, message, str(folder)) from None
+
+
 def replace_file(source: Path, target: Path) -> Path:
     """Rename a closed file over ``target`` atomically, and return ``target``.
 

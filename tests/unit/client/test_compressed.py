@@ -1,16 +1,21 @@
 """Clients of a compressed series: patches and their fallbacks, kinds of updates, the state folder."""
 
 import asyncio
+import errno
 import gc
 import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
+from functools import partial
 from itertools import count
 
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.other_systems import command
 from support.round_kit import checkpoint
 from support.stepped_series import (
     CONFIG,
@@ -24,6 +29,7 @@ from support.stepped_series import (
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, load
+from gradsharding.client.content import MemoryContent
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.model_files.filesystem import exclusive_lock
 from gradsharding.numpy import save_update
@@ -229,13 +235,60 @@ def test_upload_never_subtracts_a_damaged_copy(series, client):
     [
         ({"w": noise(1)[:5]}, 1, "'w'"),
         ({"w": noise(1) * np.nan}, 1, "'w'"),
-        ({}, None, "num_examples"),
+        ({}, None, "--num-examples"),
     ],
 )
 def test_invalid_update_is_not_sent(series, client, changes, weight, keyword):
     with pytest.raises(UpdateError, match=keyword):
         client.upload(initial_tensors() | changes, num_examples=weight)
     assert series.bucket.stat(update_key(1)) is None
+
+
+def test_converted_file_without_a_weight_names_the_option(client, tmp_path):
+    np.savez(tmp_path / "update.npz", **initial_tensors())
+    with pytest.raises(UpdateError, match="--num-examples"):
+        client.upload(tmp_path / "update.npz")
+
+
+def test_snapshot_allows_training_during_the_upload(series, client, monkeypatch):
+    tensors, blocks = initial_tensors(), MemoryContent.blocks
+
+    def train_meanwhile(*arguments):
+        tensors["w"] += 1
+        return blocks(*arguments)
+
+    monkeypatch.setattr(MemoryContent, "blocks", train_meanwhile)
+    client.upload(tensors, num_examples=1, snapshot=True)
+    assert not series.decoded().any()
+    with pytest.raises(UpdateError, match="snapshot=True"):
+        client.upload(tensors, num_examples=1)
+
+
+@pytest.mark.parametrize("step", ["tensors", "delta", "patch", "copy"])
+def test_full_disk_names_the_folder_and_the_remedy(series, client, monkeypatch, step):
+    def no_space(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    series.close()
+    [state] = series.state.iterdir()
+    if step == "copy":
+        series.bucket.delete([PATCH])
+    if step in ("tensors", "delta"):
+        series.download(client)
+    client.wait()
+    target = {"tensors": (MemoryContent, "blocks"), "copy": (shutil, "copyfile")}
+    folder, remedy = (
+        (tempfile.gettempdir(), "TMPDIR") if step == "tensors" else (state, "state_dir")
+    )
+    upload = partial(client.upload, initial_tensors(), num_examples=1)
+    call = upload if step in ("tensors", "delta") else partial(series.download, client)
+    with monkeypatch.context() as patched:
+        patched.setattr(*target.get(step, (os, "fsync")), no_space)
+        with pytest.raises(OSError, match=remedy) as raised:
+            call()
+    assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(folder))
+    assert list((state / "scratch").iterdir()) == []
+    call()
 
 
 def test_async_federation_uses_the_state_folder(series, client):
@@ -255,6 +308,43 @@ def test_state_does_not_grow_and_is_removed_by_the_final_download(series, client
     series.finish()
     done = series.download(client)
     assert (done.bytes_received < done.bytes / 3, list(series.state.iterdir())) == (True, [])
+
+
+def test_final_model_is_rebuilt_next_to_one_residual(series, client):
+    series.train(client, noise(1))
+    series.close()
+    series.train(client, noise(2))
+    series.finish()
+    seen = set()
+    series.download(client, progress=lambda *_: seen.update(series.state_files()))
+    assert seen & {"residual.safetensors", "pending.safetensors"} == {"residual.safetensors"}
+
+
+def test_windows_client_follows_the_series(series, tmp_path):
+    (tmp_path / "a.json").write_text(json.dumps(series.urls().to_document()))
+    program = (
+        "import sys\n"
+        "from gradsharding.client import Federation, load\n"
+        "federation = Federation(urls='a.json', state_dir='state')\n"
+        "while True:\n"
+        "    now, done = federation.wait(), federation.download('model.safetensors')\n"
+        "    if now.has_ended: break\n"
+        "    model = load(done.path)\n"
+        "    federation.upload({**model, 'w': model['w'] * 1.01}, num_examples=1)\n"
+        "    print(done.bytes_received < done.bytes / 7, flush=True); sys.stdin.readline()\n"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    with subprocess.Popen(command("win32", "-c", program), cwd=tmp_path, **pipes) as process:
+        try:
+            for number, step in enumerate((series.close, series.close, series.finish)):
+                assert process.stdout.readline() == f"{number > 0}\n"
+                step()
+                process.stdin.write("\n")
+            assert process.wait(50) == 0
+        finally:
+            process.kill()
+    assert series.model.read_bytes() == series.bucket.get(model_key(3))
+    assert list(series.state.iterdir()) == []
 
 
 @pytest.mark.parametrize("state", [SeriesState.FINISHED, SeriesState.FAILED, "extended"])

@@ -19,7 +19,7 @@ from support.encoded_updates import (
 from gradsharding.client import load, upload
 from gradsharding.client.local_update import local_update
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.model_files.compressing import DamagedResidual, encode_delta
+from gradsharding.model_files.compressing import encode_delta
 from gradsharding.model_files.encoding import NonFiniteDelta
 from gradsharding.model_files.floats import TILE
 from gradsharding.model_files.locating import locate
@@ -114,6 +114,19 @@ def test_loader_rejects_damaged_and_unmarked_files(saved, out):
 
 
 @pytest.mark.parametrize("dtype", [np.float16, BF16])
+def test_narrow_copy_cannot_make_a_variance_negative(saved, out, dtype):
+    base = np.random.default_rng(0).random(64, np.float32)
+    trained = np.where(np.arange(64) < 32, 0, base).astype(dtype)
+    names = ("bn.running_mean", "bn.running_var")
+    files = (
+        saved("trained", dict.fromkeys(names, trained)),
+        saved("base", dict.fromkeys(names, base)),
+    )
+    result = base + load(encode_delta(*files, out, "int8"))["bn.running_var"]
+    assert result.tolist() == [0] * 32 + base[32:].tolist()
+
+
+@pytest.mark.parametrize("dtype", [np.float16, BF16])
 def test_untrained_narrow_copy_has_no_delta(saved, out, dtype):
     base = model()
     base["w"][0, :2] = -np.inf, np.finfo("f4").min
@@ -146,15 +159,6 @@ def test_residual_of_other_tensors_is_ignored(saved, out, tmp_path):
     assert ENCODING not in raw(out)[1]
     for residual in (empty, saved("other", {"w": np.ones(3, "f4")})):
         assert encode_delta(*files, out, "int4", residual=residual).read_bytes() == plain
-
-
-def test_damaged_residual_is_reported(saved, out):
-    files = saved("trained", model(seed=1)), saved("base", model())
-    residual = saved("residual", {"w": model()["w"] * np.nan})
-    for data in (residual.read_bytes(), residual.read_bytes()[:-1]):
-        residual.write_bytes(data)
-        with pytest.raises(DamagedResidual, match="residual"):
-            encode_delta(*files, out, "int8", residual=residual)
 
 
 @pytest.mark.parametrize(
