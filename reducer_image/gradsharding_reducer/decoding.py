@@ -12,7 +12,7 @@ An update's own NaN and infinities pass through, and the fold classifies them as
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -184,11 +184,6 @@ def sections_of(row: Row, kind: Elements, where: slice) -> Iterable[Section]:
     if not isinstance(row, EncodedRow):
         return (Section(kind.dtype.name, 0, count, where.start, 0, np.inf),)
     return EncodedValues(row, kind, row.window.block_start + where.start, count).sections()
-
-
-def is_encoded(values: Values) -> TypeGuard[EncodedValues]:
-    """Check whether the values must be decoded."""
-    return isinstance(values, EncodedValues)
 
 
 def widen(

@@ -165,7 +165,7 @@ def main() -> int:
     add = parser.add_argument
     add("--clients", type=positive, default=20, help="number of updates (default: 20)")
     add("--mib", type=positive, default=128, help="size of the F32 model in MiB (default: 128)")
-    add("--repeats", type=positive, default=5, metavar="K", help="repetitions (default: 5)")
+    add("--repeats", type=positive, default=3, metavar="K", help="repetitions (default: 3)")
     add("--folder", type=writable_directory, metavar="DIR", help="data directory of the store")
     add_output_option(parser)
     options = parser.parse_args()
