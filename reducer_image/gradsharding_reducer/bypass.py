@@ -53,13 +53,7 @@ class BypassFold:
         if task.server is not None and Treatment.UNSTEPPED in task.treatments:
             # The folds share their memory: they use different elements of the accumulator, and
             # keep nothing in the scratch between calls.
-            self._unstepped = METHODS[task.method.name].unstepped_fold(
-                [source.weight for source in task.sources],
-                [1.0 if source.factor is None else source.factor for source in task.sources],
-                task.server.content == DELTAS,
-                memory,
-                findings,
-            )
+            self._unstepped = _unstepped_fold(task, task.server.content == DELTAS, memory, findings)
         self._flags = np.empty(TILE, np.bool_)
         self._start = 0
         self._has_bypassed_state = False
@@ -159,6 +153,18 @@ class BypassFold:
                 if at is not None:
                     return int(where.start) + start + at
         return None
+
+
+def _unstepped_fold(
+    task: ReduceTask, deltas: bool, memory: FoldMemory, findings: Findings
+) -> ServerFold:
+    """Create the fold for statistics, without the optimizer's step and the patch's residual."""
+    method = METHODS[task.method.name]
+    weights = [source.weight for source in task.sources]
+    factors = [1.0 if source.factor is None else source.factor for source in task.sources]
+    if method.steps:
+        return method.unstepped_fold(weights, factors, deltas, memory, findings)
+    return method.stepped_fold(weights, factors, task.method.parameters, memory, findings, False)
 
 
 def _bytes_of(segment: Segment) -> slice:

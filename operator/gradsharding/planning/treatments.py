@@ -44,7 +44,7 @@ def treated(
     special: dict[str, Treatment] = {}
     if has_noise:
         special = dict.fromkeys(layout.statistics, Treatment.FROZEN)
-    elif work.steps:
+    elif work.steps or work.patches:  # a step or a residual could make a variance negative
         special = dict.fromkeys(layout.statistics, Treatment.UNSTEPPED)
     # After a selection only the chosen updates are read, so the pass before it finds the majority.
     votes = isinstance(work, Distances) and not has_base

@@ -87,8 +87,8 @@ class Expected:
         return Block(done.model, [*vectors, done.residual], done.patch)
 
     def statistic(self, block: Run, clients: Iterable[Values], before: Sequence[bytes]) -> Block:
-        """Compute a block of statistics, which bypass a server optimizer."""
-        if not self.method.needs_base:
+        """Compute a block of statistics, which bypass a server optimizer and the residual."""
+        if not self.method.needs_base and self.patch is None:
             return self.combined(block, clients, before)
         if not self.deltas:
             return Block(self._aggregate(block.dtype, clients, before[0]))

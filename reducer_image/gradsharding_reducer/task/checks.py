@@ -131,12 +131,12 @@ def check_treatments(task: Task, reader: Reader) -> None:
         raise reader.fail(".treatments must have one letter per run")
     if unknown := set(task.treatments) - set(Treatment):
         raise reader.fail(f".treatments has the unsupported value {min(unknown)!r}")
-    may_skip_step = task.work.steps and task.noise is None
+    may_skip_step = (task.work.steps or task.work.patches) and task.noise is None
     for run, treatment in zip(task.runs, task.treatments, strict=True):
         if treatment == Treatment.UNSTEPPED and not (may_skip_step and has_state(run.dtype)):
             raise reader.fail(
                 f".treatments: the run at {run.start} cannot be unstepped, which requires floats, "
-                "a server optimizer and no noise"
+                "a server optimizer or a patch, and no noise"
             )
 
 

@@ -44,7 +44,7 @@ class Treatment(StrEnum):
     COMBINED = "c"
     """The method combines the updates."""
     UNSTEPPED = "u"
-    """The updates are averaged, and the server optimizer is skipped."""
+    """The updates are combined, without a server optimizer's step or a patch's residual."""
     FROZEN = "f"
     """The updates are ignored. The result is the base's bytes, or zeros without a base."""
     IDENTICAL = "i"

@@ -116,6 +116,15 @@ def test_copied_blocks_add_nothing_to_state_or_patch(server):
     assert (len(residual), len(patch)) == (4 * 305, 2 * 260 + 10)
 
 
+@pytest.mark.parametrize("name", ["mean", "even median", "trimmed", "bulyan"])
+def test_statistics_skip_residual(server, name):
+    tensors = [Tensor("F32", 300, "int8"), Tensor("BF16", 9, treatment="u"), Tensor("F32", 300)]
+    case = Case.random(tensors, **ROUNDS[name])
+    case.state = [np.ones(609, "<f4").tobytes()]
+    _, residual, _ = check(server, case)
+    assert residual[1200:1236] == bytes(36)
+
+
 def test_statistics_skip_optimizer_and_residual(server):
     tensors = [Tensor("F32", 300, "int8"), Tensor("F32", 9, treatment="u"), Tensor("BF16", 300)]
     case = Case.random(tensors, method="FedAdam")

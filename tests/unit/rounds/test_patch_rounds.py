@@ -41,6 +41,7 @@ from gradsharding.rounds.results import has_failed
 
 RESIDUAL = STATE + "residual.safetensors"
 CLIPPED = {"clipping": {"maxNorm": 1.0}}
+UNIFORM = {"weighting": "Uniform"}
 
 
 def finish(bucket, wanted, uid="uid-1", script=None, **options):
@@ -76,6 +77,26 @@ def test_chained_rounds_carry_the_residual(bucket, patch):
         59 * 132 + 48,
         None,
     ]
+
+
+@pytest.mark.parametrize(
+    ("method", "aggregation"),
+    [("FedAvg", {}), ("FedAvg", {"clipping": {"maxNorm": 100.0}}), ("FedMedian", UNIFORM)],
+)
+def test_collapsed_variance_is_not_negative(bucket, method, aggregation):
+    """The first round's rounding error must not be added to a variance that falls to zero."""
+    name, before = "norm.running_var", {"base": {"key": BASE}}
+    bucket.put(BASE, encoded_update({name: np.ones(64, "f2")}, metadata={}))
+    for number, target in enumerate([np.random.default_rng(0).random(64, "f4"), 0], 1):
+        delta = target - output_tensors(bucket, before["base"]["key"])[name].astype("f4")
+        for client in range(3):
+            bucket.put(f"{PREFIX}{client}.safetensors", encoded_update({name: delta}))
+        key, state = f"models/{number}.safetensors", f"state/{number}/"
+        options = {"output_key": key, "output_statePrefix": state}
+        wanted = patch_spec(method, "Int8", aggregation | before, **options)
+        assert finish(bucket, wanted, f"uid-{number}").succeeded
+        before = {"base": {"key": key}, "state": {"prefix": state}}
+    assert output_tensors(bucket, key)[name].tolist() == [0] * 64
 
 
 @pytest.mark.parametrize(
