@@ -40,6 +40,8 @@ class Participant:
     """The names and values that its client reported, sorted by name."""
     spans: tuple[Span, ...] = ()
     """Its encodings, or none if it has the layout's dtypes. With any, extents use stored offsets."""
+    dtypes: tuple[str, ...] = ()
+    """Its logical dtypes in the layout's order. Empty if they are the layout's, or with a base."""
 
     @property
     def objects(self) -> tuple[UpdateObject, ...]:
@@ -51,8 +53,8 @@ class Participant:
         """The stored size of its aggregated tensors, or None if it has the layout's dtypes."""
         return self.spans[-1].stored_end if self.spans else None
 
-    def to_json(self, encoding: int | None = None) -> dict[str, Any]:
-        """Serialize the participant. ``encoding`` is the index of its spans in the stored plan."""
+    def to_json(self, encoding: int | None = None, dtypes: int | None = None) -> dict[str, Any]:
+        """Serialize the participant, given the indexes of its spans and dtypes in the stored plan."""
         return {
             "key": self.key,
             "etag": self.etag,
@@ -65,11 +67,16 @@ class Participant:
             **({"files": [list(file) for file in self.files]} if self.files else {}),
             **({"metrics": [list(row) for row in self.metrics]} if self.metrics else {}),
             **({} if encoding is None else {"encoding": encoding}),
+            **({} if dtypes is None else {"dtypes": dtypes}),
         }
 
     @staticmethod
-    def from_json(row: Mapping[str, Any], tables: Sequence[tuple[Span, ...]] = ()) -> Participant:
-        """Parse a participant, given the plan's spans. Raises LookupError, TypeError or ValueError."""
+    def from_json(
+        row: Mapping[str, Any],
+        tables: Sequence[tuple[Span, ...]] = (),
+        dtypes: Sequence[tuple[str, ...]] = (),
+    ) -> Participant:
+        """Parse a participant, from the plan's tables. Raises LookupError, TypeError or ValueError."""
         return Participant(
             row["key"],
             row["etag"],
@@ -82,6 +89,7 @@ class Participant:
             tuple(UpdateObject(*file) for file in row.get("files", ())),
             tuple((name, float(value)) for name, value in row.get("metrics", ())),
             tables[row["encoding"]] if "encoding" in row else (),
+            dtypes[row["dtypes"]] if "dtypes" in row else (),
         )
 
 

@@ -26,6 +26,8 @@ PLAN_VERSION = 1
 def serialize(plan: Plan) -> bytes:
     """Serialize a plan as canonical JSON."""
     tables, numbers = span_tables(p.spans for p in plan.participants)
+    distinct = dict.fromkeys(p.dtypes for p in plan.participants if p.dtypes)
+    dtypes = {row: number for number, row in enumerate(distinct)}
     return canonical_json(
         {
             "version": PLAN_VERSION,
@@ -33,8 +35,12 @@ def serialize(plan: Plan) -> bytes:
             "revision": plan.revision,
             "spec_digest": plan.spec_digest,
             "method": {"name": plan.method.name, "parameters": dict(plan.method.parameters)},
-            "participants": [p.to_json(n) for p, n in zip(plan.participants, numbers, strict=True)],
+            "participants": [
+                p.to_json(n, dtypes.get(p.dtypes))
+                for p, n in zip(plan.participants, numbers, strict=True)
+            ],
             **({"encodings": tables} if tables else {}),
+            **({"dtypes": list(dtypes)} if dtypes else {}),
             "rejected": [list(row) for row in plan.rejected],
             "surplus": [list(row) for row in plan.surplus],
             "excluded": [list(row) for row in plan.excluded],
@@ -92,13 +98,14 @@ def parse(plan_type: type[Plan], body: bytes) -> Plan:
         output, *companions = document["outputs"]
         server, measured = document.get("server"), document.get("distances")
         tables = [tuple(Span(*row) for row in rows) for rows in document.get("encodings", ())]
+        dtypes = [tuple(row) for row in document.get("dtypes", ())]
         plan = plan_type(
             round=document["round"],
             revision=document["revision"],
             spec_digest=document["spec_digest"],
             method=method,
             participants=tuple(
-                Participant.from_json(row, tables) for row in document["participants"]
+                Participant.from_json(row, tables, dtypes) for row in document["participants"]
             ),
             rejected=tuple(ExcludedUpdate(*row) for row in document["rejected"]),
             surplus=tuple(ExcludedUpdate(*row) for row in document["surplus"]),

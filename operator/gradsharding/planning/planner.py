@@ -18,6 +18,7 @@ from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.planning import memory, refusal
 from gradsharding.planning.cheapest import FUNCTION_RATE, worthwhile_shards
 from gradsharding.planning.choice import among, chosen, with_measured
+from gradsharding.planning.dtypes import reelect
 from gradsharding.planning.equal_parts import with_equal_parts
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.metrics import with_bounded_metrics
@@ -60,6 +61,7 @@ def first_plan(
     warnings: Iterable[ModelWarning] = (),
 ) -> Plan:
     """Plan revision 1. Raises RoundFailed if the round exceeds the functions' limits."""
+    layout, participants = reelect(layout, participants)
     # Masked values differ by design, whatever their tensors are called.
     if not METHODS[spec.aggregation.method].needs_everyone:
         layout = layout.with_roles(spec.aggregation.buffers, spec.updates.content)
@@ -107,20 +109,23 @@ def next_plan(
 ) -> Plan:
     """Plan the next revision from ``plan``, without ``drop`` and with what it ``measured``.
 
-    Layout and metadata are unchanged. Measurements of the remaining participants stay valid,
-    because they do not depend on the dropped ones. Raises RoundFailed as ``first_plan`` does.
+    Without a base, the remaining participants elect the dtypes again. Unless that changes the
+    layout, their measurements stay valid, because they do not depend on the dropped ones. Metadata
+    is unchanged. Raises RoundFailed as ``first_plan`` does.
     """
     dropped = {row.key for row in drop}
     staying = [i for i, p in enumerate(plan.participants) if p.key not in dropped]
     if measured is not None:
         plan = with_measured(plan, measured)
-    distances = plan.distances
+    layout, participants = reelect(plan.layout, [plan.participants[i] for i in staying])
+    distances = plan.distances if layout is plan.layout else None
     if distances is not None:
         distances = among(distances, len(plan.participants), staying)
     following = replace(
         plan,
         revision=plan.revision + 1,
-        participants=tuple(plan.participants[i] for i in staying),
+        layout=layout,
+        participants=participants,
         excluded=plan.excluded + tuple(drop),
         upload=upload,
         uploads_lost=plan.uploads_lost + (not drop and measured is None),

@@ -2,12 +2,12 @@
 
 A plurality is not enough: if two layouts have equal support, either could be the mistake, and key
 order is no basis for deciding. Floating-point dtypes mix, so they get a separate vote, which
-rejects no update.
+rejects no update. ``dtypes.py`` repeats that vote among the updates that are used.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -147,20 +147,20 @@ def comparable(tensors: Iterable[TensorKind]) -> Order:
     )
 
 
+def elected_dtype(votes: Counter[str]) -> str:
+    """Return a tensor's dtype in more than half of the updates, or else the widest."""
+    [(leader, count)] = votes.most_common(1)
+    return leader if 2 * count > votes.total() else max(votes, key=FLOATS.index)
+
+
 def _with_dtypes(order: Order, variants: Counter[Order]) -> Order:
-    """Give each placeholder the dtype of more than half of the updates, or else the widest."""
-    votes: Counter[tuple[str, str]] = Counter()
+    """Give each placeholder its elected dtype."""
+    votes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for tensors, updates in variants.items():
         for name, dtype, _ in tensors:
-            votes[name, dtype] += updates
-    total = variants.total()
-
-    def elected(name: str) -> str:
-        used = [dtype for dtype in reversed(FLOATS) if votes[name, dtype]]
-        return next((dtype for dtype in used if 2 * votes[name, dtype] > total), used[0])
-
+            votes[name][dtype] += updates
     return tuple(
-        (name, elected(name) if dtype == _ANY_FLOAT else dtype, shape)
+        (name, elected_dtype(votes[name]) if dtype == _ANY_FLOAT else dtype, shape)
         for name, dtype, shape in order
     )
 

@@ -8,6 +8,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.formats import suffixes
 from gradsharding.formats.content import CONTENT
 from gradsharding.formats.safetensors import PYTORCH
+from gradsharding.planning.dtypes import logical_dtypes
 from gradsharding.planning.layout import merge_metadata
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.plan import Plan
@@ -50,6 +51,9 @@ def propose(
     metadata = dict(merge_metadata(headers) if spec.aggregation.noise is None else PYTORCH)
     if holds_deltas([accepted.update for accepted in chosen], ContentRules.of(spec)):
         metadata[CONTENT] = DELTAS
+    dtypes: list[tuple[str, ...]] = [()] * len(chosen)
+    if server is None:
+        dtypes = logical_dtypes(collected.layout, (a.update.header for a in chosen))
     return first_plan(
         spec,
         uid,
@@ -64,9 +68,10 @@ def propose(
                 a.extents,
                 files=a.update.files,
                 spans=a.spans,
+                dtypes=own,
                 metrics=a.update.metrics if spec.publishes_metrics else (),
             )
-            for a in chosen
+            for a, own in zip(chosen, dtypes, strict=True)
         ],
         [ExcludedUpdate(r.key, r.etag, r.reason) for r in collected.rejected],
         [ExcludedUpdate(a.update.key, a.update.etag, reason) for a in surplus],

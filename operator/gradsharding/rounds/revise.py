@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gradsharding.errors import ObjectGone, RoundFailed, StoreRefused
 from gradsharding.planning import memory
+from gradsharding.planning.dtypes import dtypes_of, elect
 from gradsharding.planning.participant import ExcludedUpdate, Participant
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import next_plan
@@ -22,7 +23,7 @@ from gradsharding.rounds.progress import (
 )
 from gradsharding.rounds.step import Calls, Intent, Phase, Step
 from gradsharding.store.error_mapping import TOO_MANY_HEADERS
-from gradsharding_reducer.task import ContractError, FaultKind
+from gradsharding_reducer.task import BadKind, ContractError, FaultKind
 
 UPLOADS_LOST = 2
 """Number of revisions that may be created only because an upload was lost."""
@@ -62,6 +63,7 @@ def reduce(context: Context, observation: Observation, revision: Revision) -> St
     if gone or (bad and (state.complete or not context.exclude)):
         named = {row.key for row in gone}
         drop = gone + tuple(row for row in bad if row.key not in named)
+        drop = _without_premature_overflows(plan, state, drop, named)
         if context.exclude:
             return decide(context, observation, Verdict.NEXT, revision, drop, found)
         return fail(
@@ -92,6 +94,25 @@ def reduce(context: Context, observation: Observation, revision: Revision) -> St
         revision,
         release=calls.upload_gone | frozenset(calls.source_gone or ()),
     )
+
+
+def _without_premature_overflows(
+    plan: Plan, state: Progress, drop: tuple[ExcludedUpdate, ...], gone: set[str]
+) -> tuple[ExcludedUpdate, ...]:
+    """Keep the updates that overflow the output if dropping the others changes its dtypes.
+
+    The next revision checks them against the new dtypes.
+    """
+    overflowing = {
+        plan.sources[index].key
+        for index, (_, kind) in state.bad.items()
+        if kind is BadKind.OVERFLOWS_OUTPUT
+    } - gone
+    others = {row.key: row for row in drop if row.key not in overflowing}
+    staying = (p for p in plan.participants if p.key not in others)
+    if others and elect(plan.layout, staying) != dtypes_of(plan.layout):
+        return tuple(others.values())
+    return drop
 
 
 def given_up(calls: Calls, state: Progress) -> RoundFailed | None:
