@@ -125,9 +125,9 @@ def update_reader(
 ) -> Update:
     """Open the version of an update that the round read.
 
-    The tensors that ``selection`` keeps must match the layout, in its dtypes unless the manifest
-    lists the update as encoded. ``omits_integers`` means that the round left out the integer tensors
-    that only some of its deltas contain.
+    The tensors that ``selection`` keeps must match the layout, in its dtypes unless they are empty
+    or the manifest lists the update as encoded. ``omits_integers`` means that the round left out
+    the integer tensors that only some of its deltas contain.
     """
     with _reading(participant):
         reader, whole = _open(updates, participant)
@@ -136,10 +136,12 @@ def update_reader(
             header = replace(header, tensors=selection.of(header.tensors))
         if omits_integers:
             header = replace(header, tensors=floating_only(header.tensors))
+        located = locate(layout, header)
         if not participant.is_encoded:
-            read = partial(_read_block, reader, participant, extents(layout, header))
+            if located.spans:
+                raise UpdateError("dtype mismatch: its manifest does not list it as encoded")
+            read = partial(_read_block, reader, participant, placed(located.extents, header))
             return Update(read, lambda runs: sum(run.end - run.start for run in runs))
-        locate(layout, header)  # only to validate it
     data = placed((Extent(0, max(one.end for one in whole.tensors), 0, 0),), whole)
     encoded = EncodedUpdate(layout, header, partial(_read_range, reader, participant, data))
     return Update(encoded.read, encoded.size)

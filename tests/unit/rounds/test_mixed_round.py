@@ -17,6 +17,7 @@ from support.small_updates import put
 
 from gradsharding.formats import patch
 from gradsharding.reason import Reason
+from gradsharding.verification.verify import verify
 
 BASE = {"key": "base.safetensors"}
 ON_BASE = {"aggregation_base": BASE, "updates_content": "Deltas"}
@@ -59,6 +60,13 @@ def test_f32_and_bf16_average_to_f32(bucket, platform):
     put_all(bucket, filled(1, marks={}), filled(2, marks={}), filled(6, BF16, {}))
     assert run(bucket, platform).succeeded
     assert_filled(bucket, "f4", "F32", 3)
+
+
+def test_verify_accepts_another_dtype_in_an_empty_tensor(bucket, platform):
+    tensors = [{"w": np.ones(4, "f4"), "empty": np.ones(0, dtype)} for dtype in ("f4", "f4", "f2")]
+    put_all(bucket, *map(encoded_update, tensors))
+    assert run(bucket, platform, updates_maxCount=3).succeeded
+    assert verify(bucket, bucket, kit.OUTPUT, lambda *_: None).difference is None
 
 
 def test_wide_update_is_rounded_only_after_averaging(bucket, platform):
