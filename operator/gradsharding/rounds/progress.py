@@ -231,6 +231,21 @@ def fault_message(plan: Plan, faults: Mapping[FaultKind, int]) -> tuple[Reason, 
                 "spec.aggregation.state to start from zeros"
             ),
         )
+    if kind is FaultKind.DIVERGED and plan.patch is not None:
+        dtype = plan.layout.tensor_at(offset).dtype
+        rate = (
+            "spec.aggregation.serverLearningRate"
+            if plan.aggregation.steps
+            else "the clients' learning rate"
+        )
+        return (
+            Reason.DIVERGED,
+            (
+                f"the step in {where} is too large for the model's dtype ({dtype}), "
+                "or for the F32 that holds the patch's scales and the state: check that the "
+                f"updates are deltas, clip them, or lower {rate}"
+            ),
+        )
     if kind is FaultKind.DIVERGED and not plan.aggregation.steps:
         return (
             Reason.DIVERGED,
