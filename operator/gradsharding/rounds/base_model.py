@@ -23,13 +23,14 @@ from gradsharding.planning.server import (
     state_layout,
 )
 from gradsharding.reason import Reason
+from gradsharding.rounds.keys import Keys
 from gradsharding.rounds.output import MAX_HEADER, auxiliary_keys, read_output
+from gradsharding.rounds.round_store import RoundStore
 from gradsharding.rounds.update_reader import UpdateReader
 
 if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.formats import UpdateHeader
-    from gradsharding.rounds.keys import Keys
     from gradsharding.store import Bucket, ObjectInfo
 
 
@@ -70,7 +71,7 @@ def read_base_inputs(
             raise RoundFailed(Reason.BASE_UNUSABLE, f"{bucket.name}/{base.key}: {error}") from None
     layout = whole.taking(selection)
     pinned = UpdateObject(info.key, info.etag, info.version_id)
-    vectors = _state_vectors(bucket, spec, layout)
+    vectors = _state_vectors(bucket, spec, layout, base.key)
     pinned_base = PinnedInput(pinned, extents(whole, header))
     patch = None
     if spec.output.patch and spec.output.patch_key:
@@ -118,7 +119,7 @@ def _is_pinned(bucket: Bucket, pinned: UpdateObject) -> bool:
 
 
 def _state_vectors(
-    bucket: Bucket, spec: RoundSpec, layout: TensorLayout
+    bucket: Bucket, spec: RoundSpec, layout: TensorLayout, base_key: str
 ) -> tuple[StateVector, ...]:
     if spec.output.state_prefix is None:  # the parser requires it for methods with state
         return ()
@@ -129,13 +130,24 @@ def _state_vectors(
     )
     # An optimizer's state may come from a round without a patch, which left no residual.
     residual = before.get(RESIDUAL)
-    if residual is not None and len(before) > 1 and bucket.stat(residual) is None:
+    if (
+        residual is not None
+        and len(before) > 1
+        and bucket.stat(residual) is None
+        and not _has_patch(bucket, base_key)
+    ):
         before = {**before, RESIDUAL: None}
     expected = state_layout(layout)
     return tuple(
         StateVector(name, _pin_vector(bucket, before[name], expected), key, "", 0)
         for name, key in after.items()
     )
+
+
+def _has_patch(bucket: Bucket, model_key: str) -> bool:
+    """Return whether a model has a manifest that lists a patch."""
+    keys = Keys(model_key, "")
+    return "patch" in (RoundStore(bucket, keys).document(keys.manifest) or {})
 
 
 def _pin_vector(bucket: Bucket, key: str | None, expected: TensorLayout) -> PinnedInput | None:

@@ -147,6 +147,18 @@ def test_optimizer_state_without_residual_starts_it_at_zero(bucket):
     assert results[0] == results[1]
 
 
+@pytest.mark.parametrize("method", ["FedAvg", "FedAdam"])
+def test_deleted_residual_is_unusable(bucket, method):
+    fill(bucket)
+    assert finish(bucket, patch_spec(method)).succeeded
+    bucket.delete([RESIDUAL])
+    previous = {"base": {"key": OUTPUT}, "state": {"prefix": STATE}}
+    changes = {"output_key": "next.safetensors", "output_statePrefix": "next/"}
+    finished = finish(bucket, patch_spec(method, "Int8", previous, **changes), "next")
+    assert finished.reason == "StateUnusable"
+    assert RESIDUAL in finished.message
+
+
 def test_state_prefix_without_any_vector_is_unusable(bucket):
     fill(bucket)
     finished = finish(bucket, patch_spec(aggregation={"state": {"prefix": "typo/"}}))
