@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.task import WEIGHTS
+from gradsharding_reducer.task import RESIDUAL, WEIGHTS
 
 KEY_ORDER, ROTATING = SELECTIONS = ("KeyOrder", "Rotating")
 """The ranking of updates when there are more than ``maxCount``."""
@@ -19,9 +19,6 @@ INT8, INT4 = COMPRESSIONS = ("Int8", "Int4")
 
 In lowercase, each is the name of a tensor encoding.
 """
-
-RESIDUAL = "residual"
-"""The state vector in which a round with a patch keeps its quantization error."""
 
 PATCH_SUFFIX = ".patch"
 """The suffix that turns a model's key into its patch's."""

@@ -9,7 +9,6 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from gradsharding.api.sections import RESIDUAL
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
 from gradsharding.formats.encoding import not_a_model
 from gradsharding.planning.layout import TensorLayout, extents
@@ -27,6 +26,7 @@ from gradsharding.rounds.keys import Keys
 from gradsharding.rounds.output import MAX_HEADER, auxiliary_keys, read_output
 from gradsharding.rounds.round_store import RoundStore
 from gradsharding.rounds.update_reader import UpdateReader
+from gradsharding_reducer.task import RESIDUAL
 
 if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec

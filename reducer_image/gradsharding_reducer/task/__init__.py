@@ -9,7 +9,7 @@ object, including its header.
 from gradsharding_reducer.document import VERSION, ContractError, canonical_json
 from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.methods.base import STATE_DTYPE
+from gradsharding_reducer.methods.base import RESIDUAL, STATE_DTYPE
 from gradsharding_reducer.task.encodings import (
     BLOCK,
     FLOATS,
@@ -75,6 +75,7 @@ __all__ = [
     "MAX_WEIGHT",
     "METHODS",
     "QUANTIZATIONS",
+    "RESIDUAL",
     "ROLES",
     "SCALE_BYTES",
     "STATE",

@@ -50,16 +50,20 @@ def check_encodings(task: EncodedTask, reader: Reader) -> None:
     if task.encodings and not any(map(METHODS[task.method.name].takes, FLOATS)):
         raise reader.fail(f".encodings: {task.method.name} does not support encoded updates")
     for i, spans in enumerate(task.encodings):
-        check_spans(f"encodings[{i}].spans", spans, task, reader)
+        check_table(f"encodings[{i}].spans", spans, reader)
+        _check_coverage(f"encodings[{i}].spans", spans, task, reader)
 
 
-def check_spans(where: str, spans: Sequence[Span], task: EncodedTask, reader: Reader) -> None:
-    """Check that a span table is consistent and covers the task's runs. Raises ContractError."""
+def check_table(where: str, spans: Sequence[Span], reader: Reader) -> None:
+    """Check that each span is valid and follows the one before. Raises ContractError."""
     for span in spans:
         _check_span(where, span, reader)
     for before, span in pairwise(spans):
         if span.start < before.end or span.stored != before.stored_end:
             raise reader.fail(f".{where}: the span at {span.start} does not follow the one before")
+
+
+def _check_coverage(where: str, spans: Sequence[Span], task: EncodedTask, reader: Reader) -> None:
     table, start, end = StoredIndex(spans), task.parts[0].start, task.parts[-1].end
     for number, run in enumerate(task.runs):
         at, stop = max(start, run.start), min(end, run.end)

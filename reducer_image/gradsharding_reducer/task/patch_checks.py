@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gradsharding_reducer.task.encodings import BLOCK, FLOATS, QUANTIZATIONS, StoredIndex
+from gradsharding_reducer.task.encoding_checks import check_table
+from gradsharding_reducer.task.encodings import BLOCK, QUANTIZATIONS, StoredIndex
 from gradsharding_reducer.task.fields import DTYPES, Run, Treatment
 from gradsharding_reducer.task.stretches import stretches
 
@@ -23,7 +24,13 @@ def check_patch(
 
     Runs, treatments and part numbers must already be validated. Raises ContractError.
     """
-    _check_spans(patch.spans, reader)
+    for span in patch.spans:
+        if span.encoding != span.dtype and span.encoding not in QUANTIZATIONS:
+            raise reader.fail(
+                f".server.patch.spans: the span at {span.start} cannot store {span.dtype!r:.80} "
+                f"as {span.encoding!r:.80}"
+            )
+    check_table("server.patch.spans", patch.spans, reader)
     index, start, end = StoredIndex(patch.spans), parts[0].start, parts[-1].end
     covered = [Run(span.dtype, span.start, span.end) for span in patch.spans]
     if list(stretches(covered, start, end)) != list(stretches(runs, start, end)):
@@ -54,20 +61,6 @@ def check_patch(
                     raise reader.fail(
                         f".parts: part {part.number} splits a block of the patch at {border}"
                     )
-
-
-def _check_spans(spans: Sequence[Span], reader: Reader) -> None:
-    last = None
-    for span in spans:
-        where = f".server.patch.spans: the span at {span.start}"
-        is_quantized = span.encoding in QUANTIZATIONS and span.dtype in FLOATS
-        if span.dtype not in DTYPES or not (is_quantized or span.encoding == span.dtype):
-            raise reader.fail(f"{where} cannot store {span.dtype!r:.80} as {span.encoding!r:.80}")
-        if not 0 <= span.start < span.end or (span.end - span.start) % DTYPES[span.dtype]:
-            raise reader.fail(f"{where} is not a positive number of {span.dtype}")
-        if last is not None and (span.start < last.end or span.stored != last.stored_end):
-            raise reader.fail(f"{where} does not follow the previous one")
-        last = span
 
 
 def _is_border(span: Span, offset: int) -> bool:

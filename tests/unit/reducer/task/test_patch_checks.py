@@ -53,7 +53,7 @@ def splitting_a_block(task):
         (lambda t: with_server(t, outputs=()), "outputs.*requires 1"),
         (lambda t: with_span(t, 0, encoding="int2"), "'F32' as 'int2'"),
         (lambda t: with_span(t, 1, encoding="BF16"), "'F32' as 'BF16'"),
-        (lambda t: with_span(t, 2, encoding="int8"), "'I32' as 'int8'"),
+        (lambda t: with_span(t, 2, encoding="int8"), "'int8' to 'I32'"),
         (lambda t: with_span(t, 2, end=2447), "span at 2440.*number of I32"),
         (lambda t: with_span(t, 1, stored=0), "span at 2400.*follow"),
         (lambda t: with_span(t, 2, end=2444), "same bytes as the runs"),
