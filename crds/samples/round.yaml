@@ -30,14 +30,14 @@ spec:
     # maxWeightShare: 0.5                # cap any one update at half the total weight; see docs/concepts/methods.md
     invalidUpdatePolicy: Exclude         # drop and report updates with NaN; Fail ends the round instead
     # method: FedAdam                    # defaults to FedAvg; see docs/concepts/methods.md
-    # base: {key: digits/6/model.safetensors}   # previous model, for FedAvgM, FedAdagrad, FedAdam and FedYogi
+    # base: {key: digits/6/model.safetensors}   # previous model, for server optimizers, clipping or Deltas
     # state: {prefix: digits/6/state/}          # previous optimizer state; omit in the first round
   output:
     bucket: federation                   # change
     key: digits/7/model.safetensors      # change: outside updates.prefix; never overwritten
     # split: AsUpdates                   # write the same files as the updates; key is then …/model.safetensors.index.json
     # configFrom: models/base/           # copy this folder's config.json and tokenizer next to the output
-    # statePrefix: digits/7/state/       # where those four methods write their optimizer state
+    # statePrefix: digits/7/state/       # where server optimizers and rounds with a patch write their state
   function:
     memoryMiB: 256                       # per function; the model does not have to fit
     shards: 4                            # partition the model into at most this many shards
