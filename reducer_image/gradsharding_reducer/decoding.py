@@ -12,16 +12,16 @@ An update's own NaN and infinities pass through, and the fold classifies them as
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
 from gradsharding_reducer import elements
 from gradsharding_reducer.dtypes import OVERFLOW_LIMITS
+from gradsharding_reducer.encoding import BLOCK, FLOATS, QUANTIZATIONS, Section, stored_bytes
 from gradsharding_reducer.findings import BadKind
 from gradsharding_reducer.kernels import decode as decode_kernels
 from gradsharding_reducer.quantization import dequantize
-from gradsharding_reducer.task.encodings import BLOCK, FLOATS, QUANTIZATIONS, stored_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from gradsharding_reducer.elements import Bytes, Doubles, Elements, Flags, Scratch
+    from gradsharding_reducer.encoding import Window
     from gradsharding_reducer.findings import Findings
-    from gradsharding_reducer.stored import Window
 
     Row: TypeAlias = "Bytes | EncodedRow"
     """One update's bytes of a block."""
@@ -48,26 +48,6 @@ class EncodedRow:
     source: int
     data: Bytes
     window: Window
-
-
-class Section(NamedTuple):
-    """Consecutive elements in one encoding.
-
-    Attributes:
-        encoding: A dtype or a quantization.
-        at: The index of the first element among the values that contain the section.
-        elements: The number of elements.
-        offset: The position in the row's bytes of the first element, or of its quantization block.
-        skipped: The codes of that quantization block that precede the first element.
-        limit: The smallest magnitude that overflows the output, or infinity if none is possible.
-    """
-
-    encoding: str
-    at: int
-    elements: int
-    offset: int
-    skipped: int
-    limit: float
 
 
 class EncodedValues:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from gradsharding_reducer.task import QUANTIZATIONS, StoredIndex, stored_bytes
+from gradsharding_reducer.quantization import Quantized
+from gradsharding_reducer.task import QUANTIZATIONS, StoredIndex
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -12,20 +13,6 @@ if TYPE_CHECKING:
     from gradsharding_reducer.blocks import Block
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.task import Patch
-
-
-class Quantized(NamedTuple):
-    """Canonical bytes ``[start, end)`` of a block, and the bytes of the patch that encode them."""
-
-    start: int
-    end: int
-    encoding: str
-    blocks: Bytes
-
-    def blocks_of(self, first: int, count: int) -> Bytes:
-        """Return the blocks of ``count`` elements from ``first`` on, which must start a block."""
-        at = stored_bytes(self.encoding, first)
-        return self.blocks[at : at + stored_bytes(self.encoding, count)]
 
 
 class PatchingFold(Protocol):

@@ -1,4 +1,4 @@
-"""Quantize and decode blocks of values, bit for bit. ``task/encodings.py`` has the block layout.
+"""Quantize and decode blocks of values, bit for bit. ``encoding.py`` has the block layout.
 
 ``scale = fl32(max|x| / max_code)`` and ``code = clip(rint(x / scale))``, both computed in float64.
 Codes are two's complement, and int4 stores the earlier code of a pair in the low nibble. A value is
@@ -8,11 +8,11 @@ pass tiles.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from gradsharding_reducer.task.encodings import BLOCK, INT8, QUANTIZATIONS, SCALE_BYTES
+from gradsharding_reducer.encoding import BLOCK, INT8, QUANTIZATIONS, SCALE_BYTES, stored_bytes
 
 if TYPE_CHECKING:
     from gradsharding_reducer.elements import Bytes, Doubles
@@ -58,3 +58,17 @@ def dequantize(encoding: str, data: Bytes) -> Doubles:
     with np.errstate(all="ignore"):
         values *= blocks[:, :SCALE_BYTES].copy().view("<f4").astype(np.float64)
     return values.reshape(-1)
+
+
+class Quantized(NamedTuple):
+    """Canonical bytes ``[start, end)`` of a block, and the bytes of the patch that encode them."""
+
+    start: int
+    end: int
+    encoding: str
+    blocks: Bytes
+
+    def blocks_of(self, first: int, count: int) -> Bytes:
+        """Return the blocks of ``count`` elements from ``first`` on, which must start a block."""
+        at = stored_bytes(self.encoding, first)
+        return self.blocks[at : at + stored_bytes(self.encoding, count)]

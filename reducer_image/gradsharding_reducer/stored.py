@@ -6,30 +6,14 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding_reducer.blocks import blocks
+from gradsharding_reducer.encoding import StoredIndex, Window
 from gradsharding_reducer.methods.base import MAX_GROUP, Shape
-from gradsharding_reducer.task.encodings import StoredIndex
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from gradsharding_reducer.blocks import Block
     from gradsharding_reducer.task import ReduceTask
-
-
-class Window(NamedTuple):
-    """The stored bytes that hold one block, for all updates that share a span table.
-
-    Attributes:
-        table: The updates' span table.
-        block_start: The block's canonical offset.
-        start: The stored offset of the first byte.
-        end: The stored offset after the last byte.
-    """
-
-    table: StoredIndex
-    block_start: int
-    start: int
-    end: int
 
 
 class Slots(NamedTuple):

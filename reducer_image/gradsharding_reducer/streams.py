@@ -6,10 +6,10 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from gradsharding_reducer.encoding import QUANTIZATIONS
 from gradsharding_reducer.failures import cancelled
 from gradsharding_reducer.ranges import read_range
 from gradsharding_reducer.task import MAX_GAP
-from gradsharding_reducer.task.encodings import QUANTIZATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

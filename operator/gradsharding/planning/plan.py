@@ -6,28 +6,26 @@ its stored bytes. The output's header includes the digest, which identifies the 
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
 
-from gradsharding.errors import ModelWarning
 from gradsharding.formats.patch import PatchTarget
-from gradsharding.planning import memory, noise, plan_json
+from gradsharding.planning import memory, noise
 from gradsharding.planning.encodings import SpanTables, span_tables
 from gradsharding.planning.layout import TensorLayout
 from gradsharding.planning.output_header import output_header, output_metadata, padded
-from gradsharding.planning.participant import ExcludedUpdate, Participant
+from gradsharding.planning.participant import Participant
 from gradsharding.planning.parts import PlannedPart, mapped_lengths
 from gradsharding.planning.patch import PatchLayout, PatchParts
 from gradsharding.planning.server import (
     PatchOutput,
     PinnedInput,
-    ServerPlan,
     StateVector,
     state_layout,
 )
 from gradsharding.planning.split import OutputFile, file_at, file_layouts, index_text
+from gradsharding.planning.stored_plan import StoredPlan
 from gradsharding.planning.task_size import Tasks
 from gradsharding.planning.treatments import Treated, treated
 from gradsharding_reducer.methods import METHODS
@@ -44,68 +42,14 @@ from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task import (
     DELTAS,
     WEIGHTS,
-    Method,
     Noise,
     StateIndex,
 )
 
 
 @dataclass(frozen=True)
-class Plan:
-    """One revision of a round. Fields with defaults are stored only if they are set."""
-
-    round: str
-    revision: int
-    spec_digest: str
-    method: Method
-    participants: tuple[Participant, ...]
-    rejected: tuple[ExcludedUpdate, ...]
-    surplus: tuple[ExcludedUpdate, ...]
-    excluded: tuple[ExcludedUpdate, ...]
-    layout: TensorLayout
-    metadata: Mapping[str, str]
-    output_key: str
-    upload: str
-    header_length: int
-    parts: tuple[PlannedPart, ...]
-    shards: tuple[tuple[int, int], ...]
-    """First and last part number of each shard."""
-    sizing: memory.Sizing
-    uploads_lost: int
-    """Number of earlier revisions that ended because their upload was lost."""
-    ignored: Mapping[str, int] = field(default_factory=dict)
-    """Counts, by suffix, of the objects under the prefix that belong to no update."""
-    tensors: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """The include and exclude patterns that select tensors."""
-    max_weight_share: float | None = None
-    """The cap on each participant's share of the total weight."""
-    server: ServerPlan | None = None
-    """The base model, state vectors and patch, if the round has them."""
-    max_norm: float | None = None
-    """The clipping norm."""
-    noise_multiplier: float | None = None
-    distances: tuple[float, ...] | None = None
-    """Pairwise squared distances, for a method that selects by them. None until measured."""
-    split: tuple[OutputFile, ...] = ()
-    """The files of a multi-file output, whose index is stored under ``output_key``."""
-    warnings: tuple[ModelWarning, ...] = ()
-    """The warnings of the collection, which cannot be derived from the other fields."""
-    buffers: tuple[str, ...] | None = None
-    """The patterns that selected the layout's statistics, or None for the default names."""
-
-    def to_json(self) -> bytes:
-        """Serialize the plan as canonical JSON."""
-        return plan_json.serialize(self)
-
-    @staticmethod
-    def from_json(body: bytes) -> Plan:
-        """Parse a stored plan. Raises ContractError if it is invalid or has another version."""
-        return plan_json.parse(Plan, body)
-
-    @cached_property
-    def digest(self) -> str:
-        """SHA-256 (hex) of the stored bytes."""
-        return hashlib.sha256(self.to_json()).hexdigest()
+class Plan(StoredPlan):
+    """One revision of a round, with everything that follows from its stored fields."""
 
     @cached_property
     def measuring(self) -> Measurement | None:
@@ -194,11 +138,6 @@ class Plan:
     def patch(self) -> PatchOutput | None:
         """The patch that is written with the model, if any."""
         return self.server.patch if self.server else None
-
-    @property
-    def companions(self) -> tuple[StateVector | PatchOutput, ...]:
-        """The outputs from number 1 on, which share the model's part numbers."""
-        return self.server.written if self.server else ()
 
     @cached_property
     def patch_layout(self) -> PatchLayout | None:

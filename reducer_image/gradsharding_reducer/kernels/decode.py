@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from gradsharding_reducer.decoding import Section
+    from gradsharding_reducer.encoding import Section
 
 
 class DecodeKernel:

@@ -13,7 +13,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer import dtypes, kernels
-from gradsharding_reducer.task.encodings import INT4, INT8, stored_bytes
+from gradsharding_reducer.encoding import INT4, INT8, stored_bytes
 
 if TYPE_CHECKING:
     import ctypes
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from gradsharding_reducer.decoding import Section
+    from gradsharding_reducer.encoding import Section
 
 CODES = {"F16": 0, "BF16": 1, "F32": 2, "F64": 3}
 """The supported dtypes, numbered as in ``vector.h``."""

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding_reducer import kernels
 from gradsharding_reducer.dtypes import WIDTHS
+from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
 from gradsharding_reducer.kernels.mean import CODES
 from gradsharding_reducer.kernels.rows import address
-from gradsharding_reducer.task.encodings import QUANTIZATIONS, stored_bytes
 
 if TYPE_CHECKING:
     from ctypes import CDLL

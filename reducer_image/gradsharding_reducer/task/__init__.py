@@ -7,10 +7,7 @@ object, including its header.
 """
 
 from gradsharding_reducer.document import VERSION, ContractError, canonical_json
-from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
-from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.methods.base import RESIDUAL, STATE_DTYPE
-from gradsharding_reducer.task.encodings import (
+from gradsharding_reducer.encoding import (
     BLOCK,
     FLOATS,
     INT4,
@@ -22,6 +19,9 @@ from gradsharding_reducer.task.encodings import (
     spans_of,
     stored_bytes,
 )
+from gradsharding_reducer.findings import BadKind, BadValue, Fault, FaultKind, Variant
+from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods.base import RESIDUAL, STATE_DTYPE
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,

@@ -5,15 +5,15 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import TYPE_CHECKING, Protocol
 
+from gradsharding_reducer.encoding import FLOATS, QUANTIZATIONS, StoredIndex
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.task.encodings import FLOATS, QUANTIZATIONS, StoredIndex
 from gradsharding_reducer.task.fields import DTYPES, Treatment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from gradsharding_reducer.document import Reader
-    from gradsharding_reducer.task.encodings import Span
+    from gradsharding_reducer.encoding import Span
     from gradsharding_reducer.task.fields import Method, Part, Run, ServerStep, Source
 
 

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from gradsharding_reducer.dtypes import WIDTHS
-from gradsharding_reducer.task.encodings import Span
+from gradsharding_reducer.encoding import Span
 
 DTYPES: Mapping[str, int] = WIDTHS
 """The supported element types by their safetensors names, with their width in bytes."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from gradsharding_reducer.encoding import BLOCK, QUANTIZATIONS, StoredIndex
 from gradsharding_reducer.task.encoding_checks import check_table
-from gradsharding_reducer.task.encodings import BLOCK, QUANTIZATIONS, StoredIndex
 from gradsharding_reducer.task.fields import DTYPES, Run, Treatment
 from gradsharding_reducer.task.stretches import stretches
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from gradsharding_reducer.document import Reader
-    from gradsharding_reducer.task.encodings import Span
+    from gradsharding_reducer.encoding import Span
     from gradsharding_reducer.task.fields import Part, Patch
 
 

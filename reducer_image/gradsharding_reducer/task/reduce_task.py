@@ -7,12 +7,12 @@ from dataclasses import asdict, dataclass
 from sys import intern
 
 from gradsharding_reducer.document import VERSION, Reader, canonical_json
+from gradsharding_reducer.encoding import Span
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task.checks import check, check_measure, check_server, check_treatments
-from gradsharding_reducer.task.encodings import Span
 from gradsharding_reducer.task.fields import (
     BASE,
     CONTENTS,

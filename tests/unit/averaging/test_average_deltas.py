@@ -6,12 +6,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 import safetensors.numpy
-from gradsharding.cli import main
 from support import round_kit as kit
 from support.encoded_updates import BF16, decoded, encoded_checkpoint, encoded_update
 from support.round_fixtures import bucket, platform, store
 
 from gradsharding import sdk
+from gradsharding.cli import main
 from gradsharding.errors import UpdateError
 from gradsharding_reducer.methods import METHODS
 

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.elements import Bytes, Doubles
     from gradsharding_reducer.findings import Findings
     from gradsharding_reducer.methods.base import FoldMemory, Segment
-    from gradsharding_reducer.patching import Quantized
+    from gradsharding_reducer.quantization import Quantized
 
 _ALIGNED_ELEMENTS = 256
 """Decoded tiles are a multiple of this if possible, so that few split a quantization block."""

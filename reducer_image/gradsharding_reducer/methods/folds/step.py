@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.methods.base import Segment
     from gradsharding_reducer.methods.folds.mean import Piece
     from gradsharding_reducer.methods.folds.optimizers import Optimizer
-    from gradsharding_reducer.patching import Quantized
+    from gradsharding_reducer.quantization import Quantized
     from gradsharding_reducer.shared_infinity import Infinities
 
 _START = attrgetter("start")

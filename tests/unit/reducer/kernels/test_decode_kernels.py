@@ -11,7 +11,7 @@ from support.reducer import encoded
 from support.reducer.encoded import ENCODINGS
 
 from gradsharding_reducer import kernels
-from gradsharding_reducer.decoding import Section
+from gradsharding_reducer.encoding import Section
 from gradsharding_reducer.kernels import decode as decode_kernels
 from gradsharding_reducer.kernels import mean as mean_kernels
 from gradsharding_reducer.task import FLOATS, QUANTIZATIONS, Tuning, stored_bytes

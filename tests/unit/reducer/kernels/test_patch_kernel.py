@@ -10,7 +10,7 @@ from gradsharding_reducer.kernels import patch
 from gradsharding_reducer.methods.base import Segment
 from gradsharding_reducer.methods.folds.mean import Piece
 from gradsharding_reducer.methods.folds.step import Stepper
-from gradsharding_reducer.patching import Quantized
+from gradsharding_reducer.quantization import Quantized
 from gradsharding_reducer.task import stored_bytes
 from gradsharding_reducer.tiles import step_bytes
 

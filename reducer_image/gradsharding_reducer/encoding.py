@@ -133,3 +133,39 @@ class StoredIndex:
             return low, spans[after - 1].stored_range(start, end)[1]
         at = spans[first].stored if first < len(spans) else spans[-1].stored_end if spans else 0
         return at, at
+
+
+class Window(NamedTuple):
+    """The stored bytes that hold one block, for all updates that share a span table.
+
+    Attributes:
+        table: The updates' span table.
+        block_start: The block's canonical offset.
+        start: The stored offset of the first byte.
+        end: The stored offset after the last byte.
+    """
+
+    table: StoredIndex
+    block_start: int
+    start: int
+    end: int
+
+
+class Section(NamedTuple):
+    """Consecutive elements in one encoding.
+
+    Attributes:
+        encoding: A dtype or a quantization.
+        at: The index of the first element among the values that contain the section.
+        elements: The number of elements.
+        offset: The position in the row's bytes of the first element, or of its quantization block.
+        skipped: The codes of that quantization block that precede the first element.
+        limit: The smallest magnitude that overflows the output, or infinity if none is possible.
+    """
+
+    encoding: str
+    at: int
+    elements: int
+    offset: int
+    skipped: int
+    limit: float

@@ -1,0 +1,194 @@
+"""The fields of a plan and their stored form. Unused fields are omitted, so digests are stable."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Self
+
+from gradsharding.errors import ModelWarning
+from gradsharding.planning import memory
+from gradsharding.planning.encodings import span_tables
+from gradsharding.planning.layout import TensorLayout
+from gradsharding.planning.participant import ExcludedUpdate, Participant
+from gradsharding.planning.parts import PlannedPart
+from gradsharding.planning.server import PatchOutput, ServerPlan, StateVector
+from gradsharding.planning.split import OutputFile
+from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.task import ContractError, Method, Span, canonical_json
+
+PLAN_VERSION = 1
+
+
+@dataclass(frozen=True)
+class StoredPlan:
+    """The fields of one revision. Those with defaults are stored only if they are set."""
+
+    round: str
+    revision: int
+    spec_digest: str
+    method: Method
+    participants: tuple[Participant, ...]
+    rejected: tuple[ExcludedUpdate, ...]
+    surplus: tuple[ExcludedUpdate, ...]
+    excluded: tuple[ExcludedUpdate, ...]
+    layout: TensorLayout
+    metadata: Mapping[str, str]
+    output_key: str
+    upload: str
+    header_length: int
+    parts: tuple[PlannedPart, ...]
+    shards: tuple[tuple[int, int], ...]
+    """First and last part number of each shard."""
+    sizing: memory.Sizing
+    uploads_lost: int
+    """Number of earlier revisions that ended because their upload was lost."""
+    ignored: Mapping[str, int] = field(default_factory=dict)
+    """Counts, by suffix, of the objects under the prefix that belong to no update."""
+    tensors: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The include and exclude patterns that select tensors."""
+    max_weight_share: float | None = None
+    """The cap on each participant's share of the total weight."""
+    server: ServerPlan | None = None
+    """The base model, state vectors and patch, if the round has them."""
+    max_norm: float | None = None
+    """The clipping norm."""
+    noise_multiplier: float | None = None
+    distances: tuple[float, ...] | None = None
+    """Pairwise squared distances, for a method that selects by them. None until measured."""
+    split: tuple[OutputFile, ...] = ()
+    """The files of a multi-file output, whose index is stored under ``output_key``."""
+    warnings: tuple[ModelWarning, ...] = ()
+    """The warnings of the collection, which cannot be derived from the other fields."""
+    buffers: tuple[str, ...] | None = None
+    """The patterns that selected the layout's statistics, or None for the default names."""
+
+    @property
+    def companions(self) -> tuple[StateVector | PatchOutput, ...]:
+        """The outputs from number 1 on, which share the model's part numbers."""
+        return self.server.written if self.server else ()
+
+    @cached_property
+    def digest(self) -> str:
+        """SHA-256 (hex) of the stored bytes."""
+        return hashlib.sha256(self.to_json()).hexdigest()
+
+    def to_json(self) -> bytes:
+        """Serialize the plan as canonical JSON."""
+        tables, numbers = span_tables(p.spans for p in self.participants)
+        distinct = dict.fromkeys(p.dtypes for p in self.participants if p.dtypes)
+        dtypes = {row: number for number, row in enumerate(distinct)}
+        return canonical_json(
+            {
+                "version": PLAN_VERSION,
+                "round": self.round,
+                "revision": self.revision,
+                "spec_digest": self.spec_digest,
+                "method": {"name": self.method.name, "parameters": dict(self.method.parameters)},
+                "participants": [
+                    p.to_json(n, dtypes.get(p.dtypes))
+                    for p, n in zip(self.participants, numbers, strict=True)
+                ],
+                **({"encodings": tables} if tables else {}),
+                **({"dtypes": list(dtypes)} if dtypes else {}),
+                "rejected": [list(row) for row in self.rejected],
+                "surplus": [list(row) for row in self.surplus],
+                "excluded": [list(row) for row in self.excluded],
+                "layout": self.layout.to_json(),
+                "metadata": dict(self.metadata),
+                "outputs": [
+                    {
+                        "key": self.output_key,
+                        "upload": self.upload,
+                        "header_length": self.header_length,
+                        "parts": [list(part) for part in self.parts],
+                    },
+                    *(
+                        {"key": v.key, "upload": v.upload, "header_length": v.header_length}
+                        for v in self.companions
+                    ),
+                ],
+                "shards": [list(shard) for shard in self.shards],
+                "sizing": {
+                    "part_bytes": self.sizing.part_bytes,
+                    "range_bytes": self.sizing.range_bytes,
+                    "prefetch": self.sizing.prefetch,
+                    **({"is_streamed": True} if self.sizing.is_streamed else {}),
+                },
+                "uploads_lost": self.uploads_lost,
+                **({"ignored": dict(self.ignored)} if self.ignored else {}),
+                **({"tensors": dict(self.tensors)} if self.tensors else {}),
+                **({"max_weight_share": share} if (share := self.max_weight_share) else {}),
+                **({"server": self.server.to_json()} if self.server else {}),
+                **({} if self.max_norm is None else {"max_norm": self.max_norm}),
+                **({} if (z := self.noise_multiplier) is None else {"noise_multiplier": z}),
+                **({} if self.distances is None else {"distances": list(self.distances)}),
+                **({"split": [list(file) for file in self.split]} if self.split else {}),
+                **({"warnings": [w.to_json() for w in self.warnings]} if self.warnings else {}),
+                **({} if self.buffers is None else {"buffers": list(self.buffers)}),
+            }
+        )
+
+    @classmethod
+    def from_json(cls, body: bytes) -> Self:
+        """Parse a stored plan. Raises ContractError if it is invalid or has another version."""
+        try:
+            document = json.loads(body)
+            if document["version"] != PLAN_VERSION:
+                raise ContractError(
+                    f"the stored plan has version {document['version']!r:.20}, "
+                    f"but this build supports version {PLAN_VERSION}"
+                )
+            method = Method(document["method"]["name"], document["method"]["parameters"])
+            if method.name not in METHODS:
+                raise ContractError(
+                    f"the stored plan uses the unsupported method {method.name!r:.40}"
+                )
+            refusal = METHODS[method.name].refusal(method.parameters)
+            if refusal is not None:
+                raise ContractError(f"the stored plan has invalid parameters: {refusal}")
+            output, *companions = document["outputs"]
+            server, measured = document.get("server"), document.get("distances")
+            tables = [tuple(Span(*row) for row in rows) for rows in document.get("encodings", ())]
+            dtypes = [tuple(row) for row in document.get("dtypes", ())]
+            plan = cls(
+                round=document["round"],
+                revision=document["revision"],
+                spec_digest=document["spec_digest"],
+                method=method,
+                participants=tuple(
+                    Participant.from_json(row, tables, dtypes) for row in document["participants"]
+                ),
+                rejected=tuple(ExcludedUpdate(*row) for row in document["rejected"]),
+                surplus=tuple(ExcludedUpdate(*row) for row in document["surplus"]),
+                excluded=tuple(ExcludedUpdate(*row) for row in document["excluded"]),
+                layout=TensorLayout.from_json(document["layout"]),
+                metadata=document["metadata"],
+                output_key=output["key"],
+                upload=output["upload"],
+                header_length=output["header_length"],
+                parts=tuple(PlannedPart(*row) for row in output["parts"]),
+                shards=tuple((first, last) for first, last in document["shards"]),
+                sizing=memory.Sizing(**document["sizing"]),
+                uploads_lost=document["uploads_lost"],
+                ignored=document.get("ignored", {}),
+                tensors=document.get("tensors", {}),
+                max_weight_share=document.get("max_weight_share"),
+                server=ServerPlan.from_json(server, companions) if server else None,
+                max_norm=document.get("max_norm"),
+                noise_multiplier=document.get("noise_multiplier"),
+                distances=tuple(map(float, measured)) if measured is not None else None,
+                split=tuple(OutputFile(*file) for file in document.get("split", ())),
+                warnings=tuple(map(ModelWarning.from_json, document.get("warnings", ()))),
+                buffers=tuple(document["buffers"]) if "buffers" in document else None,
+            )
+            if plan.digest != hashlib.sha256(body).hexdigest():
+                raise ContractError("the stored plan has fields that this build does not support")
+        except ContractError:
+            raise
+        except (ValueError, LookupError, TypeError, RecursionError) as error:
+            raise ContractError(f"cannot parse the stored plan: {type(error).__name__}") from None
+        return plan
