@@ -38,20 +38,34 @@ def accuracy_by_round(file: Path, curves: Mapping[str, Sequence[float]]) -> None
     _save(axes, file)
 
 
-def _lines(x: Sequence[int], lines: Mapping[str, Sequence[float]]) -> Any:
+def loss_by_bytes(file: Path, curves: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
+    """Plot each series' held-out loss over the bytes that one client has transferred."""
+    axes = _axes()
+    for (name, points), marker in zip(curves.items(), itertools.cycle("os^")):
+        gigabytes = [(point["uploaded"] + point["downloaded"]) / 1e9 for point in points]
+        axes.plot(gigabytes, [point["loss"] for point in points], label=name, marker=marker, ms=4)
+    axes.set(xlabel="GB per client, uploaded and downloaded", ylabel="Held-out loss")
+    _save(axes, file)
+
+
+def _axes() -> Any:
     from matplotlib.figure import Figure  # Slow to import, and most commands draw nothing.
 
-    axes = Figure(figsize=(7, 4), layout="tight").subplots()
+    return Figure(figsize=(7, 4), layout="tight").subplots()
+
+
+def _lines(x: Sequence[int], lines: Mapping[str, Sequence[float]]) -> Any:
+    axes = _axes()
     dashes = itertools.cycle(_DASHES)
     for name, y in lines.items():
         if name.startswith("ours"):  # Wide and translucent, so that overlapping lines stay visible.
             axes.plot(x, y, label=label(name), color=_HIGHLIGHT, linewidth=5, alpha=0.5)
         else:
             axes.plot(x, y, label=label(name), linestyle=next(dashes), linewidth=1.2)
-    axes.legend(fontsize=8)
-    axes.grid(alpha=0.3)
     return axes
 
 
 def _save(axes: Any, file: Path) -> None:
+    axes.legend(fontsize=8)
+    axes.grid(alpha=0.3)
     axes.figure.savefig(file, dpi=130, metadata={"Software": None})

@@ -51,6 +51,8 @@ def write_pages(directory: Path = DOCS) -> None:
     if values["crossover"]:
         charts.cost_by_size(directory / "crossover.png", values["crossover"]["costs"])
     charts.accuracy_by_round(directory / "training.png", values["training"]["curves"])
+    for run in values["micro"].get("compressed_series", ()):
+        charts.loss_by_bytes(directory / "compression.png", run["results"]["curves"])
 
 
 def render_pages(values: Mapping[str, Any]) -> dict[str, str]:

@@ -1,0 +1,1 @@
+"""The bytes and the loss of a series with and without compression."""
