@@ -11,6 +11,7 @@ import sys
 import tempfile
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -29,7 +30,6 @@ from support.stepped_series import (
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, load
-from gradsharding.client.content import MemoryContent
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.model_files.filesystem import exclusive_lock
 from gradsharding.numpy import save_update
@@ -250,14 +250,25 @@ def test_converted_file_without_a_weight_names_the_option(client, tmp_path):
         client.upload(tmp_path / "update.npz")
 
 
+def opening_after(action):
+    """Return a ``Path.open`` that calls ``action`` before a model file is opened for writing."""
+    original = Path.open
+
+    def open_file(path, mode="r", *arguments, **options):
+        if (path.suffix, mode) == (".safetensors", "wb"):
+            action()
+        return original(path, mode, *arguments, **options)
+
+    return open_file
+
+
 def test_snapshot_allows_training_during_the_upload(series, client, monkeypatch):
-    tensors, blocks = initial_tensors(), MemoryContent.blocks
+    tensors = initial_tensors()
 
-    def train_meanwhile(*arguments):
+    def train_meanwhile():
         tensors["w"] += 1
-        return blocks(*arguments)
 
-    monkeypatch.setattr(MemoryContent, "blocks", train_meanwhile)
+    monkeypatch.setattr(Path, "open", opening_after(train_meanwhile))
     client.upload(tensors, num_examples=1, snapshot=True)
     assert not series.decoded().any()
     with pytest.raises(UpdateError, match="snapshot=True"):
@@ -276,14 +287,17 @@ def test_full_disk_names_the_folder_and_the_remedy(series, client, monkeypatch, 
     if step in ("tensors", "delta"):
         series.download(client)
     client.wait()
-    target = {"tensors": (MemoryContent, "blocks"), "copy": (shutil, "copyfile")}
+    target = {
+        "tensors": (Path, "open", opening_after(no_space)),
+        "copy": (shutil, "copyfile", no_space),
+    }
     folder, remedy = (
         (tempfile.gettempdir(), "TMPDIR") if step == "tensors" else (state, "state_dir")
     )
     upload = partial(client.upload, initial_tensors(), num_examples=1)
     call = upload if step in ("tensors", "delta") else partial(series.download, client)
     with monkeypatch.context() as patched:
-        patched.setattr(*target.get(step, (os, "fsync")), no_space)
+        patched.setattr(*target.get(step, (os, "fsync", no_space)))
         with pytest.raises(OSError, match=remedy) as raised:
             call()
     assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(folder))
