@@ -22,18 +22,27 @@ from gradsharding.formats.dtypes import IN_FILES, IN_MEMORY
 from gradsharding.formats.encoding import EncodedTensor, describe
 from gradsharding.formats.model_config import CONFIG, encoded
 from gradsharding_reducer.task import (
+    DELTAS,
     DTYPES,
+    INT4,
+    INT8,
     METHODS,
+    Extent,
     Fault,
     FaultKind,
     Method,
     Outcome,
+    Part,
+    Patch,
     ReduceResult,
     ReduceTask,
     Refusal,
     Run,
+    ServerStep,
+    TaskOutput,
     UrlKind,
     Variant,
+    spans_of,
 )
 
 GOLDEN = Path(__file__).parents[1] / "golden/stored/documents"
@@ -181,6 +190,7 @@ def tasks_and_results():
             treatments=("u" if method.steps else "c").ljust(len(task.runs), "f"),
         ).to_json()
     yield _with_two_parts(parsed[0]).to_json()
+    yield _compressed(stepped).to_json()
     runs = tuple(Run("F32", start, start + 8) for start in (0, 16, 2**20))
     yield replace(next(task for task in parsed if task.measure), runs=runs).to_json()
     yield replace(
@@ -192,6 +202,31 @@ def tasks_and_results():
     ).to_json()
 
 
+def _compressed(task):
+    """Return a task that adds one int8 update of 300 values to a base, and writes an int4 patch."""
+    header, url = task.header, task.parts[0].url
+
+    def output(number, size):
+        return TaskOutput(header, (Part(number, 1, 0, size, url),))
+
+    def reading(source, size):
+        return replace(source, extents=(Extent(0, size, 0, 128),), factor=None)
+
+    update, step = (spans_of([("F32", 0, 1200, encoding)]) for encoding in (INT8, INT4))
+    base, residual = (reading(one, 1200) for one in (task.server.base, task.server.vectors[0]))
+    return replace(
+        task,
+        method=Method("FedAvg"),
+        sources=(replace(reading(task.sources[0], 520), encoding=0),),
+        encodings=(update,),
+        runs=(Run("F32", 0, 1200),),
+        parts=output(0, 1200).parts,
+        server=ServerStep(
+            DELTAS, base, (residual,), (output(1, 1200),), Patch(step, output(2, 264))
+        ),
+    )
+
+
 def pointers():
     for key, body in _stored("latest.json"):
         yield body
@@ -201,6 +236,7 @@ def pointers():
             unusable=(md5(body),),
             validation=Validation(True, True, ("layers.*",), ("*.bias",), 1000),
         ).to_json()
+    yield replace(Pointer.from_json(body, key), compression="Int4", buffers=("*.ema",)).to_json()
 
 
 def url_files():
