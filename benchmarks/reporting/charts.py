@@ -60,6 +60,17 @@ def cost_by_size(file: Path, costs: Mapping[int, Mapping[str, float]]) -> None:
     _save(axes, file)
 
 
+def seconds_by_shards(file: Path, rounds: Sequence[Mapping[str, Any]]) -> None:
+    """Plot a round's wall-clock time over the shard count, beside a proportional speedup."""
+    shards, seconds = [one["shards"] for one in rounds], [median(one["seconds"]) for one in rounds]
+    axes = _lines(shards, {"ours": seconds, "Linear speedup": [seconds[0] / n for n in shards]})
+    axes.set(xscale="log", yscale="log", xlabel="Shards", ylabel="Round time (s)")
+    axes.minorticks_off()
+    axes.set_xticks(shards, [str(count) for count in shards])
+    axes.set_yticks(seconds, [f"{value:.3g}" for value in seconds])
+    _save(axes, file)
+
+
 def accuracy_by_round(file: Path, curves: Mapping[str, Sequence[float]]) -> None:
     """Plot each system's test accuracy over the rounds."""
     rounds = range(1, len(next(iter(curves.values()))) + 1)

@@ -7,7 +7,15 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from analysis import comparison, crossover, estimates, model_limits, paper_model, summaries
+from analysis import (
+    comparison,
+    crossover,
+    estimates,
+    model_limits,
+    paper_model,
+    summaries,
+    whole_round,
+)
 from harness.results import (
     CLUSTER_RESULTS,
     COST,
@@ -62,6 +70,8 @@ def write_pages(directory: Path = DOCS) -> None:
     charts.accuracy_by_round(directory / "training.png", values["training"]["curves"])
     for run in values["micro"].get("compressed_series", ()):
         charts.loss_by_bytes(directory / "compression.png", run["results"]["curves"])
+    for run in values["micro"].get("shard_speedup", ()):
+        charts.seconds_by_shards(directory / "shards.png", run["results"]["rounds"])
     for run in values["micro"].get("slow_sites", ()):
         charts.accuracy_by_time(directory / "slow-sites.png", run["results"]["policies"])
 
@@ -150,5 +160,10 @@ def _environment() -> Environment:
         name: getattr(formatting, name)
         for name in ("folds", "label", "median", "number", "spread", "times")
     }
-    environment.globals |= {"prices": PRICES, "planned": estimates.planned, "summaries": summaries}
+    environment.globals |= {
+        "prices": PRICES,
+        "planned": estimates.planned,
+        "summaries": summaries,
+        "whole_round": whole_round,
+    }
     return environment

@@ -103,6 +103,32 @@ EXPORT size_t gs_decode(int encoding, const uint8_t *data, size_t first, size_t 
     return FOR_ENCODING(encoding, decode_floats, decode_codes, data, first, count, limit, out);
 }
 
+INLINE size_t apply(int dtype, int encoding, const uint8_t *data, const uint8_t *base,
+                    uint8_t *model, size_t count) {
+    size_t at = 0;
+    for (; at + BLOCK <= count; at += BLOCK) {
+        const uint8_t *block = data + block_of(encoding, at);
+        f64x4 scale = splat(scale_of(block));
+        i64x4 bad = {0};
+        for (size_t i = 0; i < BLOCK; i += STEP)
+            for (size_t v = 0; v < VECTORS; v++) {
+                size_t here = at + i + v * LANES;
+                f64x4 sum = widen(dtype, base, here) + codes(encoding, block, i, v) * scale;
+                bad |= non_finite(sum);
+                narrow(dtype, model, here, sum);
+            }
+        if (any(bad)) break;
+    }
+    return at;
+}
+
+/* Add whole blocks of a patch to `base`, and round once, as in model_files/patching.py. */
+EXPORT size_t gs_apply_patch(int dtype, int encoding, const uint8_t *data, const uint8_t *base,
+                             uint8_t *model, size_t count) {
+    return encoding == INT8 ? FOR_DTYPE(dtype, apply, INT8, data, base, model, count)
+                            : FOR_DTYPE(dtype, apply, INT4, data, base, model, count);
+}
+
 /* The updates of one pass. `offset` is the byte of each row at which the data starts. */
 typedef struct {
     const uint8_t *const *rows;

@@ -1,7 +1,8 @@
-/* The model, residual and quantized blocks of a patched step, as defined in methods/folds/step.py.
+/* The model, residual and quantized blocks of a patched step, as defined in methods/folds/step.py,
+ * and a client's quantized delta, as defined in model_files/deltas.py.
  *
- * It completes whole blocks, stops at the first one with a value that is not finite, and returns the
- * number of elements that it completed. The numpy fold takes over there and rewrites that block.
+ * Each completes whole blocks, stops at the first one with a value that is not finite, and returns the
+ * number of elements that it completed. numpy takes over there and rewrites that block.
  */
 #include "vector.h"
 
@@ -85,4 +86,36 @@ EXPORT size_t gs_patch_step(int dtype, int max_code, const double *steps, const 
                             const uint8_t *old, uint8_t *model, uint8_t *residuals,
                             uint8_t *blocks, size_t count) {
     return FOR_DTYPE(dtype, patch, max_code, steps, base, old, model, residuals, blocks, count);
+}
+
+INLINE size_t delta(int dtype, int base_dtype, int max_code, const uint8_t *values,
+                    const uint8_t *base, const uint8_t *old, double limit, uint8_t *residuals,
+                    uint8_t *blocks, size_t count) {
+    size_t block_bytes = SCALE_BYTES + (max_code == INT8_MAX_CODE ? BLOCK : BLOCK / 2);
+    size_t at = 0;
+    for (; at + BLOCK <= count; at += BLOCK) {
+        double wanted[BLOCK], decoded[BLOCK];
+        i64x4 bad = {0};
+        for (size_t i = 0; i < BLOCK; i += LANES) {
+            f64x4 t = widen(dtype, values, at + i);
+            if (base) t -= widen(base_dtype, base, at + i);
+            if (old) t += widen(F32, old, at + i); /* adding zeros instead would change -0.0 */
+            bad |= beyond(t, limit);
+            store(wanted + i, t);
+        }
+        if (any(bad)) break;
+        quantize(max_code, wanted, blocks + at / BLOCK * block_bytes, decoded);
+        for (size_t i = 0; i < BLOCK; i += LANES)
+            narrow(F32, residuals, at + i, load(wanted + i) - load(decoded + i));
+    }
+    return at;
+}
+
+/* Quantize `values - base + old`, of which the last two may be null. It also stops at a magnitude
+ * that reaches `limit`, which must be within the range of float32. */
+EXPORT size_t gs_quantize_delta(int dtype, int base_dtype, int max_code, const uint8_t *values,
+                                const uint8_t *base, const uint8_t *old, double limit,
+                                uint8_t *residuals, uint8_t *blocks, size_t count) {
+    return FOR_DTYPE(dtype, delta, base_dtype, max_code, values, base, old, limit, residuals, blocks,
+                     count);
 }

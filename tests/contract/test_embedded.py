@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import random
+import shlex
 import signal
 import socket
 import stat
@@ -15,11 +18,12 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
+import urllib3
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store import embedded
 from gradsharding.store.credentials import static
-from gradsharding.store.embedded import EmbeddedStore, supervisor
+from gradsharding.store.embedded import EmbeddedStore, find_weed, supervisor
 from gradsharding.store.s3.s3_bucket import S3Bucket
 
 pytestmark = pytest.mark.server
@@ -82,6 +86,37 @@ def test_store_exits_with_parent_and_keeps_credentials_and_data(tmp_path):
         assert raised.value.code == "Directory"
     assert processes(tmp_path) == []
     store.stop()
+
+
+def chunk_sizes(directory, path):
+    """Ask the filer of the server that uses this directory how it stores an object."""
+    arguments = Path(f"/proc/{processes(directory)[0]}/cmdline").read_text().split("\0")
+    [port] = [one.partition("=")[2] for one in arguments if one.startswith("-filer.port=")]
+    entry = urllib3.request("GET", f"http://127.0.0.1:{port}/buckets/{path}?metadata=true").json()
+    return [chunk["size"] for chunk in entry["chunks"]]
+
+
+@pytest.mark.slow
+def test_store_writes_small_chunks_and_reads_a_directory_with_larger_ones(tmp_path):
+    mib, directory = 1 << 20, tmp_path / "store"
+    body = random.Random(0).randbytes(5 * mib)
+    etag = hashlib.md5(body, usedforsecurity=False).hexdigest()
+    with_default_chunks = tmp_path / "weed"
+    with_default_chunks.write_text(
+        f'#!/bin/sh\nexec {shlex.quote(str(find_weed()))} "$@" -filer.maxMB=4\n'
+    )
+    with_default_chunks.chmod(0o755)
+    with EmbeddedStore.start(directory, program=with_default_chunks) as store:
+        store.create_bucket("kept").put("old", body)
+
+    with EmbeddedStore.start(directory) as store:
+        bucket = store.bucket("kept")
+        bucket.put("new", body)
+
+        assert chunk_sizes(directory, "kept/old") == [4 * mib, mib]
+        assert chunk_sizes(directory, "kept/new") == [2 * mib, 2 * mib, mib]
+        for key in ("old", "new"):
+            assert bucket.read(key, 1, len(body) - 1, etag) == body[1:]
 
 
 class TestSupervisor:

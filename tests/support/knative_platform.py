@@ -19,7 +19,15 @@ from gradsharding.platforms.knative.functions import Functions
 from gradsharding.platforms.knative.platform import KnativePlatform
 from gradsharding.platforms.knative.service import PodSettings
 from gradsharding.platforms.knative.timing import KnativeTiming
-from gradsharding_reducer.task import Outcome, ReduceResult
+from gradsharding_reducer.task import (
+    UPDATE,
+    Extent,
+    Outcome,
+    Part,
+    ReduceResult,
+    Source,
+    SourceObject,
+)
 
 FUNCTION = FunctionSpec(256, 300, 2, 2, ("http://minio.storage.svc:9000",))
 RESULT = ReduceResult("round", 1, 0, "plan", Outcome.DONE, bytes_read=7).to_json()
@@ -100,7 +108,8 @@ class Task:
 
     def __init__(self, round_="round", body=b"{}"):
         self.round, self.shard, self.body = round_, 3, body
-        self.sources, self.parts = (1, 2), (1,)
+        source = Source(UPDATE, 1, (SourceObject("url", "etag"),), (Extent(0, 4, 0, 8),))
+        self.sources, self.parts = (source, source), (Part(0, 1, 0, 4, "url"),)
 
     def to_json(self):
         return self.body

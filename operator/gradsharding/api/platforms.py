@@ -25,6 +25,7 @@ class Capabilities:
             proportional share. None if CPU does not depend on memory.
         requests_cost: Whether store requests are billed, which favors a few large parts over many
             concurrent reads.
+        task_expansion: Bytes of payload per byte of a compressed task.
     """
 
     memory_mib: range
@@ -34,6 +35,7 @@ class Capabilities:
     outside: bool = False
     mib_per_processor: int | None = None
     requests_cost: bool = False
+    task_expansion: float = 1.0
 
     def share(self, memory_mib: float) -> float:
         """Estimate the CPU available to one thread of a function.
@@ -109,6 +111,7 @@ LAMBDA = Declaration(
         # https://docs.aws.amazon.com/lambda/latest/dg/configuration-memory.html
         mib_per_processor=1769,
         requests_cost=True,
+        task_expansion=4 / 3,  # base64
     ),
     own_field="lambda.functionName",
     on_command_line=True,

@@ -35,6 +35,7 @@ from gradsharding.api.secure import (
 )
 from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
+from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
 from gradsharding_reducer.methods import DEFAULT, METHODS
@@ -51,8 +52,6 @@ MIN, MAX = "Min", "Max"
 _MAX_ROUNDS = 1_000_000
 STATE_SUFFIX = ".state/"
 """Appended to the output key, this is the default state prefix of a compressed series."""
-EVALUATIONS_SUFFIX = ".evaluations/"
-"""Appended to the pointer's key, this is the prefix under which sites store their evaluations."""
 _SECONDS = range(1, 365 * 24 * 3600 + 1)
 
 IMMUTABLE = (
@@ -238,7 +237,7 @@ class SeriesSpec:
         A model has the number of the round that wrote it. The initial one is ``first_round - 1``.
         """
         assert self.pointer is not None
-        return f"{self.pointer.key}{EVALUATIONS_SUFFIX}{model}/"
+        return evaluation_prefix(self.pointer.key, model)
 
     def manifest(self, number: int, before: int | None) -> dict[str, Any]:
         """Build the resource for a round. ``before`` is the last successful round, or None."""
@@ -310,9 +309,7 @@ def parse_series(document: object) -> SeriesSpec:
         template=template,
         best=_best(spec),
         retention=_retention(spec),
-        compression=spec.choice("compression", COMPRESSIONS, COMPRESSIONS[0])
-        if spec.given("compression")
-        else None,
+        compression=spec.optional_choice("compression", COMPRESSIONS),
         members=read_members(spec, has_keys=secure is not None),
         late_updates=read_policy(spec),
         secure=secure,

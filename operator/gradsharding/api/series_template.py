@@ -5,6 +5,8 @@ import re
 import sys
 from dataclasses import dataclass
 
+import yaml
+
 from gradsharding.api.secure import DEFAULT_RANGE
 from gradsharding.api.series import KIND, NUMBER, load_series
 from gradsharding.api.spec import API_VERSION
@@ -226,8 +228,6 @@ def default_name(prefix: str) -> str:
 
 
 def _quoted(text: str | None) -> str:
-    import yaml
-
     return yaml.safe_dump(text, default_style='"', allow_unicode=True, width=sys.maxsize).strip()
 
 

@@ -76,6 +76,10 @@ class InputBucket:
             read_into(key, start, memoryview(data))
         return bytes(data)
 
+    def presign_get(self, key: str, *_: object) -> str:
+        """Return the key itself: inputs are read in this process, without URLs."""
+        return key
+
     def read_first(self, key: str, length: int, _etag: str) -> tuple[ObjectInfo, bytes]:
         """Combine ``stat`` and a ``read`` from the start."""
         return self._infos[key], self.read(key, 0, length)

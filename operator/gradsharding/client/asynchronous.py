@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.client.connection.waiting import warn
+from gradsharding.client.connection.waiting import POLL_SECONDS, warn
 from gradsharding.client.download import download
 from gradsharding.client.series.federation import Federation
 from gradsharding.client.upload import upload
@@ -98,7 +98,7 @@ class AsyncFederation:
         self,
         *,
         timeout_seconds: float = inf,
-        poll_seconds: float = 2.0,
+        poll_seconds: float = POLL_SECONDS,
         tell: Tell = warn,
         more_rounds: bool = False,
     ) -> Pointer:

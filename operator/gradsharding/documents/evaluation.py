@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from fractions import Fraction
 from typing import Any, NamedTuple, Protocol
@@ -180,22 +180,6 @@ class ModelEvaluations:
         )
 
 
-def read_evaluations(
-    bucket: Source, pointer_key: str, model: int, members: Collection[str] | None = None
-) -> ModelEvaluations | None:
-    """Read a model's frozen evaluations, or those that have arrived so far. Raises StoreError.
-
-    Returns None if the model was never offered for evaluation, as in a series that publishes no
-    metrics. ``members`` replaces the list of a record that is still open. After a round was run
-    again, the result may describe its former output: compare ``model`` with the manifest.
-    """
-    found = read_record(bucket, pointer_key, model)
-    if found is None or found.frozen is not None:
-        return found
-    found = found if members is None else replace(found, members=tuple(members))
-    return with_arrivals(bucket, pointer_key, found)
-
-
 def read_record(bucket: Source, pointer_key: str, model: int) -> ModelEvaluations | None:
     """Read a model's record alone. Returns None if it is missing or damaged. Raises StoreError."""
     try:
@@ -209,14 +193,14 @@ def with_arrivals(
     bucket: Source,
     pointer_key: str,
     opened: ModelEvaluations,
-    known: dict[tuple[str, str], Evaluation | str] | None = None,
+    known: dict[tuple[str, str], Evaluation | str],
     map_all: Callable[[Callable[[Any], None], list[Any]], Iterable[None]] = map,
 ) -> ModelEvaluations:
     """Add the objects of its members to an open record. Raises StoreError.
 
     ``known`` caches the objects by key and ETag between calls, and ``map_all`` may use threads.
     """
-    prefix, cache = evaluation_prefix(pointer_key, opened.number), {} if known is None else known
+    prefix = evaluation_prefix(pointer_key, opened.number)
     names = {evaluation_key(prefix, name): name for name in opened.members}
     listed = [info for info in bucket.list(prefix, _MAX_LISTED) if info.key in names]
 
@@ -226,16 +210,16 @@ def with_arrivals(
                 raise DocumentError(_TOO_LARGE)
             body = bucket.read(info.key, 0, info.size, info.etag) if info.size else b""
             one = Evaluation.from_json(body)
-            cache[info.key, info.etag] = one if one.model == opened.model else OTHER_MODEL
+            known[info.key, info.etag] = one if one.model == opened.model else OTHER_MODEL
         except DocumentError as error:
-            cache[info.key, info.etag] = str(error)
+            known[info.key, info.etag] = str(error)
         except StoreRefused:  # a site can choose an encryption key that others cannot use
-            cache[info.key, info.etag] = "the store refuses to return it"
+            known[info.key, info.etag] = "the store refuses to return it"
         except ObjectGone:
             pass  # the next listing finds its replacement
 
-    list(map_all(read, [info for info in listed if (info.key, info.etag) not in cache]))
-    found = {names[info.key]: cache.get((info.key, info.etag)) for info in listed}
+    list(map_all(read, [info for info in listed if (info.key, info.etag) not in known]))
+    found = {names[info.key]: known.get((info.key, info.etag)) for info in listed}
     return replace(
         opened,
         sites={name: one for name, one in found.items() if isinstance(one, Evaluation)},

@@ -1,7 +1,7 @@
 """Run a round on a platform. The CLI and operator share this loop.
 
 A reconciliation reads the store and reports the missing shards, which are then invoked. The next
-one starts when an invocation ends or a delay expires.
+one starts when an invocation ends, a delay expires, or a peek at the updates finds something new.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 
 from gradsharding.errors import ResourceError
 from gradsharding.execution.dispatcher import Dispatcher
@@ -27,6 +28,9 @@ Watch = Callable[[Step, Calls], None]
 
 MEMBERS_POLL_SECONDS = 0.5
 """Interval at which a collecting round checks for a change of members. It costs no request."""
+
+PEEK_SECONDS = 5.0
+"""How long a peek may take before a reconciliation follows, which can report an outage."""
 
 
 class Runner:
@@ -51,7 +55,14 @@ class Runner:
         self._sleep = sleep
         self._spin_guard = SpinGuard()
         self._is_collecting = False
-        self._reconciliation: asyncio.Future[Step] | None = None
+        self._reconciliation: asyncio.Future[Step] | asyncio.Future[bool] | None = None
+        """The last reconciliation or peek. The round allows only one at a time."""
+        self._peek_due = inf
+
+    def begin_reconciliation(self) -> None:
+        """Clear wake-ups, and stop peeking until a step has succeeded."""
+        self.dispatcher.begin_reconciliation()
+        self._peek_due = inf
 
     async def step(self, intent: Intent = Intent.RUN) -> tuple[Step, Calls]:
         """Reconcile once and start the requested invocations.
@@ -59,13 +70,14 @@ class Runner:
         Return the step and the snapshot that it used. Raises StoreError; it is safe to retry.
         """
         dispatcher = self.dispatcher
-        dispatcher.begin_reconciliation()
+        self.begin_reconciliation()
         if intent is Intent.SUSPEND:
             dispatcher.hold()
         calls = dispatcher.snapshot()
         self._is_collecting = False  # new members must not cut short the backoff after an error
         step = await self._reconcile(calls, intent)
         self._is_collecting = step.until is not None
+        self._peek_due = asyncio.get_running_loop().time() + self.round.peek_delay
         await dispatcher.follow(step, calls)
         # A split output needs one immediate reconciliation for each of its files.
         completed_output = step.phase is Phase.COMPLETING and step.plan is not None
@@ -75,8 +87,8 @@ class Runner:
     async def _reconcile(self, calls: Calls, intent: Intent) -> Step:
         """Reconcile in a thread, after any cancelled reconciliation whose thread still runs."""
         await self.settle()
-        self._reconciliation = in_thread(lambda: self.round.reconcile(calls, intent))
-        return await asyncio.shield(self._reconciliation)
+        self._reconciliation = step = in_thread(lambda: self.round.reconcile(calls, intent))
+        return await asyncio.shield(step)
 
     async def settle(self) -> None:
         """Wait for the thread of a cancelled reconciliation."""
@@ -92,14 +104,29 @@ class Runner:
         """Wait up to ``seconds`` for the next reconciliation to become due."""
         dispatcher, clock = self.dispatcher, asyncio.get_running_loop().time
         end = clock() + seconds
-        while self._is_collecting and seconds > MEMBERS_POLL_SECONDS:
-            await dispatcher.wait(MEMBERS_POLL_SECONDS)
-            if self.round.has_new_members:
+        while self._is_collecting:
+            pause = min(MEMBERS_POLL_SECONDS, self._peek_due - clock())
+            if pause >= seconds:
+                break
+            await dispatcher.wait(max(0.0, pause))
+            if self.round.has_new_members or (clock() >= self._peek_due and await self._peek()):
                 dispatcher.changed.set()
             if dispatcher.changed.is_set():
                 return
             seconds = end - clock()
         await dispatcher.wait(seconds)
+
+    async def _peek(self) -> bool:
+        """Return whether to reconcile now, as after a slow peek: the store may be unreachable."""
+        self._peek_due = inf
+        if self.is_reconciling or self.dispatcher.changed.is_set():
+            return False
+        self._reconciliation = peek = in_thread(self.round.peek)
+        await asyncio.wait([peek], timeout=PEEK_SECONDS)
+        if not peek.done():
+            return True
+        self._peek_due = asyncio.get_running_loop().time() + self.round.peek_delay
+        return peek.result()
 
     async def stop(self) -> None:
         """Cancel all invocations and release the platform. The store is left unchanged."""

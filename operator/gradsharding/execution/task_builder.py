@@ -19,7 +19,7 @@ from gradsharding.planning.outputs.output_plan import OutputPlan
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.task_size import MAX_TASK_BYTES
+from gradsharding.planning.sizing.task_size import MAX_TASK_BYTES, oversized_remedy
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.update_reader import UpdateReader, clip
 from gradsharding.rounds.state.keys import Keys
@@ -128,8 +128,7 @@ class TaskBuilder:
                 Reason.TASK_TOO_LARGE,
                 f"the task for shard {shard} is {size >> 20} MiB, over the limit of "
                 f"{MAX_TASK_BYTES >> 20} MiB ({len(task.sources)} updates, {extents} extents, "
-                f"{len(task.parts)} parts): increase spec.function.shards, or have all clients "
-                "write their tensors in the same order",
+                f"{len(task.parts)} parts): {oversized_remedy(task, size, MAX_TASK_BYTES)}",
             )
         return task
 

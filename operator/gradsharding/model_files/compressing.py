@@ -44,7 +44,7 @@ class DeltaRules(NamedTuple):
 
 
 def encode_delta(
-    update: Path,
+    update: Path | Sequence[TensorToWrite],
     base: Path,
     target: Path,
     rules: DeltaRules,
@@ -52,15 +52,18 @@ def encode_delta(
     residual: Path | None = None,
     next_residual: Path | None = None,
     metadata: Mapping[str, str] | None = None,
+    spare: Path | None = None,
 ) -> Path:
     """Write ``update - base + residual`` as a marked delta, in bounded memory.
 
     The result has the base's tensor order, so a shard reads one range of it. Equal inputs give
-    equal bytes. Each file appears atomically, and neither does after an UpdateError.
+    equal bytes. Each file appears atomically, and neither does after an UpdateError. Only the
+    residual is synced, because nothing could recompute it after a power failure.
 
     Args:
-        update: A model file, index or folder, in any floating-point dtypes. Its metadata is kept.
-            Integer tensors that the base lacks are left out, with a ``TensorsLeftOut`` warning.
+        update: Tensors, or a model file, index or folder, in any floating-point dtypes. Its
+            metadata is kept. Integer tensors that the base lacks are left out, with a
+            ``TensorsLeftOut`` warning.
         base: The model that training started from.
         target: The file to write.
         rules: The encoding, and the round's settings that affect it.
@@ -69,6 +72,7 @@ def encode_delta(
         next_residual: The file that receives this delta's quantization error, as F32 tensors. It is
             empty if no tensor is encoded.
         metadata: Entries to add to the update's metadata.
+        spare: An obsolete file to overwrite instead of creating ``next_residual``.
 
     Returns:
         ``target``.
@@ -79,53 +83,61 @@ def encode_delta(
     """
     encoding, holds_deltas, buffers, is_selected = rules
     check_encoding(encoding, {CONTENT: DELTAS})
-    model = locate(update, safetensors)
-    if (content := marked_content(model.metadata)) is not None:
+    own: Mapping[str, str] = {}
+    if isinstance(update, Path):
+        headers, own = locate(update, safetensors)
+        update = [one.plain() for one in stored_tensors(headers).values()]
+    if (content := marked_content(own)) is not None:
         holds_deltas = content == DELTAS
     start = stored_tensors(locate(base, safetensors).headers)
     packed = quantized(one[:3] for one in start.values())
     wanted = {name: one for name, one in start.items() if is_selected(name)}
-    found = {name: one for name, one in stored_tensors(model.headers).items() if is_selected(name)}
+    found = {one.name: one for one in update if is_selected(one.name)}
     check_fit(found, wanted, packed)
     replaced = statistics(start, buffers)
     tensors: list[Difference | TensorToWrite] = [
         # At least F32, so that the tensors that are too small to encode need no residual.
         Difference(
-            found[name].plain(),
+            found[name],
             None if holds_deltas else one,
             "F64" if one.dtype == "F64" else "F32",
             name in replaced,
         )
         if one.dtype in FLOATS and name not in packed
-        else found[name].plain()
+        else found[name]
         for name, one in wanted.items()
     ]
     encodings = {} if encoding is None else encodings_of(tensors, encoding, start, buffers)
-    marks = {**model.metadata, **(metadata or {}), CONTENT: DELTAS, **describe(encodings)}
+    marks = {**own, **(metadata or {}), CONTENT: DELTAS, **describe(encodings)}
     with ExitStack() as stack:
         earlier = _read_residual(residual, encodings)
-        file = None if next_residual is None else stack.enter_context(replacing(next_residual))
+        file = None
+        if next_residual is not None:
+            file = stack.enter_context(replacing(next_residual, spare=spare))
         if file is not None and encodings:
             kept = (TensorToWrite(name, "F32", one.shape, ()) for name, one in encodings.items())
             file.write(header_for(kept, {}))
         stored = encode(tensors, encodings, Feedback(earlier, file))
         # Sorted, because the safetensors library writes metadata in a random order.
-        return write_update(target, stored, None, dict(sorted(marks.items())))
+        return write_update(target, stored, None, dict(sorted(marks.items())), sync=False)
 
 
 def check_fit(
-    found: Mapping[str, StoredTensor], wanted: Mapping[str, StoredTensor], packed: Collection[str]
+    found: Mapping[str, StoredTensor | TensorToWrite],
+    wanted: Mapping[str, StoredTensor],
+    packed: Collection[str],
 ) -> None:
     """Raise UpdateError unless a round with this base accepts the tensors."""
     if not wanted:
         raise UpdateError(NOTHING_SELECTED)
-    codes = quantized(one[:3] for one in found.values())
+    kinds = [(one.name, one.dtype, tuple(one.shape)) for one in found.values()]
+    codes = quantized(kinds)
     extra = {
         name
         for name, one in found.items()
         if name not in wanted and one.dtype not in FLOATS and name not in codes
     }
-    actual = (one[:3] for name, one in found.items() if name not in extra)
+    actual = (kind for kind in kinds if kind[0] not in extra)
     if differs := difference(actual, (one[:3] for one in wanted.values()), packed):
         raise UpdateError(
             f"compared with the base, {differs}. Save the same tensors as the round's model has"
@@ -142,5 +154,5 @@ def _read_residual(
     return {
         name: one
         for name, one in tensors.items()
-        if name in encodings and (one.dtype, one.shape) == ("F32", encodings[name].shape)
+        if name in encodings and (one.encoding, one.shape) == ("F32", encodings[name].shape)
     }

@@ -6,6 +6,7 @@ The base is subtracted from streamed weights, a tile at a time, with optional er
 from __future__ import annotations
 
 import math
+from itertools import repeat
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 
 import numpy as np
@@ -18,7 +19,7 @@ from gradsharding.formats.tensor_roles import quantized, statistics
 from gradsharding.model_files import floats
 from gradsharding.model_files.left_out import warn_left_out
 from gradsharding.model_files.writing import TensorToWrite
-from gradsharding_reducer.task import DELTAS, FLOATS, WEIGHTS
+from gradsharding_reducer.task import DELTAS, FLOATS, QUANTIZATIONS, WEIGHTS
 
 if TYPE_CHECKING:
     import os
@@ -236,17 +237,29 @@ def encoded_update(
 
 
 def _chunks(tensor: Difference, stored_as: str, feedback: Feedback | None) -> Iterator[memoryview]:
-    name, dtype, shape, chunks = tensor.values
-    starts = None if tensor.base is None else tensor.base.tiles()
+    (name, dtype, _, chunks), base = tensor.values, tensor.base
     earlier, file = feedback or ({}, None)
-    residual = earlier[name].tiles() if name in earlier else None
+    starts = repeat(None) if base is None else base.stored_tiles()
+    residuals = earlier[name].stored_tiles() if name in earlier else repeat(None)
     limit = min(_MAX_VALUE[tensor.dtype], _MAX_VALUE.get(stored_as, _MAX_F32))
-    for number, values in enumerate(floats.tiles(chunks, dtype, math.prod(shape))):
-        start = None if starts is None else start_of(tensor, values, next(starts))
+    is_exact = base is None or _holds_exactly(dtype, base.encoding)
+    native = floats.kernels() if stored_as in QUANTIZATIONS and is_exact else None
+    tiles = zip(floats.stored_tiles(chunks, dtype), starts, residuals, strict=False)
+    for number, (weights, before, residual) in enumerate(tiles):
+        subtracted = None if base is None or before is None else (base.encoding, before)
+        done = native and native.quantize(stored_as, (dtype, weights), subtracted, residual, limit)
+        if done:
+            if file is not None:
+                file.write(done[1])
+            yield done[0]
+            continue
+        values, start = floats.decoded(weights, dtype), None
+        if subtracted is not None:
+            start = start_of(tensor, values, floats.decoded(subtracted[1], subtracted[0]))
         with np.errstate(all="ignore"):
             delta = values if start is None else values - start
             if residual is not None:
-                delta += next(residual)
+                delta += floats.decoded(residual, "F32")
         if not (-limit <= delta.min() and delta.max() <= limit):
             if start is not None:
                 delta[np.isinf(start) & (values == start)] = 0  # an unchanged mask, not NaN
@@ -258,6 +271,10 @@ def _chunks(tensor: Difference, stored_as: str, feedback: Feedback | None) -> It
         yield data
 
 
+def _holds_exactly(dtype: str, other: str) -> bool:
+    return other in (dtype, *_HOLDS_EXACTLY.get(dtype, ()))
+
+
 def start_of(tensor: Difference, values: Doubles, base: Doubles) -> Doubles:
     """Round a tile of the base as the model loaded it, so that an untrained model's delta is 0.
 
@@ -266,7 +283,7 @@ def start_of(tensor: Difference, values: Doubles, base: Doubles) -> Doubles:
     """
     assert tensor.base is not None
     dtype = tensor.values.dtype
-    if tensor.base.dtype in (dtype, *_HOLDS_EXACTLY.get(dtype, ())):
+    if _holds_exactly(dtype, tensor.base.dtype):
         return base
     loaded = floats.decoded(floats.encoded(base, dtype), dtype)
     return np.where(values == loaded, loaded, base) if tensor.is_statistic else loaded

@@ -79,15 +79,25 @@ def exclusive_lock(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[BinaryIO]:
-    """Write a file that replaces ``path`` atomically and durably, unless the block raises."""
-    partial = path.with_name(f"{path.name}.partial")
-    file = partial.open("wb")
+def replacing(path: Path, *, sync: bool = True, spare: Path | None = None) -> Iterator[BinaryIO]:
+    """Write a file that replaces ``path`` atomically, unless the block raises.
+
+    Args:
+        path: The file to replace.
+        sync: Make the content durable first.
+        spare: A file of the same file system to use up. Overwriting its cached pages takes a
+            fraction of the CPU time of allocating new ones.
+    """
+    partial = spare or path.with_name(f"{path.name}.partial")
+    file: BinaryIO = partial.open("wb") if spare is None else partial.open("r+b")
     try:
         with file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            if spare is not None:
+                file.truncate()
+            if sync:
+                os.fsync(file.fileno())
     except BaseException:
         with suppress(OSError):
             partial.unlink()

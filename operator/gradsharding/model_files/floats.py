@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from gradsharding.errors import UpdateError
 from gradsharding_reducer import elements
+from gradsharding_reducer.kernels import client
 from gradsharding_reducer.quantization import dequantize, quantize
 from gradsharding_reducer.task import QUANTIZATIONS, stored_bytes
 
@@ -27,9 +29,17 @@ def tiles(chunks: Iterable[memoryview], encoding: str, count: int) -> Iterator[D
         encoding: A dtype or a quantization.
         count: The number of values, without padding.
     """
-    for data in _regrouped(chunks, stored_bytes(encoding, TILE)):
+    for data in stored_tiles(chunks, encoding):
         yield decoded(data, encoding)[:count]
         count -= TILE
+
+
+def kernels() -> client.ClientKernels | None:
+    """Return any native kernels. Raises UpdateError if ``GRADSHARDING_KERNELS`` is invalid."""
+    try:
+        return client.load()
+    except ValueError as error:
+        raise UpdateError(str(error)) from None
 
 
 def decoded(data: memoryview, encoding: str) -> Doubles:
@@ -59,9 +69,9 @@ def encoded(values: Doubles, encoding: str) -> memoryview:
     return stored.view(np.uint8).data
 
 
-def _regrouped(chunks: Iterable[memoryview], size: int) -> Iterator[memoryview]:
-    """Yield ``size`` bytes at a time and then the rest, copying only across chunk borders."""
-    carried = b""
+def stored_tiles(chunks: Iterable[memoryview], encoding: str) -> Iterator[memoryview]:
+    """Yield the bytes of a tile at a time and then the rest, copying only across chunk borders."""
+    size, carried = stored_bytes(encoding, TILE), b""
     for chunk in chunks:
         start = min(len(chunk), -len(carried) % size)
         carried += chunk[:start]

@@ -1,8 +1,9 @@
-"""Turn a trainer's model file into masked fixed-point words, in constant memory."""
+"""Turn a trainer's model into masked fixed-point words, in constant memory."""
 
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -22,13 +23,12 @@ from gradsharding_reducer.masks import FRACTION_BITS, Keystreams, Stream
 from gradsharding_reducer.task import DELTAS, DTYPES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from numpy.typing import NDArray
 
 _BLOCK_BYTES = 2 << 20
-"""Words to mask and write at a time. One read of integers must fit as 64-bit words."""
+"""Words to mask and write at a time. One tile must fit as 64-bit words."""
 _MAX_STATISTIC = math.nextafter(2.0**32, 0)
 
 
@@ -48,28 +48,35 @@ class TensorToMask(NamedTuple):
     """A tensor of the masked file, with the trainer's values and those of the round's model."""
 
     masked: MaskedTensor
-    values: StoredTensor
+    values: StoredTensor | TensorToWrite
     base: StoredTensor
     is_delta: bool
 
 
-def pair_tensors(update: Path, base: Path, rules: DeltaRules) -> list[TensorToMask]:
+def pair_tensors(
+    update: Path | Sequence[TensorToWrite], base: Path, rules: DeltaRules
+) -> list[TensorToMask]:
     """Match an update to its base, in mask order. It may lack the tensors that are not masked.
 
     Raises:
         UpdateError: A file is invalid, or the update does not match the base.
     """
-    model, start = locate(update, safetensors), stored_tensors(locate(base, safetensors).headers)
-    if MASKED in model.metadata:
-        raise UpdateError(f"{update} is masked already: pass the trainer's own weights")
-    content = marked_content(model.metadata)
+    start, content = stored_tensors(locate(base, safetensors).headers), None
+    given: Iterable[StoredTensor | TensorToWrite]
+    if isinstance(update, Path):
+        model = locate(update, safetensors)
+        if MASKED in model.metadata:
+            raise UpdateError(f"{update} is masked already: pass the trainer's own weights")
+        given, content = stored_tensors(model.headers).values(), marked_content(model.metadata)
+    else:
+        given = update
     is_delta = rules.holds_deltas if content is None else content == DELTAS
     layout = masked_tensors((one[:3] for one in start.values()), rules.is_selected, rules.buffers)
     wanted = {one.name: start[one.name] for one in layout}
     found = {
-        name: one
-        for name, one in stored_tensors(model.headers).items()
-        if name in wanted or (name not in start and rules.is_selected(name))
+        one.name: one
+        for one in given
+        if one.name in wanted or (one.name not in start and rules.is_selected(one.name))
     }
     check_fit(found, wanted, ())
     return [TensorToMask(one, found[one.name], start[one.name], is_delta) for one in layout]
@@ -125,9 +132,9 @@ def _fixed_point(tensor: TensorToMask, scale: Scale) -> Iterator[NDArray[Any]]:
     is_statistic = tensor.masked.kind is MaskedKind.STATISTIC
     limit, unit = (_MAX_STATISTIC, 1.0) if is_statistic else (scale.range, scale.range)
     factor = scale.weight / scale.total_weight * 2.0**FRACTION_BITS / unit
-    difference = Difference(tensor.values.plain(), tensor.base, "F64")
+    difference = Difference(_plain(tensor.values), tensor.base, "F64")
     bases = tensor.base.tiles()  # not read for the deltas of a trainer that writes deltas
-    for number, values in enumerate(tensor.values.tiles()):
+    for number, values in enumerate(_tiles(tensor.values)):
         with np.errstate(all="ignore"):
             if tensor.is_delta:
                 tile = values + next(bases) if is_statistic else values
@@ -145,12 +152,22 @@ def _fixed_point(tensor: TensorToMask, scale: Scale) -> Iterator[NDArray[Any]]:
 def _integers(tensor: TensorToMask, scale: Scale) -> Iterator[NDArray[Any]]:
     dtype = np.dtype(IN_MEMORY[tensor.values.dtype]).newbyteorder("<")
     limit, first = (2**63 - 1) // scale.total_weight, 0
-    for chunk in tensor.values.stored():
+    for chunk in floats.stored_tiles(_plain(tensor.values).chunks, tensor.values.dtype):
         values = np.frombuffer(chunk, dtype)
         if max(-int(values.min()), int(values.max())) > limit:
             _check_range(tensor, values.astype(object), limit, first)
         first += len(values)
         yield values.astype(np.int64) * scale.weight
+
+
+def _tiles(values: StoredTensor | TensorToWrite) -> Iterator[NDArray[Any]]:
+    if isinstance(values, StoredTensor):
+        return values.tiles()  # an encoded delta is not rounded to its dtype first
+    return floats.tiles(values.chunks, values.dtype, math.prod(values.shape))
+
+
+def _plain(values: StoredTensor | TensorToWrite) -> TensorToWrite:
+    return values.plain() if isinstance(values, StoredTensor) else values
 
 
 def _check_range(tensor: TensorToMask, tile: NDArray[Any], limit: float, offset: int) -> None:

@@ -17,7 +17,7 @@ from gradsharding.model_files.reading import StoredTensor, stored_tensors
 from gradsharding_reducer.task import QUANTIZATIONS
 
 
-def apply_patch(base: Path, patch: Path, target: Path) -> Path:
+def apply_patch(base: Path, patch: Path, target: Path, spare: Path | None = None) -> Path:
     """Write the model that a patch describes, bit for bit, in bounded memory.
 
     Another model with the same tensors cannot be told from the patch's base, so the caller must
@@ -26,7 +26,8 @@ def apply_patch(base: Path, patch: Path, target: Path) -> Path:
     Args:
         base: The model that the round started from.
         patch: The round's patch. Whatever it holds, the result has only the base's tensors.
-        target: The file to write. It appears atomically, and may be ``base``.
+        target: The file to write. It appears atomically, is not synced, and may be ``base``.
+        spare: An obsolete file to overwrite instead of creating one.
 
     Returns:
         ``target``.
@@ -48,12 +49,14 @@ def apply_patch(base: Path, patch: Path, target: Path) -> Path:
         )
         if differs:
             raise UpdateError(differs)
+        if any(tensor.encoding != tensor.dtype for tensor in old.values()):
+            raise UpdateError("the base is an encoded update, not a model")
         for name, change in changes.items():
             if change.encoding not in (change.dtype, *QUANTIZATIONS):
                 raise UpdateError(f"tensor {shown(name)} is neither quantized nor verbatim")
     except UpdateError as error:
         raise UpdateError(f"{patch} is not a valid patch for {base}: {error}") from None
-    with replacing(target) as file:
+    with replacing(target, sync=False, spare=spare) as file:
         file.write(new_header)
         for tensor in new:
             file.writelines(_patched(old[tensor.name], changes.get(tensor.name)))
@@ -64,7 +67,12 @@ def _patched(old: StoredTensor, change: StoredTensor | None) -> Iterator[memoryv
     if change is None or change.encoding == change.dtype:
         yield from (change or old).plain().chunks
         return
-    for values, step in zip(old.tiles(), change.tiles(), strict=True):
+    native = floats.kernels()
+    for data, blocks in zip(old.stored_tiles(), change.stored_tiles(), strict=True):
+        if native and (new := native.apply(change.encoding, blocks, (old.dtype, data))):
+            yield new
+            continue
+        values = old.decoded(data)
         with np.errstate(all="ignore"):
-            np.add(values, step, out=values)
+            np.add(values, change.decoded(blocks)[: len(values)], out=values)
         yield floats.encoded(values, old.dtype)

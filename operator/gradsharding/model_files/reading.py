@@ -70,13 +70,22 @@ class StoredTensor(NamedTuple):
 
     def tiles(self) -> Iterator[Doubles]:
         """Yield the exact values. Raises UpdateError for a scale that is not finite."""
-        for values in floats.tiles(self.stored(), self.encoding, math.prod(self.shape)):
-            if self.encoding in QUANTIZATIONS and not np.isfinite(values).all():
-                raise UpdateError(
-                    f"tensor {shown(self.name)} in {self.path} has a scale that is not finite: "
-                    "the file is damaged"
-                )
-            yield values
+        for number, data in enumerate(self.stored_tiles()):
+            yield self.decoded(data)[: math.prod(self.shape) - number * floats.TILE]
+
+    def stored_tiles(self) -> Iterator[memoryview]:
+        """Yield the stored bytes of each tile."""
+        return floats.stored_tiles(self.stored(), self.encoding)
+
+    def decoded(self, data: memoryview) -> Doubles:
+        """Decode one of ``stored_tiles`` as ``tiles`` does, but with any padding."""
+        values = floats.decoded(data, self.encoding)
+        if self.encoding in QUANTIZATIONS and not np.isfinite(values).all():
+            raise UpdateError(
+                f"tensor {shown(self.name)} in {self.path} has a scale that is not finite: "
+                "the file is damaged"
+            )
+        return values
 
     def plain(self) -> TensorToWrite:
         """Return the tensor in its own dtype, to be read on demand."""

@@ -73,6 +73,8 @@ def write_update(
     tensors: Sequence[TensorToWrite],
     num_examples: int | None,
     metadata: Mapping[str, str] | None = None,
+    *,
+    sync: bool = True,
 ) -> Path:
     """Write an update atomically. Raises UpdateError if a round could not aggregate it."""
     weight = {} if num_examples is None else {NUM_EXAMPLES: written(num_examples)}
@@ -83,7 +85,7 @@ def write_update(
     header, path = header_for(tensors, {**PYTORCH, **weight, **(metadata or {})}), Path(path)
     if path.is_dir():
         raise UpdateError(f"{path} is a folder: specify a file name")
-    with replacing(path) as file:
+    with replacing(path, sync=sync) as file:
         file.write(header)
         for tensor in tensors:
             for chunk in tensor.chunks:

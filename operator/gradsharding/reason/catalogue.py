@@ -240,8 +240,8 @@ class Reason(StrEnum):
         "Increase it to the value in the message. If 900 is not enough, use fewer updates.")
     TASK_TOO_LARGE = "TaskTooLarge", failure(
         "A task exceeds 5 MiB as sent or 16 MiB unpacked, or the plan exceeds 60 MiB.",
-        "Set `shards` as the message suggests, use one tensor order on all clients, or use fewer "
-        "clients.")
+        "Set `maxCount` or `shards` as the message suggests, shorten the updates' keys, or use one "
+        "tensor order on all clients.")
     OUT_OF_MEMORY = (
         "OutOfMemory",
         failure("Functions run out of memory even with the smallest reads.",

@@ -17,11 +17,12 @@ import json
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from math import inf
 
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
-from gradsharding.errors import RoundFailed, StoreUnreachable
+from gradsharding.errors import GradsShardingError, RoundFailed, StoreUnreachable
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import check_patch
@@ -73,7 +74,7 @@ from gradsharding.rounds.state.overlap import read_each
 from gradsharding.rounds.state.progress import progress
 from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.rounds.state.step import Calls, Finished, Intent, Phase, Step
-from gradsharding.rounds.state.timing import DEFAULT_TIMING, ListingCadence, Timing
+from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, PeekCadence, Timing
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
 
@@ -128,7 +129,9 @@ class Round:
         tuning, timing = options.tuning, options.timing
         self._collector = Collector.of(updates, spec, tuning.max_listed, output)
         self._exchange = (
-            Exchange(spec, updates, self._collector, clock, timing) if spec.secure else None
+            Exchange(spec, updates, self._collector, clock, timing, tuning.max_listed)
+            if spec.secure
+            else None
         )
         absent = self._exchange.board.absent if self._exchange else {}
         self.context = Context(
@@ -139,7 +142,11 @@ class Round:
         self._options, self._rerun = options, options.rerun
         self._replacements = Replacements(options.unusable)
         self._completing = Completing(self.context)
-        self._cadence = ListingCadence(timing)
+        self._cadence, self._peeks = Cadence(timing.shortest, timing.longest), PeekCadence(timing)
+        self.peek_delay = inf
+        """Seconds from the last reconciliation or ``peek`` until the next ``peek`` is due."""
+        self._reported: tuple[object, float] = None, 0.0
+        """The updates that the last reconciliation waited with, and its time."""
         self._current_members = options.members or (lambda: spec.members)
         self._listed_members = spec.members
         self._collected: Collected | None = None
@@ -169,7 +176,7 @@ class Round:
 
     def reconcile(self, calls: Calls, intent: Intent = Intent.RUN) -> Step:
         """Reconcile once. Raises StoreError, after which it is safe to retry."""
-        begun = self.context.clock()
+        begun, self.peek_delay = self.context.clock(), inf
         try:
             step = self._apply_rules(calls, intent)
         except StoreUnreachable:
@@ -189,6 +196,39 @@ class Round:
             left = self._options.started + limit - self.context.clock()
             step = replace(step, delay=min(step.delay, max(1.0, left)))
         return step
+
+    def peek(self) -> bool:
+        """List only the updates of a collecting round, and return whether to reconcile early.
+
+        It writes nothing and decides nothing. Errors are left for the reconciliation to report.
+        """
+        begun, self.peek_delay = self.context.clock(), inf
+        try:
+            if self._exchange is not None:
+                is_due = self._exchange.peek(begun)
+                self.peek_delay = self._exchange.peek_delay
+                return is_due
+            base = self._base_inputs
+            collected = self._collector.collect(base.layout if base else None, self._listed_members)
+        except GradsShardingError as error:
+            if isinstance(error, StoreUnreachable):
+                self._unreachable_since = begun
+            return True
+        seen, (reported, reported_at) = listing_state(collected), self._reported
+        missing = self._schedule_peek(collected, seen, begun)
+        # A stream of updates changes the status no more often than the shortest interval.
+        is_stale = begun - reported_at >= self.context.timing.shortest
+        return seen != reported and (missing <= 0 or is_stale)
+
+    def _schedule_peek(self, collected: Collected, seen: object, begun: float) -> float:
+        """Set ``peek_delay``, and return how many more updates would end collection."""
+        now = self.context.clock()
+        missing = (closing_count(self.context.spec, collected) or inf) - len(collected.accepted)
+        self.peek_delay = self._peeks.after(
+            seen, now=now, took=now - begun, age=now - self.started, updates=collected.found,
+            ignored=sum(collected.ignored.values()), missing=missing,
+        )  # fmt: skip
+        return missing
 
     def _apply_rules(self, calls: Calls, intent: Intent) -> Step:
         context = self.context
@@ -427,12 +467,9 @@ class Round:
         max_count = None if awaited else closing_count(context.spec, collected)
         match quorum(accepted, limits.min_count, max_count, left):
             case Quorum.WAIT:
-                now = context.clock()
-                left = max(0.0, until - now)
-                delay = self._cadence.after(
-                    listing_state(collected), now=now, took=now - begun, left=left,
-                    updates=collected.found, ignored=sum(collected.ignored.values()),
-                )  # fmt: skip
+                self._reported = seen, now = listing_state(collected), context.clock()
+                self._schedule_peek(collected, seen, begun)
+                delay = self._cadence.after(seen, now - begun, max(0.0, until - now))
                 return waiting_step(limits, collected, awaited, until, delay)
             case Quorum.FAILED:
                 failure = quorum_failure(context.spec, collected)
@@ -455,6 +492,7 @@ class Round:
             return fail(context, observation, error, collected=exchange.collected)
         self._collected = exchange.collected
         if isinstance(result, Step):
+            self.peek_delay = exchange.peek_delay if result.delay else inf
             return result
         assert self._collected is not None
         return self._plan(self._collected, observation, result)

@@ -9,14 +9,14 @@ from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX, ROUND_STORE_SUFFIX
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.shapes import DocumentError, load, record
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import RoundFailed, StoreRefused
 from gradsharding.planning.planner import PATCH_FAILURES, SECURE_FAILURES
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.store import Bucket
 
 MAX_DOCUMENT_BYTES = 64 << 20
-"""Size limit of a document. 10,000 updates and as many attempts take a few megabytes."""
+"""The limit of ``Bucket.get``. 10,000 updates and as many attempts take a few megabytes."""
 
 
 def ended_manifest(output: Bucket, key: str) -> Manifest | None:
@@ -131,7 +131,9 @@ def read_document(output: Bucket, key: str) -> Mapping[str, Any] | None:
 
 
 def _read(output: Bucket, key: str) -> bytes | None:
-    info = output.stat(key)
-    if info is not None and info.size > MAX_DOCUMENT_BYTES:
-        raise DocumentError(f"is larger than {MAX_DOCUMENT_BYTES >> 20} MiB")
-    return None if info is None else output.get(key)
+    try:
+        return output.get(key)
+    except StoreRefused as error:
+        if error.code != "TooLong":
+            raise
+        raise DocumentError(f"is larger than {MAX_DOCUMENT_BYTES >> 20} MiB") from None

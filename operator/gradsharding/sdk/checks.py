@@ -10,7 +10,7 @@ from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
 from gradsharding.sdk.session.arguments import UsageError, check_callback, check_text
-from gradsharding.sdk.session.connections import CheckTarget, store_endpoint
+from gradsharding.sdk.session.connections import CheckTarget
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.round_choice import any_round
 from gradsharding.sdk.session.runtime import Runtime
@@ -117,7 +117,6 @@ def execute_checks(
     """Run the checks for the SDK or the CLI, and return the bucket that they ran in."""
     bucket_argument, checks = runtime.argument("bucket"), FACTS
     check_text(bucket_argument, bucket)
-    region, style = runtime.region, runtime.addressing_style
     if isinstance(target, str) and target.startswith(("http://", "https://")):
         if bucket is None:
             raise UsageError(f"An endpoint requires {bucket_argument}: name a writable bucket.")
@@ -126,8 +125,10 @@ def execute_checks(
                 f"The target is already an endpoint: omit {runtime.argument('endpoint')}."
             )
         check_text("The endpoint", target, validation.ENDPOINT)
-        region = region or resolve_region(runtime.profile)
-        location = CheckTarget(target, region, bucket, "gradsharding-doctor/", style)
+        region = runtime.region or resolve_region(runtime.profile)
+        location = CheckTarget(
+            target, region, bucket, "gradsharding-doctor/", runtime.addressing_style
+        )
     elif bucket is not None:
         raise UsageError(
             f"{bucket_argument} applies only to an endpoint: a resource names its own buckets."
@@ -135,14 +136,7 @@ def execute_checks(
     else:
         spec, resource_checks = _resource_checks(read_resource(target), runtime)
         checks = (*resource_checks, *FACTS)
-        location = CheckTarget(
-            store_endpoint(spec, runtime.profile, runtime.endpoint),
-            region or spec.store.region,
-            spec.output.bucket,
-            f"{spec.output.key}.doctor/",
-            style or spec.store.addressing_style,
-            spec,
-        )
+        location = CheckTarget.of_round(spec, runtime)
     bench = runtime.open_bench(location, runtime.profile)
     return bench.bucket, examine(bench, on_finding, checks)
 

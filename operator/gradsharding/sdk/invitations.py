@@ -11,11 +11,12 @@ from typing import TextIO
 
 from gradsharding.api.fields import shown
 from gradsharding.api.series import SeriesSpec
+from gradsharding.api.spec import RoundSpec
 from gradsharding.client.connection.invitation import Invitation
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import WarningCode
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.sdk.session.connections import CheckTarget, store_endpoint
+from gradsharding.sdk.session.arguments import UsageError, check_range, optional_path
+from gradsharding.sdk.session.connections import CheckTarget
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.access import SeriesAccess
@@ -92,13 +93,8 @@ def execute_invite(
     replaces: bool,
 ) -> InviteResult:
     """Issue an invitation for the SDK or the CLI."""
-    if not isinstance(hours, int | float) or not _MIN_HOURS <= hours <= _MAX_HOURS:
-        raise UsageError(
-            f"{runtime.argument('hours')} must be from {_MIN_HOURS} to {_MAX_HOURS}, "
-            f"not {shown(hours)}."
-        )
-    if output is not None and not isinstance(output, str | os.PathLike):
-        raise UsageError(f"output must be a path, not {shown(output)}.")
+    check_range(runtime.argument("hours"), hours, _MIN_HOURS, _MAX_HOURS)
+    file = optional_path("output", output)
     if series.pointer is None:
         raise UsageError(
             f"The series {series.name} has no spec.pointer, which members need to find the "
@@ -109,7 +105,7 @@ def execute_invite(
             f"{shown(member)} is not a member of the series {series.name}: add "
             f'"- name: {member!s:.63}" to spec.members, then invite it.'
         )
-    first, file = series.round(series.first_round, None), None if output is None else Path(output)
+    first = series.round(series.first_round, None)
     updates, models = runtime.buckets(first)
     at_pointer = replace(first, updates=replace(first.updates, bucket=series.pointer.bucket))
     access = SeriesAccess(series, updates, models, runtime.buckets(at_pointer)[0])
@@ -120,7 +116,7 @@ def execute_invite(
                 f"{runtime.argument('hours')} must be at least {_MIN_IDLE_HOURS}, not {hours:g}: the "
                 f"series is not running, so its runner looks for invitations only every {poll:g} s."
             )
-        warnings = _store_warnings(series, runtime)
+        warnings = _store_warnings(first, runtime)
         invitation, is_certain, replaced = access.invite(member, round(hours * 3600), replaces)
         if out is not None:
             print(json.dumps(invitation.to_document()), file=out)
@@ -128,17 +124,9 @@ def execute_invite(
     return InviteResult(invitation, file, expires, replaced, warnings)
 
 
-def _store_warnings(series: SeriesSpec, runtime: Runtime) -> tuple[ModelWarning, ...]:
+def _store_warnings(spec: RoundSpec, runtime: Runtime) -> tuple[ModelWarning, ...]:
     """Run the store check that decides whether members can reach each other's objects."""
-    spec = series.round(series.first_round, None)
-    target = CheckTarget(
-        store_endpoint(spec, runtime.profile, runtime.endpoint),
-        spec.store.region,
-        spec.output.bucket,
-        f"{spec.output.key}.doctor/",
-        spec.store.addressing_style,
-        spec,
-    )
+    target = CheckTarget.of_round(spec, runtime)
     facts = [fact for fact in FACTS if fact.name == _COPY_CHECK]
     [finding] = examine(runtime.open_bench(target, runtime.profile), facts=facts)
     if finding.result is Result.HOLDS:

@@ -14,7 +14,7 @@ from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.reason import AnyReason, Reason
-from gradsharding.rounds.state.step import Calls, Finished, Step
+from gradsharding.rounds.state.step import Calls, Finished, Phase, Step
 from gradsharding.sdk.rounds import run_on_platform
 from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun
 from gradsharding.sdk.session.arguments import check_callback, require_posix
@@ -108,13 +108,18 @@ def execute_series(
     runtime.check_platform(platform)
     first = series.round(series.first_round, None)
     updates, output = runtime.buckets(first)
+    collection_seconds: float | None = None
 
     async def run_one(
         spec: RoundSpec, unusable: Collection[str], on_step: Callable[[Step], None]
     ) -> Finished:
+        begun, timing = time.monotonic(), runtime.timing.in_series(collection_seconds)
         with callbacks.observe(series_run.round_number) as observer:
 
             def watch(step: Step, calls: Calls) -> None:
+                nonlocal begun, collection_seconds
+                if begun and step.phase is not Phase.COLLECTING:
+                    begun, collection_seconds = 0.0, time.monotonic() - begun
                 on_step(step)
                 observer.watch(step, calls)
 
@@ -127,7 +132,7 @@ def execute_series(
                 watch,
                 certificates(spec),
                 runtime.tuning,
-                runtime.timing.in_series(),
+                timing,
                 unusable,
                 noise_secret=noise_secret,
                 members=lambda: series_run.series.members,

@@ -16,7 +16,7 @@ from gradsharding.client.connection.urls import ObjectLocation, UrlSet
 from gradsharding.client.connection.waiting import warn
 from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.errors import RoundFailed, StoreRefused
-from gradsharding.sdk.session.arguments import UsageError, check_text
+from gradsharding.sdk.session.arguments import UsageError, check_range, check_text, optional_path
 from gradsharding.sdk.session.connections import open_buckets, open_client
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.runtime import Runtime
@@ -139,7 +139,9 @@ def execute_issue(
     on_warning: Callable[[str], object] = warn,
 ) -> IssuedUrls:
     """Sign URLs for the SDK or the CLI. Arguments override the resource's store settings."""
-    names, lifetime, folder = _client_names(clients), _lifetime(hours, runtime), _folder(directory)
+    names = _client_names(clients)
+    check_range(runtime.argument("hours"), hours, _MIN_HOURS, _MAX_HOURS)
+    folder = optional_path("directory", directory)
     check_text(runtime.argument("public_endpoint"), public_endpoint)
     request, spec, options, public = scope.request, scope.spec, runtime, None
     if spec is not None:
@@ -149,7 +151,7 @@ def execute_issue(
     store = open_client(bucket, options, spec)
     if public_endpoint:
         public = open_client(bucket, replace(options, endpoint=public_endpoint), spec)
-    issuer = Issuer(store, lifetime, public, on_warning=on_warning)
+    issuer = Issuer(store, timedelta(hours=hours), public, on_warning=on_warning)
     if spec is not None and request.models:
         request = replace(request, config=_config_files(spec, options, on_warning))
     sets = {name: issuer.issue(name, request) for name in names}
@@ -252,21 +254,6 @@ def _client_names(clients: object) -> list[str]:
     if count > 1:
         raise UsageError(f"Client {shown(name)} is named twice: each client needs its own object.")
     return names
-
-
-def _lifetime(hours: object, runtime: Runtime) -> timedelta:
-    if not isinstance(hours, int | float) or not _MIN_HOURS <= hours <= _MAX_HOURS:
-        raise UsageError(
-            f"{runtime.argument('hours')} must be from {_MIN_HOURS} to {_MAX_HOURS}, "
-            f"not {shown(hours)}."
-        )
-    return timedelta(hours=hours)
-
-
-def _folder(directory: object) -> Path | None:
-    if directory is not None and not isinstance(directory, str | os.PathLike):
-        raise UsageError(f"directory must be a path, not {shown(directory)}.")
-    return None if directory is None else Path(directory)
 
 
 def _size_in_bytes(value: int | str, runtime: Runtime) -> int:

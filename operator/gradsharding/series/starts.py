@@ -9,6 +9,7 @@ from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.rounds.results import committed_manifest, is_planned
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.output import read_output
+from gradsharding.rounds.state.overlap import read_both
 from gradsharding.series.history import next_spec, spec_like
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.records import (
@@ -34,8 +35,11 @@ def start_round(
     """
     number, before = progress.current, progress.last_successful_round
     assert number is not None
-    spec = _with_config(series, output, number, before, next_spec(series, output, number, before))
-    stored = read_record(output, spec.output.key)
+    spec, stored = read_both(
+        lambda: next_spec(series, output, number, before),
+        lambda: read_record(output, series.output_key(number)),
+    )
+    spec = _with_config(series, output, number, before, spec)
     if stored is not None and (series.secure is not None or SECURE_ID in stored.immutable):
         # Sites may have signed the recorded roster, also if the round has no plan or has failed.
         if cause := stored.conflict(series):
@@ -44,8 +48,10 @@ def start_round(
         spec = with_settings(series, number, before, settings) or spec
     if resume:
         spec = _planned(series, output, number, before, spec, stored) or spec
-    _check_outputs(series, output, number, spec, resume=resume)
-    etag = None if before is None else _initial_etag(series, output, before)
+    _, etag = read_both(
+        lambda: _check_outputs(series, output, number, spec, resume=resume),
+        lambda: None if before is None else _initial_etag(series, output, before),
+    )
     record = RoundRecord(
         series=series.name,
         digest=spec.digest(),

@@ -243,6 +243,13 @@ OPTIMIZERS: dict[str, Callable[..., Any]] = {
 keywords, and returns the step and the new state, all in float64."""
 
 
+def _ascending(dtype: str, bodies: Sequence[Values]) -> NDArray[np.float64]:
+    """Sort each element's values over the clients, with -0.0 before 0.0."""
+    values = np.stack([widen(dtype, body) for body in bodies])
+    order = np.lexsort((~np.signbit(values), values), axis=0)
+    return np.take_along_axis(values, order, 0)
+
+
 def median(dtype: str, clients: Iterable[Values], weights: Sequence[int]) -> bytes:
     """Compute the coordinate-wise median, sorting -0.0 before 0.0.
 
@@ -253,12 +260,8 @@ def median(dtype: str, clients: Iterable[Values], weights: Sequence[int]) -> byt
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
         return verbatim(bodies[0])
-    values = np.stack([widen(dtype, body) for body in bodies])
-    order = np.lexsort((~np.signbit(values), values), axis=0)
-    low, high = (
-        np.take_along_axis(values, order[[at]], 0)[0]
-        for at in ((len(bodies) - 1) // 2, len(bodies) // 2)
-    )
+    values = _ascending(dtype, bodies)
+    low, high = values[(len(bodies) - 1) // 2], values[len(bodies) // 2]
     with np.errstate(over="ignore"):
         mean = (low + high) / 2
     return narrow(dtype, np.where(np.isinf(mean), low / 2 + high / 2, mean))
@@ -276,10 +279,8 @@ def trimmed_mean(
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
         return verbatim(bodies[0])
-    values = np.stack([widen(dtype, body) for body in bodies])
-    order = np.lexsort((~np.signbit(values), values), axis=0)
     cut = int(Decimal(str(beta)) * len(bodies))
-    first, *others = np.take_along_axis(values, order, 0)[cut : len(bodies) - cut]
+    first, *others = _ascending(dtype, bodies)[cut : len(bodies) - cut]
     with np.errstate(all="ignore"):
         total = first
         for row in others:
@@ -307,9 +308,7 @@ def around_median(
     assert list(weights) == [1] * len(bodies)
     if dtype == "BOOL":
         return verbatim(bodies[0])
-    values = np.stack([widen(dtype, body) for body in bodies])
-    order = np.lexsort((~np.signbit(values), values), axis=0)
-    values = np.take_along_axis(values, order, 0)
+    values = _ascending(dtype, bodies)
     count, kept = len(values), len(values) - 2 * byzantine
     middle = values[(count - 1) // 2] * 0.5 + values[count // 2] * 0.5
     with np.errstate(all="ignore"):

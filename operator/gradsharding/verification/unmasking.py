@@ -49,7 +49,7 @@ def unmasked(
     manifest = round_.manifest
     round_.require(round_.base_state().deltas and round_.method.takes_clipping)
     round_.require(manifest.max_norm is None and manifest.patch is None and not manifest.quantized)
-    layout = masked_layout(layout, manifest.document.get("buffers", {}).get("patterns"))
+    layout = masked_layout(layout, manifest.buffer_patterns)
     round_.require(layout.statistics == set(manifest.statistics))
     roster, streams = _replay(updates, round_)
     readers = [word_reader(updates, one, layout) for one in round_.participants]

@@ -212,6 +212,28 @@ def test_bad_value_is_named_and_leaves_no_file(saved, out, tmp_path, encoding, v
     assert set(tmp_path.iterdir()) == {trained, base}
 
 
+@pytest.mark.parametrize("encoding", ["int8", "int4"])
+@pytest.mark.parametrize("dtype", FLOATS)
+@pytest.mark.parametrize("base_dtype", FLOATS)
+def test_kernels_and_numpy_write_equal_files(saved, out, monkeypatch, dtype, base_dtype, encoding):
+    weights, start = model(dtype, 1), model(base_dtype)
+    weights["w"].flat[TILE + 3] = start["w"].flat[TILE + 3] = -np.inf
+    files, results = (saved("trained", weights), saved("base", start), out), []
+    for kernels in ("auto", "numpy"):
+        monkeypatch.setenv("GRADSHARDING_KERNELS", kernels)
+        left = out.with_name(kernels)
+        first = encode_delta(*files, DeltaRules(encoding), next_residual=left).read_bytes()
+        encode_delta(*files, DeltaRules(encoding), residual=left, next_residual=left)
+        results.append(hash((first, out.read_bytes(), left.read_bytes())))
+    assert results[0] == results[1]
+
+
+def test_invalid_choice_of_kernels_is_named(saved, out, monkeypatch):
+    monkeypatch.setenv("GRADSHARDING_KERNELS", "fast")
+    with pytest.raises(UpdateError, match="GRADSHARDING_KERNELS is 'fast'"):
+        encode_delta(saved("a", model()), saved("base", model()), out, DeltaRules("int8"))
+
+
 def test_encoding_argument_is_validated(saved, out):
     with pytest.raises(UpdateError, match=r"'Int8'.*'int8'"):
         save_update(model(), out, num_examples=1, as_delta=saved("a", model()), encoding="Int8")
@@ -234,7 +256,7 @@ def test_every_kind_of_update_gives_the_same_delta(saved, out, tmp_path):
             assert not local.is_encoded
             results.add(
                 encode_delta(
-                    local.path, base, out, DeltaRules("int8"), metadata=local.metadata
+                    local.weights, base, out, DeltaRules("int8"), metadata=local.metadata
                 ).read_bytes()
             )
     assert (len(results), locate(out).metadata["num_examples"]) == (1, "7")
@@ -242,7 +264,7 @@ def test_every_kind_of_update_gives_the_same_delta(saved, out, tmp_path):
     with local_update(folder) as local:
         assert "lora_alpha" in local.metadata["gradsharding.config"]
     with local_update(weights) as local:
-        assert "num_examples" not in locate(local.path).metadata
+        assert "num_examples" not in {**local.model.metadata, **local.metadata}
     with local_update(out) as local:
         assert local.is_encoded
     with pytest.raises(UpdateError, match="conflicting num_examples"), local_update(out, 8):

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
+from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.masked import MASKED
@@ -63,6 +64,22 @@ TRAINED = {**BASE, "bn.running_mean": f32(-1), "steps": np.array(-(2**60))}
 
 def test_weights_become_deltas_and_statistics_and_integers_stay_absolute(words):
     assert words({**TRAINED, "w": f32(1.5, -6), "bn.running_var": f32(1000)}, BASE) == EXPECTED
+
+
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_tensors_in_memory_give_the_same_masked_file(tmp_path, snapshot):
+    large = np.random.default_rng(0).random((600, 601), np.float32)
+    base = {**BASE, "large": large, "counts": np.arange(300_000)}
+    trained = {**base, "large": large[::-1] / 2, "bn.running_var": f32(9)}
+    start, file = tmp_path / "base.safetensors", tmp_path / "update.safetensors"
+    save_file(base, start)
+    save_file(trained, file)
+    found = set()
+    for update in (file, {**trained, "large": np.asfortranarray(trained["large"], ">f4")}):
+        with local_update(update, snapshot=snapshot) as local:
+            tensors = pair_tensors(local.weights, start, DeltaRules(None))
+            found.add(write_masked(tmp_path / "masked", tensors, SCALE, STREAMS, {}).read_bytes())
+    assert len(found) == 1
 
 
 @pytest.mark.parametrize(("mark", "holds_deltas"), [(None, True), ({CONTENT: "Deltas"}, False)])

@@ -51,6 +51,14 @@ def write_round(folder, dtype=np.float32, encoding="int8", size=2 * TILE + 300):
     return model, changes
 
 
+@pytest.mark.parametrize("extra", [-100, 100])
+def test_spare_file_of_any_size_is_used_up(tmp_path, extra):
+    model, _ = write_round(tmp_path)
+    (spare := tmp_path / "spare").write_bytes(b"x" * (len(model) + extra))
+    new = apply_patch(tmp_path / "base", tmp_path / "patch", tmp_path / "new", spare)
+    assert (new.read_bytes() == model, spare.exists()) == (True, False)
+
+
 @pytest.mark.parametrize("dtype", [np.float16, BF16, np.float32, np.float64])
 @pytest.mark.parametrize("encoding", ["int8", "int4"])
 def test_model_is_rebuilt_in_place(tmp_path, dtype, encoding):

@@ -16,8 +16,9 @@ from gradsharding.documents.evaluation import (
     Evaluation,
     ModelEvaluations,
     ModelId,
-    read_evaluations,
+    read_record,
     record_key,
+    with_arrivals,
 )
 from gradsharding.errors import StoreRefused
 from gradsharding.reason import WarningCode
@@ -58,7 +59,9 @@ class Evaluated(World):
         return self.running.maintain()
 
     def results(self, number):
-        return read_evaluations(self.bucket, POINTER, number)
+        found = read_record(self.bucket, POINTER, number)
+        is_open = found is not None and found.frozen is None
+        return with_arrivals(self.bucket, POINTER, found, {}) if is_open else found
 
     def models(self):
         return [number for number in range(6) if self.bucket.stat(model_key(number))]

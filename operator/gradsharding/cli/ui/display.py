@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from gradsharding.cli.ui.terminal import console, format_bytes, format_count, printable
 from gradsharding.rounds.state.step import Phase, Step
+from gradsharding.sdk.session.progress import RoundObserver
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -17,36 +18,20 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from gradsharding.planning.inputs.participant import ExcludedUpdate
-    from gradsharding.rounds.state.step import Calls
 
 
-class Display:
-    """Track a round's progress. ``watch`` and ``read`` must be called from the same thread."""
+class Display(RoundObserver):
+    """Shows a round's progress in a view, until the round has finished."""
 
     def __init__(self, view: View, in_series: bool = False) -> None:
+        super().__init__()
         self._view, self._in_series = view, in_series
-        self._step: Step | None = None
-        self._reading: dict[int, int] = {}
         self._reported: set[str] = set()
 
-    def watch(self, step: Step, calls: Calls) -> None:
-        """Record a reconciliation. Bytes of finished invocations are counted from their records."""
-        self._step = step
-        self._reading = {
-            shard: count for shard, count in self._reading.items() if shard in calls.running
-        }
-        if step.finished is None:
-            self._show()
-
-    def read(self, shard: int, count: int) -> None:
-        """Record that the running invocation of ``shard`` has read ``count`` bytes so far."""
-        self._reading[shard] = count
-        if self._step is not None:
-            self._show()
-
-    def _show(self) -> None:
-        assert self._step is not None
-        snapshot = snapshot_of(self._step, self._reading, self._in_series)
+    def _report(self, step: Step) -> None:
+        if step.finished is not None:
+            return
+        snapshot = snapshot_of(step, self._in_flight, self._in_series)
         for row in snapshot.left_out:
             if row.key not in self._reported:
                 self._reported.add(row.key)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding.errors import StoreUnreachable
+from gradsharding.store.wire.polling import QUICKEST_SECONDS, quick_pause
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -15,6 +17,66 @@ if TYPE_CHECKING:
     Tell = Callable[[str], object]
 
 T = TypeVar("T")
+
+_READS_PER_SECOND = 500
+"""The rate that the quick polls of all sites together stay below."""
+_MAX_SPEEDUP = 100
+"""Whoever asks for long pauses wants few requests, so the shortest pause grows with the longest."""
+_APPROACH = 3
+"""While the next round is not yet due, a pause is the remaining time divided by this."""
+_IDLE_SECONDS, _IDLE_FACTOR = 300.0, 1.25
+"""After this time a default interval grows by this factor, which pays for the quick polls."""
+
+
+class DefaultInterval(float):
+    """A ``poll_seconds`` that the user did not choose, and that a long wait may thus exceed."""
+
+
+POLL_SECONDS = DefaultInterval(2.0)
+
+
+class PollSchedule:
+    """When a site reads the pointer: often while the next round is due, and rarely otherwise.
+
+    It is due after this site's upload, after a change of the pointer, and when the previous wait
+    had ended, but not while this wait is shorter than both of the previous two. The schedule
+    outlasts a ``wait``, so short timeouts do not restart the quick polls.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock, self._created = clock, clock()
+        self._event = self._uploaded = -inf
+        self._expected: float | None = None
+        self._earliest = 0.0
+        """The shorter of the last two waits, so that one slow round does not delay the next."""
+        self._sites = 1
+
+    def record_upload(self) -> None:
+        """Start the wait for the round after the one that has this site's update."""
+        self._event = self._uploaded = self._clock()
+
+    def record_change(self) -> None:
+        """Record that the pointer has changed."""
+        self._event = self._clock()
+
+    def record_round(self, sites: int) -> None:
+        """End a wait with a round in which about this many sites take part."""
+        if self._uploaded > -inf:
+            waited = self._clock() - self._uploaded
+            self._expected, self._earliest = waited, min(waited, self._expected or 0.0)
+        self._uploaded, self._sites = -inf, sites
+
+    def pause(self, longest: float, took: float) -> float:
+        """Return the seconds to sleep after a read that ``took`` this long."""
+        now = self._clock()
+        is_idle = now - max(self._event, self._created) > _IDLE_SECONDS
+        if is_idle and isinstance(longest, DefaultInterval):
+            longest *= _IDLE_FACTOR
+        waited = now - self._uploaded
+        quick = quick_pause(now - self._event, waited, self._expected)
+        quick = max(quick, (self._earliest - waited) / _APPROACH)
+        shortest = max(QUICKEST_SECONDS, longest / _MAX_SPEEDUP, self._sites / _READS_PER_SECOND)
+        return float(min(longest, max(quick, shortest, took)))
 
 
 def warn(message: str) -> None:
@@ -42,9 +104,10 @@ class Waiting:
         tell: Tell,
         *,
         reached: bool,
+        schedule: PollSchedule,
     ) -> None:
         self._read_pointer, self._notify = request, tell
-        self._timeout, self._poll = timeout_seconds, float(poll_seconds)
+        self._timeout, self._poll, self._schedule = timeout_seconds, poll_seconds, schedule
         self._deadline = time.monotonic() + timeout_seconds
         self._retries_outages = reached or timeout_seconds != float("inf")
         self._is_unreachable = False
@@ -56,6 +119,7 @@ class Waiting:
             TimeoutError: No round accepted updates in time.
             StoreUnreachable: The outage is not retried, or lasted until the deadline.
         """
+        begun = time.monotonic()
         try:
             found = self._read_pointer(self._deadline)
         except StoreUnreachable as error:
@@ -65,14 +129,14 @@ class Waiting:
             if not self._is_unreachable:
                 self._notify(_outage_message(error))
             self._is_unreachable = True
-            return min(self._poll, left)
+            return min(float(self._poll), left)
         self._is_unreachable, self._retries_outages = False, True
         if not isinstance(found, str):
             return found
         left = self._deadline - time.monotonic()
         if left <= 0:
             raise TimeoutError(f"no round accepted updates within {self._timeout:g} s: {found}")
-        return min(self._poll, left)
+        return min(self._schedule.pause(self._poll, time.monotonic() - begun), left)
 
 
 def retry_until_reachable(request: Callable[[], T], tell: Tell, pause_seconds: float = 5.0) -> T:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import warnings
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
+from gradsharding.model_files.filesystem import sha256_of
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.locating import read_header
 from gradsharding_reducer.task import DELTAS
@@ -105,6 +107,7 @@ class CompressedTransfers:
                     download_from_copy(request, model, copy.path, path), checked=copy.checked
                 )
             else:
+                self._state.free_spare()
                 done = download(lineage.store, model.key, path, pointed=model, **options)
                 if not is_last:
                     with self._state.writing():
@@ -138,15 +141,41 @@ class CompressedTransfers:
             if local.is_encoded:
                 return self._remember(now, send(update, header, options))
             delta, left = scratch / "update.safetensors", scratch / "residual.safetensors"
-            found = [*local.warnings, *_encode(local, base, delta, now, feedback.residual(), left)]
+            found = self._encode(local, base, delta, now, feedback.residual(), left)
             for warning in found:
                 warnings.warn(warning, stacklevel=3)
-            sent = send(delta, header, options)
+            with ThreadPoolExecutor(1) as pool:
+                digest = pool.submit(sha256_of, left)  # while the upload waits for the network
+                sent = send(delta, header, options)
             # Without bytes, the key holds an earlier update that cannot be read.
             if sent.bytes and now.compression is not None:
-                feedback.record(sent, left)
+                feedback.record(sent, left, digest.result())
             self._remember(now, sent)
         return replace(sent, warnings=(*found, *sent.warnings))
+
+    def _encode(
+        self,
+        local: LocalUpdate,
+        base: Path,
+        target: Path,
+        now: Pointer,
+        residual: Path | None,
+        left: Path,
+    ) -> list[ModelWarning]:
+        """Write the delta, and the residual that quantization leaves. Returns the warnings."""
+        with collected_warnings() as found:
+            encode_delta(
+                local.weights,
+                base,
+                target,
+                delta_rules(now),
+                residual=residual,
+                next_residual=left,
+                metadata=local.metadata,
+                spare=self._state.take_spare(),
+            )
+        local.check_unchanged()
+        return [*local.warnings, *found]
 
     def _remember(self, now: Pointer, sent: Uploaded) -> Uploaded:
         """Record an upload that later rounds may use.
@@ -167,6 +196,7 @@ class CompressedTransfers:
         """Return the verified copy of the round's model, which is downloaded if necessary."""
         copy, model = ModelCopy(self._state), lineage.model
         if not _update(copy, lineage, now, tell, DownloadOptions()):
+            self._state.free_spare()
             file = self._state.scratch / f"{RESUMABLE}.safetensors"
             copy.keep(model.key, download(lineage.store, model.key, file, pointed=model))
             file.unlink()
@@ -210,21 +240,3 @@ def _update(
             tell(f"downloading the full model: {error}")
         return False
     return True
-
-
-def _encode(
-    local: LocalUpdate, base: Path, target: Path, now: Pointer, residual: Path | None, left: Path
-) -> list[ModelWarning]:
-    """Write the delta, and the residual that quantization leaves. Returns the warnings."""
-    rules = delta_rules(now)
-    with collected_warnings() as found:
-        encode_delta(
-            local.path,
-            base,
-            target,
-            rules,
-            residual=residual,
-            next_residual=left,
-            metadata=local.metadata,
-        )
-    return list(found)

@@ -55,7 +55,7 @@ class ErrorFeedback:
             elif pending is not None and used == [(pending["key"], pending["etag"])]:
                 current = pending["sha256"]
                 with suppress(FileNotFoundError):  # an interrupted call has moved it
-                    replace_file(self._pending, self._current)
+                    self._state.replace(self._pending, self._current)
         self._pending.unlink(missing_ok=True)
         if current is None:
             self._current.unlink(missing_ok=True)
@@ -66,9 +66,9 @@ class ErrorFeedback:
         expected = self._record["current"]
         return self._current if expected and sha256_of(self._current) == expected else None
 
-    def record(self, sent: Uploaded, residual: Path) -> None:
-        """Keep the residual that a stored update left as the pending one."""
-        pending = {"key": sent.key, "etag": sent.etag, "sha256": sha256_of(residual)}
+    def record(self, sent: Uploaded, residual: Path, sha256: str | None) -> None:
+        """Keep the residual that a stored update left, which has this digest, as the pending one."""
+        pending = {"key": sent.key, "etag": sent.etag, "sha256": sha256}
         replace_file(residual, self._pending)
         self._write(pending=pending)
 

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.api.pointer import MAX_BYTES, Model, Pointer, SeriesState
 from gradsharding.client.connection.invitation import Invitation, read_urls
 from gradsharding.client.connection.operations import IgnoreDenied, read_if_exists
+from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.connection.urls import UrlSet
-from gradsharding.client.connection.waiting import Waiting, warn
+from gradsharding.client.connection.waiting import POLL_SECONDS, PollSchedule, Waiting, warn
 from gradsharding.client.download import download
 from gradsharding.client.errors import IdentityRequired, TooLate
 from gradsharding.client.series.deadline import DeadlineEstimate
@@ -149,6 +150,9 @@ class Federation:
         self._downloaded: Pointer | None = None
         """The pointer whose model was last downloaded."""
         self._estimate = DeadlineEstimate()
+        self._schedule = PollSchedule()
+        self._last_awaited: Pointer | None = None
+        """The last pointer that ``wait`` read."""
         self._has_resumed = False
         self._shares_metrics, self._poll_seconds = share_metrics, 2.0
         self._participant: Participant | None = None
@@ -242,7 +246,7 @@ class Federation:
         self,
         *,
         timeout_seconds: float = inf,
-        poll_seconds: float = 2.0,
+        poll_seconds: float = POLL_SECONDS,
         tell: Tell = warn,
         more_rounds: bool = False,
     ) -> Pointer:
@@ -261,8 +265,9 @@ class Federation:
 
         Args:
             timeout_seconds: How long to wait.
-            poll_seconds: Interval between reads of the pointer. With secure aggregation, it also
-                limits the interval between reads of an open phase.
+            poll_seconds: The longest pause between reads of the pointer, which is read more often
+                while the next round is due. The default grows to 2.5 s after five minutes without
+                a change. With secure aggregation, it also limits the pauses in an open phase.
             tell: Callback receiving one message per outage, the reason if a round did not use this
                 client's update, and warnings about its URLs. By default they are logged.
             more_rounds: If the series has finished, keep waiting until ``spec.rounds`` is raised.
@@ -287,9 +292,17 @@ class Federation:
     ) -> Waiting:
         """Return the state of one ``wait``, for callers that do their own sleeping."""
         self._tell = tell
-        look = partial(self._next, more_rounds=more_rounds)
-        self._poll_seconds = poll_seconds
-        return Waiting(look, timeout_seconds, poll_seconds, tell, reached=self._has_reached)
+        self._poll_seconds, schedule = poll_seconds, self._schedule
+
+        def look(until: float) -> Pointer | str:
+            found = self._next(until, more_rounds)
+            if not isinstance(found, str):
+                schedule.record_round(self.participation.estimate_sites(found))
+            return found
+
+        return Waiting(
+            look, timeout_seconds, poll_seconds, tell, reached=self._has_reached, schedule=schedule
+        )
 
     def _next(self, until: float, more_rounds: bool = False) -> Pointer | str:
         """Return the pointer if this client should act on it, or else the reason to wait."""
@@ -297,6 +310,9 @@ class Federation:
         self._has_reached = True
         if now is None:
             return "the series has not started"
+        if self._current is not None and now != self._last_awaited and not now.has_ended:
+            self._schedule.record_change()
+        self._last_awaited = now
         if self._participant is not None:
             self._participant.observe(now)
         if now.state is not SeriesState.FAILED and self._lacks_urls(now):
@@ -379,17 +395,17 @@ class Federation:
         """
         from gradsharding.formats import FORMATS  # loads numpy
 
-        store, found, is_readable = self._store.other(now.bucket), [], False
-        stem = f"{now.prefix}{self._client}"
-        for read_etag in (
-            *(partial(_etag, store, f"{stem}{suffix}") for suffix in FORMATS),
-            partial(stored_etag, store, stem),
-        ):
+        store, stem = self._store.other(now.bucket), f"{now.prefix}{self._client}"
+        reads = [partial(_etag, store, f"{stem}{suffix}") for suffix in FORMATS]
+        reads.append(partial(stored_etag, store, stem))
+        found: dict[int, str | None] = {}
+
+        def read(index: int) -> None:
             with IgnoreDenied():
-                if (etag := read_etag()) is not None:
-                    found.append(etag)
-                is_readable = True
-        return found if is_readable else None
+                found[index] = reads[index]()
+
+        run_all(read, range(len(reads)), len(reads))
+        return [etag for _, etag in sorted(found.items()) if etag is not None] if found else None
 
     def download(
         self, path: str | os.PathLike[str], *, best: bool = False, tell: Tell = warn, **options: Any
@@ -557,6 +573,7 @@ class Federation:
             raise
         if sent.bytes_sent:
             self._estimate.record_upload(started)
+        self._schedule.record_upload()
         return sent
 
     def _upload_masked(
@@ -575,10 +592,12 @@ class Federation:
             return sent
 
         try:
-            return self._masked().upload(exchange, update, options, deliver)
+            sent = self._masked().upload(exchange, update, options, deliver)
         except (StoreRefused, ObjectGone):
             self._require_open(now)  # a member's URLs are withdrawn when their round closes
             raise
+        self._schedule.record_upload()
+        return sent
 
     def leave_round(self) -> None:
         """Drop out of the current round of secure aggregation. Any thread may call this.

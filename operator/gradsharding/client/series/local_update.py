@@ -1,44 +1,54 @@
-"""Present anything that ``upload`` accepts as a local model file, so that it can be encoded."""
+"""Present anything that ``upload`` accepts as a model file or as tensors, to be encoded."""
 
 from __future__ import annotations
 
 import os
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.client.sources.content import content_of, header_of
-from gradsharding.client.sources.conversion import converted, needs_conversion, temporary_update
+from gradsharding.client.sources.conversion import converted, needs_conversion
 from gradsharding.client.sources.model_folder import config_metadata, find_model
 from gradsharding.client.upload import require_weight
 from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, read_num_examples, written
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES_OBJECT_METADATA as OBJECT_WEIGHT
 from gradsharding.formats.names import incomplete_reason
-from gradsharding.model_files.locating import locate
+from gradsharding.model_files.locating import LocalModel, locate
+from gradsharding.model_files.writing import TensorToWrite
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from gradsharding.client.sources.content import Update
     from gradsharding.errors import ModelWarning
 
+_NAME = "update.safetensors"
+
 
 class LocalUpdate(NamedTuple):
-    """An update on disk.
+    """An update on disk or in memory.
 
     Attributes:
-        path: A safetensors or ``.npy`` file, or an index.
-        metadata: Entries to add to the file's: a folder's config, and the given weight.
+        weights: A safetensors or ``.npy`` file, an index, or tensors.
+        model: Their headers and their own metadata.
+        metadata: Entries to add to that: a folder's config, and the given weight.
         warnings: What the file leaves out.
-        is_encoded: Whether it has encoded tensors already.
+        check_unchanged: Raises UpdateError if the tensors were modified. Call it after reading them.
     """
 
-    path: Path
+    weights: Path | Sequence[TensorToWrite]
+    model: LocalModel
     metadata: Mapping[str, str]
-    warnings: tuple[ModelWarning, ...]
-    is_encoded: bool
+    warnings: tuple[ModelWarning, ...] = ()
+    check_unchanged: Callable[[], None] = lambda: None  # every read of a file checks it
+
+    @property
+    def is_encoded(self) -> bool:
+        """Whether the update has encoded tensors already."""
+        return any(header.encodings for header in self.model.headers.values())
 
 
 @contextmanager
@@ -49,7 +59,7 @@ def local_update(
     weighted: bool = False,
     snapshot: bool = False,
 ) -> Iterator[LocalUpdate]:
-    """Find the weights of an update. Tensors and checkpoints are written to a temporary file.
+    """Find the weights of an update. A checkpoint is converted to a temporary file.
 
     The other arguments are those of ``upload``.
 
@@ -58,13 +68,13 @@ def local_update(
     """
     count = None if num_examples is None else int(written(num_examples))
     metadata = {} if count is None else {NUM_EXAMPLES: str(count)}
+    if not isinstance(update, str | os.PathLike):
+        require_weight(count, weighted=weighted)
+        yield _in_memory(update, metadata, snapshot=snapshot)
+        return
     warnings: list[ModelWarning] = []
     with ExitStack() as stack:
-        if not isinstance(update, str | os.PathLike):
-            require_weight(count, weighted=weighted)
-            save = partial(_save, update, snapshot=snapshot)
-            path, _ = stack.enter_context(temporary_update(save))
-        elif (path := Path(update)).is_dir():
+        if (path := Path(update)).is_dir():
             folder = find_model(path)
             metadata |= config_metadata(path)
             warnings += folder.warnings
@@ -78,18 +88,16 @@ def local_update(
         model = locate(path, safetensors)
         if count is not None:
             read_num_examples(model.metadata, {OBJECT_WEIGHT: str(count)})
-        is_encoded = any(header.encodings for header in model.headers.values())
-        yield LocalUpdate(path, metadata, tuple(warnings), is_encoded)
+        yield LocalUpdate(path, model, metadata, tuple(warnings))
 
 
-def _save(tensors: Update, path: Path, *, snapshot: bool) -> tuple[ModelWarning, ...]:
-    """Write tensors without a weight, which ``content_of`` would default to 1."""
-    with (
-        content_of(tensors, path.name, None, snapshot=snapshot) as content,
-        path.open("wb") as file,
-    ):
-        header = header_of(content, safetensors, HEADER_LIMIT)
-        file.write(safetensors.write(header.tensors, safetensors.PYTORCH))
-        file.writelines(content.blocks(header.data_start, content.size))
-        content.check_unchanged()
-    return ()
+def _in_memory(update: Update, metadata: Mapping[str, str], *, snapshot: bool) -> LocalUpdate:
+    content = content_of(update, _NAME, None, snapshot=snapshot)
+    # Without the weight, which ``content_of`` defaults to 1.
+    header = replace(header_of(content, safetensors, HEADER_LIMIT), metadata=safetensors.PYTORCH)
+    at, model = header.data_start, LocalModel({Path(_NAME): header}, header.metadata)
+    tensors = [
+        TensorToWrite(name, dtype, shape, [memoryview(content.read(at + start, at + end))])
+        for name, dtype, shape, start, end in header.tensors
+    ]
+    return LocalUpdate(tensors, model, metadata, check_unchanged=content.check_unchanged)

@@ -21,12 +21,10 @@ from gradsharding.client.transfer.file_names import ends_with_separator
 from gradsharding.client.transfer.options import DownloadOptions, UploadOptions
 from gradsharding.client.transfer.sending import send
 from gradsharding.errors import StoreError, StoreRefused, UpdateError
-from gradsharding.formats import safetensors
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.formats.metadata.metrics import marked_metrics, metrics_mark, validated
 from gradsharding.model_files.filesystem import replace_file, sha256_of
 from gradsharding.model_files.left_out import collected_warnings
-from gradsharding.model_files.locating import locate
 from gradsharding.model_files.masking import Scale, pair_tensors, write_masked
 from gradsharding.secure.context import context_digest
 from gradsharding_reducer.task import DTYPES
@@ -106,9 +104,9 @@ class MaskedTransfers:
                 self._fill(Path(folder).absolute(), config, None)
             request = DownloadRequest(lineage.store, model.key, None, DownloadOptions())
             done = download_from_copy(request, model, file, path)
-            self._received = _Received(
-                model, str(sha256_of(replace_file(file, self._base))), config
-            )
+            # Hashed here, whatever the download has checked: the coordinator chose those digests.
+            sha256 = sha256_of(replace_file(file, self._base))
+            self._received = _Received(model, str(sha256), config)
         self.observe(now)
         return replace(fetched, path=done.path, files=done.files)
 
@@ -156,8 +154,8 @@ class MaskedTransfers:
         with local_update(update, snapshot=options.get("snapshot", False)) as local:
             # Before the masks are drawn, so that the caller can still correct its update.
             with collected_warnings() as left_out:
-                tensors = pair_tensors(local.path, self._base, delta_rules(now))
-            found, model, mark = [*local.warnings, *left_out], locate(local.path, safetensors), {}
+                tensors = pair_tensors(local.weights, self._base, delta_rules(now))
+            found, model, mark = [*local.warnings, *left_out], local.model, {}
             if (check := options.get("check")) is not None:
                 found += (one for header in model.headers.values() for one in check(header) or ())
             if self._shares_metrics:
@@ -175,10 +173,12 @@ class MaskedTransfers:
                 started = time.monotonic()
                 with self._state.writing():
                     write_masked(self._file, tensors, scale, streams, {**mark, MASKED: statement})
+                local.check_unchanged()
             except StoreError:
                 raise
             except BaseException:
                 exchange.close()  # a site masks once, so it is now a dropout
+                self._file.unlink(missing_ok=True)
                 raise
         self._masked_for, self._sent, self._warnings = exchange, None, found
         self._masking_seconds = time.monotonic() - started

@@ -65,8 +65,10 @@ class ModelCopy:
             self._verify()
             return
         rounds = _rounds_since(version, lineage)
-        # Checked first, because no patch is worth downloading for a damaged copy.
-        self._verify()
+        # A rebuilt model with the right checksums needs no other proof, so the copy is hashed only
+        # to explain a failure.
+        if not self.path.exists():
+            self._verify()
         done, total = 0, sum(patch.size for patch, _, _ in rounds)
         file = self._state.scratch / f"{RESUMABLE}.patch"
         for patch, version, manifest in rounds:
@@ -76,14 +78,17 @@ class ModelCopy:
                 transfer.finish()  # a patch has no checksum: the rebuilt model is verified instead
                 self._apply(file, version, manifest.parts)
             except (ObjectGone, StoreRefused, UpdateError) as error:
+                self._verify()
                 raise NeedsFullModel(f"cannot use the patch {patch.key!r}: {error}") from None
             done += patch.size
 
     def _apply(self, patch: Path, version: ModelVersion, parts: Sequence[tuple[int, str]]) -> None:
-        rebuilt = apply_patch(self.path, patch, self._state.scratch / _FILE)
+        spare = self._state.take_spare()
+        rebuilt = apply_patch(self.path, patch, self._state.scratch / _FILE, spare)
         if not _has_parts(rebuilt, parts):
+            rebuilt.unlink()
             raise UpdateError("the rebuilt model does not have the checksums in the manifest")
-        replace_file(rebuilt, self.path)
+        self._state.replace(rebuilt, self.path)
         self._write(version, parts, "sha256")
 
     def _verify(self) -> None:

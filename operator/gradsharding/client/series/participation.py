@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from gradsharding.documents.manifest import Manifest
 
 _MAX_GUESSES = 4
+_UNKNOWN_SITES = 100
 
 
 class SentUpdate(NamedTuple):
@@ -37,6 +38,7 @@ class Participation:
     def __init__(self, client: str) -> None:
         self.rounds = self.used = self.left_out = self.unknown = 0
         self._client = client
+        self._contributors = 0
         self._open_round: int | None = None
         self._pending: SentUpdate | None = None
         self._checked_model: Model | None = None
@@ -46,6 +48,11 @@ class Participation:
     def pending_round(self) -> int | None:
         """The round of an update that may still be used, as of the last ``observe``."""
         return None if self._pending is None else self._pending.pointer.round
+
+    def estimate_sites(self, now: Pointer) -> int:
+        """Estimate how many sites take part in a round. The pointer does not count members."""
+        named = len(now.roster.names) if now.roster else now.max_count or 0
+        return max(now.min_count, max(named, self._contributors) or _UNKNOWN_SITES)
 
     def record_upload(self, pointer: Pointer, etag: str = "") -> None:
         """Record that the pointer's round has an update from this client."""
@@ -80,6 +87,8 @@ class Participation:
             start = ModelVersion(sent.model.key, sent.model.etag)
             steps = [*Lineage(store, now.model).back_to(start)]
             manifests = [step[1] for step in reversed(steps) if step is not None]
+            if manifests:
+                self._count_contributors(manifests[-1])
             is_used, reason = _late_outcome(manifests, self._client, sent.prefix)
             if None in steps and not is_used and reason is None:
                 # Training on is safe: a round uses only one of a member's eligible updates.
@@ -103,6 +112,9 @@ class Participation:
         self.left_out += self._is_counting
         return not_included(name, str(reason))
 
+    def _count_contributors(self, manifest: Manifest) -> None:
+        self._contributors = len(manifest.participants) + len(manifest.left_out)
+
     @property
     def _is_counting(self) -> bool:
         """False for the rounds that ended before a restarted client first read the pointer."""
@@ -119,6 +131,7 @@ class Participation:
         if manifest is None:
             self.unknown += 1
             return None
+        self._count_contributors(manifest)
         if any(name_of(one.key) == name for one in manifest.participants):
             self.used += 1
             return None

@@ -9,6 +9,7 @@ import json
 import os
 import re
 import shutil
+import stat
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -42,6 +43,7 @@ class StateFolder:
 
     def __init__(self, path: Path) -> None:
         self.path, self.scratch = path, path / "scratch"
+        self._spare = path / "spare"
 
     @contextmanager
     def opened(self) -> Iterator[None]:
@@ -104,6 +106,36 @@ class StateFolder:
         text, file = json.dumps(record).encode(), self.scratch / f"{name}.record"
         file.write_bytes(_checksum(text) + b"\n" + text)
         replace_file(file, self.path / file.name)
+
+    def replace(self, source: Path, target: Path) -> None:
+        """Rename a large file over another atomically, and keep that one as the spare file.
+
+        The next model or residual overwrites the spare file, so it needs no additional space.
+        """
+        link = self.scratch / self._spare.name
+        with suppress(OSError):  # the target is new, or the file system has no hard links
+            os.link(target, link)
+        try:
+            replace_file(source, target)
+            with suppress(OSError):
+                link.replace(self._spare)
+        finally:
+            link.unlink(missing_ok=True)
+
+    def take_spare(self) -> Path | None:
+        """Move any spare file among the temporary files, and return it to be overwritten."""
+        with suppress(OSError):
+            spare = self._spare.replace(self.scratch / "spare.partial")
+            found = spare.lstat()
+            # A backup may share its content, or have been restored as links or read-only files.
+            if found.st_nlink == 1 and stat.S_ISREG(found.st_mode) and found.st_mode & stat.S_IWUSR:
+                return spare
+            spare.unlink()
+        return None
+
+    def free_spare(self) -> None:
+        """Delete any spare file, to make room for a download."""
+        self._spare.unlink(missing_ok=True)
 
     def _lock(self) -> AbstractContextManager[None]:
         # Outside the folder, so that it can be held while the folder is deleted.

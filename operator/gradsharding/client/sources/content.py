@@ -10,8 +10,8 @@ from bisect import bisect_right
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
-from zlib import crc32
 
+from gradsharding.client.sources.digests import Fingerprint
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, format_of, safetensors, suffixes
 from gradsharding.formats.metadata.encoding import as_update, check_marked
@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     Update = Mapping[str, ArrayLike] | str | os.PathLike[str]
 
 
-_BLOCK_BYTES = 1 << 20
+_BLOCK_BYTES = 256 << 10
+"""Small enough to stay in the CPU's cache between reading and hashing."""
 _SENT_BYTES = 64 << 10
 """Small, because a slow connection must accept each block within the 10 s connect timeout."""
 
@@ -44,6 +45,8 @@ class Content(ABC):
     size: int
     is_quick_to_check = False
     """Whether ``check_unchanged`` takes constant time."""
+    fingerprint: bytes | None = None
+    """The ``Fingerprint`` of all bytes when the content was opened, if it was computed."""
 
     def __enter__(self) -> Self:
         return self
@@ -108,15 +111,15 @@ class FileContent(Content):
 
     def read(self, start: int, end: int) -> bytes:
         """Read a range. Raises UpdateError if the file was truncated."""
-        read = bytearray()
+        found = []
         with self._position_lock:  # Windows has no pread
             self._file.seek(start)
-            while len(read) < end - start:
-                block = self._file.read(end - start - len(read))
-                if not block:
+            while start < end:
+                if not (block := self._file.read(end - start)):
                     raise self._changed()
-                read += block
-        return bytes(read)
+                found.append(block)
+                start += len(block)
+        return b"".join(found)  # does not copy a single block
 
     def check_unchanged(self) -> None:
         """Raise UpdateError if the file was modified since it was opened."""
@@ -140,7 +143,7 @@ class MemoryContent(Content):
     def __init__(self, pieces: Sequence[memoryview]) -> None:
         self._pieces = pieces
         self._ends = [*accumulate(map(len, pieces))]
-        self._initial_state = self._state()
+        self.fingerprint = self._state()
         self.size = self._ends[-1]
 
     def read(self, start: int, end: int) -> bytes | memoryview:
@@ -160,17 +163,18 @@ class MemoryContent(Content):
 
         Reads all of them, because a training step may change only some rows of one tensor.
         """
-        if self._state() != self._initial_state:
+        if self._state() != self.fingerprint:
             raise UpdateError(
                 "the tensors changed while they were being uploaded: "
                 "do not modify them until the upload returns, or pass snapshot=True"
             )
 
-    def _state(self) -> int:
-        found = 0
+    def _state(self) -> bytes:
+        found = Fingerprint()
         for piece in self._pieces:
-            found = crc32(piece, found)
-        return found
+            for at in range(0, len(piece), _BLOCK_BYTES):
+                found.update(piece[at : at + _BLOCK_BYTES])
+        return found.finish()
 
 
 class ContentWithHeader(Content):

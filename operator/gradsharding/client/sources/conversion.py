@@ -6,8 +6,8 @@ versions where that loader cannot be made to run code (CVE-2025-32434).
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -77,9 +77,10 @@ def listed_files(index: Path) -> dict[str, set[str]]:
     return files
 
 
+@contextmanager
 def converted(
     source: Path, num_examples: int | None
-) -> AbstractContextManager[tuple[Path, Sequence[ModelWarning]]]:
+) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
     """Yield a temporary safetensors file, and warnings about what it leaves out.
 
     Equal sources give equal bytes, so the upload of the result is idempotent and can resume.
@@ -87,21 +88,13 @@ def converted(
     Raises:
         UpdateError: The source is invalid or cannot be loaded safely.
     """
-    return temporary_update(lambda target: _convert(source, target, num_examples))
-
-
-@contextmanager
-def temporary_update(
-    write: Callable[[Path], Sequence[ModelWarning]],
-) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
-    """Yield the temporary safetensors file that ``write`` creates, and the warnings it returns."""
     import tempfile  # imported here, so that importing the client stays fast
 
     with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
         target = Path(folder) / "update.safetensors"
         message = "No space left for the converted model. Set TMPDIR to a larger disk"
         with explain_full_disk(Path(folder).parent, message):
-            warnings = write(target)
+            warnings = _convert(source, target, num_examples)
         yield target, warnings
 
 

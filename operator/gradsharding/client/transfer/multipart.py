@@ -13,6 +13,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,10 +21,11 @@ from typing import TYPE_CHECKING
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.operations import NEEDS_NEW_UPLOAD, IgnoreDenied, UploadLost
 from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.sources.digests import md5_batch_size
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from gradsharding.client.transfer.writing import Writer
 
@@ -108,16 +110,26 @@ class MultipartUpload:
             start, end = self._spans[number]
             self._writer.count(end - start, sent=False)
 
-        def send(number: int) -> None:
-            etags[number] = self._send_part(upload, number, journal)
-
         missing = [number for number in self._spans if number not in etags]
+        batches = {number: batch for batch in self._batches(missing) for number in batch.spans}
+
+        def send(number: int) -> None:
+            etags[number] = self._send_part(upload, number, batches[number].md5(number), journal)
+
         run_all(send, missing, self._writer.options.parallel)
         self._to.content.check_unchanged()
 
-    def _send_part(self, upload: str, number: int, journal: PartJournal) -> str:
-        start, end = self._spans[number]
-        md5, failures = self._writer.digest(start, end), 0
+    def _batches(self, numbers: list[int]) -> Iterator[_Batch]:
+        size, spans = md5_batch_size(), self._spans
+        for _, group in groupby(numbers, lambda number: spans[number][1] - spans[number][0]):
+            equal = list(group)
+            for at in range(0, len(equal), size):
+                yield _Batch(self._writer, {one: spans[one] for one in equal[at : at + size]})
+
+    def _send_part(self, upload: str, number: int, md5: str, journal: PartJournal) -> str:
+        (start, end), failures = self._spans[number], 0
+        if self._to.content.is_quick_to_check:  # otherwise the check before Complete suffices
+            self._to.content.check_unchanged()
         write = partial(operations.put_part, self._store, self._key, upload, number)
         while True:
             response = self._writer.put(write, (start, end), md5)
@@ -164,6 +176,21 @@ class MultipartUpload:
 
     def _journal(self, upload: str) -> PartJournal:
         return PartJournal(self._store.bucket, self._key, upload)
+
+
+class _Batch:
+    """Parts of equal length that are hashed together when the first one is due. Thread-safe."""
+
+    def __init__(self, writer: Writer, spans: dict[int, tuple[int, int]]) -> None:
+        self.spans, self._writer, self._lock = spans, writer, threading.Lock()
+        self._md5s: dict[int, str] = {}
+
+    def md5(self, number: int) -> str:
+        with self._lock:
+            if not self._md5s:
+                md5s = self._writer.digests(list(self.spans.values()))
+                self._md5s = dict(zip(self.spans, md5s, strict=True))
+            return self._md5s[number]
 
 
 class PartJournal:

@@ -6,13 +6,14 @@ import hashlib
 import json
 import os
 import shutil
+import sys
 import threading
+from collections import deque
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, BinaryIO, NamedTuple, TextIO
 
 from gradsharding.client.connection.operations import read_range
-from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.connection.parallel import is_cancelled, run_all
 from gradsharding.errors import StoreRefused
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replace_file
 
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
     from gradsharding.client.transfer.options import DownloadOptions
     from gradsharding.store.wire.response import Response
 
+
+_HASHED_BYTES = 256 << 10
+"""Small enough to stay in the CPU's cache between reading and hashing."""
 
 _sync = getattr(os, "fdatasync", os.fsync)
 """Flush a file's data to disk. macOS and Windows have only the slower fsync."""
@@ -57,6 +61,10 @@ class PartialDownload:
         )
         self._lock = threading.Lock()
         self._done = 0
+        self._finished = set[int]()
+        self._verifier, self._verifying = self._new_verifier(), threading.Lock()
+        self._first_missing = 0
+        self._hashed: os.stat_result | None = None
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -82,7 +90,8 @@ class PartialDownload:
         """Download the missing pieces and return the number of bytes transferred."""
         numbers = range(-(-self._size // self._piece_bytes))
         self._partial.touch()
-        finished = self._finished_pieces()
+        self._finished = finished = self._finished_pieces()
+        self._verifier, self._first_missing = self._new_verifier(), 0
         if not finished:
             self._journal.write_text(self._head + "\n", encoding="ascii")
         os.truncate(self._partial, self._size)
@@ -93,8 +102,15 @@ class PartialDownload:
         with (
             self._partial.open("rb+") as target,
             self._journal.open("a", encoding="ascii") as journal,
+            # Without a buffer, which would read ahead into pieces that are still missing.
+            self._partial.open("rb", buffering=0) as written,
         ):
-            fetch = partial(self._piece, target, journal)
+            self._hashed = os.fstat(written.fileno())
+
+            def fetch(number: int) -> None:
+                self._piece(target, journal, number)
+                self._verify_so_far(written)
+
             run_all(fetch, missing, self._options.parallel)
         return self._done - before
 
@@ -102,7 +118,7 @@ class PartialDownload:
         """Verify an existing destination. Returns the checksum type, or None if unverified."""
         try:
             with self._path.open("rb") as file:
-                checked = self._check(file)
+                checked = self._check(file, self._new_verifier())
         except FileNotFoundError:
             return None
         return checked if checked != "length" else None
@@ -110,7 +126,9 @@ class PartialDownload:
     def finish(self) -> str:
         """Verify the download, move it into place, and return the kind of check."""
         with self._partial.open("rb") as file:
-            checked = self._check(file)
+            # The name may lead to another file by now, if its folder was deleted and reused.
+            is_same = self._hashed and os.path.samestat(self._hashed, os.fstat(file.fileno()))
+            checked = self._check(file, self._verifier if is_same else self._new_verifier())
         if checked is None:
             self._partial.unlink()
             self._journal.unlink()
@@ -157,27 +175,64 @@ class PartialDownload:
         with self._lock:
             journal.write(f"{number}.\n")
             journal.flush()
+            self._finished.add(number)
             self._done += length
             self._options.progress(self._done, self._size)
 
-    def _check(self, file: BinaryIO) -> str | None:
+    def _verify_so_far(self, file: BinaryIO) -> None:
+        """Hash the file up to its first missing piece, while other threads keep receiving."""
+        if not self._verifying.acquire(blocking=False):
+            return  # a later call or ``finish`` catches up
+        try:
+            while self._first_missing in self._finished and not is_cancelled():
+                self._first_missing += 1
+                self._verifier.advance(file, self._first_missing * self._piece_bytes)
+        finally:
+            self._verifying.release()
+
+    def _new_verifier(self) -> _Verifier:
+        if self._source.has_md5_etag and not self._source.parts:
+            return _Verifier([(self._size, self._source.etag)], "md5")
+        return _Verifier(self._source.parts, "sha256")
+
+    def _check(self, file: BinaryIO, verifier: _Verifier) -> str | None:
         """Return the kind of check that the file passed, or None if it failed."""
-        if self._source.parts:
-            return "sha256" if has_digests(file, self._source.parts) else None
-        if self._source.has_md5_etag:
-            matches = _digest(file, self._size, "md5") == self._source.etag
-            return "md5" if matches and not file.read(1) else None
-        return "length"
+        if not (self._source.parts or self._source.has_md5_etag):
+            return "length"
+        return verifier.algorithm if verifier.finish(file) else None
 
 
 def has_digests(file: BinaryIO, parts: Iterable[tuple[int, str]]) -> bool:
     """Check whether a file consists of exactly these parts, given by size and SHA-256."""
-    return all(_digest(file, size, "sha256") == want for size, want in parts) and not file.read(1)
+    return _Verifier(parts, "sha256").finish(file)
 
 
-def _digest(file: BinaryIO, size: int, name: str) -> str:
-    digest = hashlib.new(name, usedforsecurity=False)
-    while size and (block := file.read(min(size, 1 << 20))):
-        digest.update(block)
-        size -= len(block)
-    return digest.hexdigest()
+class _Verifier:
+    """Compare a file with the sizes and digests of its parts, in one pass that can pause."""
+
+    def __init__(self, parts: Iterable[tuple[int, str]], algorithm: str) -> None:
+        self.algorithm, self._unmatched = algorithm, deque(parts)
+        self._digest = hashlib.new(algorithm, usedforsecurity=False)
+        self._part_start = self._position = 0
+
+    def advance(self, file: BinaryIO, end: int) -> None:
+        """Read on to offset ``end``, or to the end of a part that differs."""
+        file.seek(self._position)
+        while self._unmatched:
+            size, expected = self._unmatched[0]
+            part_end = self._part_start + size
+            while (left := min(part_end, end) - self._position) > 0:
+                if not (block := file.read(min(left, _HASHED_BYTES))):
+                    return
+                self._digest.update(block)
+                self._position += len(block)
+            if self._position < part_end or self._digest.hexdigest() != expected:
+                return
+            self._unmatched.popleft()
+            self._part_start = part_end
+            self._digest = hashlib.new(self.algorithm, usedforsecurity=False)
+
+    def finish(self, file: BinaryIO) -> bool:
+        """Read the rest, and check that the file consists of exactly the parts."""
+        self.advance(file, sys.maxsize)
+        return not self._unmatched and file.seek(0, os.SEEK_END) == self._position

@@ -7,10 +7,8 @@ from typing import TYPE_CHECKING
 
 from gradsharding.client.connection.access import CANNOT_SIGN, MAX_PUT_BYTES
 from gradsharding.client.connection.operations import UploadLost
-from gradsharding.client.transfer.multipart import MultipartUpload
 from gradsharding.client.transfer.single_put import SinglePut, is_own_write
 from gradsharding.client.transfer.stored import Destination, collision_warning
-from gradsharding.client.transfer.writing import Writer
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 
 if TYPE_CHECKING:
@@ -19,6 +17,7 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.client.sources.content import Content
     from gradsharding.client.transfer.options import UploadOptions
+    from gradsharding.client.transfer.writing import Writer
     from gradsharding.errors import ModelWarning
 
 
@@ -54,6 +53,9 @@ def send(
     ``unmarked`` is the file and object metadata before a config was added to them: earlier releases
     stored that, so it also counts as uploaded. The exceptions are those of ``upload``.
     """
+    # Imported here, so that importing the client stays fast.
+    from gradsharding.client.transfer.writing import Writer
+
     part_bytes, issued = store.cut(key, content.size, options.part_bytes)
     destination = Destination(store, key, content, metadata, part_bytes, options.origin)
     writer = Writer(destination, options)
@@ -82,6 +84,8 @@ def send(
 
 def _send_in_parts(writer: Writer, issued: str | None) -> str:
     """Run a multipart upload, and start over if the store can no longer complete it."""
+    from gradsharding.client.transfer.multipart import MultipartUpload
+
     destination, upload = writer.destination, MultipartUpload(writer, issued)
     failures = 0
     while True:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import threading
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -10,11 +9,12 @@ from typing import TYPE_CHECKING
 from gradsharding.client.connection.operations import Payload
 from gradsharding.client.connection.parallel import is_cancelled
 from gradsharding.client.sources.content import Body
+from gradsharding.client.sources.digests import Fingerprint, md5_each
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding_reducer.network.etags import etag_mismatch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from gradsharding.client.sources.content import Content
     from gradsharding.client.transfer.options import UploadOptions
@@ -35,6 +35,8 @@ class Writer:
         self._verified = set[str]()
         """MD5s of the bodies that the store has verified through an unsigned Content-MD5."""
         self._takes_unsigned_md5: bool | None = None
+        self._fingerprints: dict[str, bytes] = {}
+        """By MD5, for an upload without credentials."""
 
     @property
     def bytes_sent(self) -> int:
@@ -44,11 +46,24 @@ class Writer:
     def digest(self, start: int, end: int) -> str:
         """Return the hexadecimal MD5 of a range. Raises UpdateError if the content has changed."""
         content = self.destination.content
-        md5 = str(content.md5(start, end).hexdigest())
+        (md5,) = self.digests([(start, end)])
+        if content.fingerprint is not None and content.fingerprint == self._fingerprints.get(md5):
+            return md5  # the hashed bytes are the original ones
         # A part is not visible yet, so the check before CompleteMultipartUpload suffices for it.
         if (start, end) == (0, content.size) or content.is_quick_to_check:
             content.check_unchanged()
         return md5
+
+    def digests(self, spans: Sequence[tuple[int, int]]) -> list[str]:
+        """Return the MD5 of ranges of equal length, at most ``md5_batch_size``, in one pass."""
+        content = self.destination.content
+        rows = zip(*(content.blocks(*span) for span in spans), strict=True)
+        if self.destination.store.can_sign:
+            return md5_each(rows, len(spans))
+        fingerprints = [Fingerprint() for _ in spans]
+        md5s = md5_each((list(map(_copy_into, fingerprints, row)) for row in rows), len(spans))
+        self._fingerprints.update(zip(md5s, map(Fingerprint.finish, fingerprints), strict=True))
+        return md5s
 
     def put(
         self, write: Callable[[Payload], Response], span: tuple[int, int], md5: str
@@ -65,7 +80,9 @@ class Writer:
             StoreError: The store rejected the request or is unreachable.
         """
         store, content = self.destination.store, self.destination.content
-        body = Body(content, *span) if store.can_sign else _VerifiedBody(content, span, md5)
+        body: Body | _VerifiedBody = Body(content, *span)
+        if not store.can_sign:
+            body = _VerifiedBody(content, span, self._fingerprints[md5])
         failures = 0
         while True:
             unsigned = self._takes_unsigned_md5
@@ -129,25 +146,31 @@ class Writer:
 
 
 class _VerifiedBody:
-    """A request body that withholds its last block unless all blocks have the expected MD5.
+    """A request body that withholds its last block unless its bytes are those that were hashed.
 
     A store discards a body that is shorter than its Content-Length. That keeps torn content out of
     the bucket without a Content-MD5, even where the ETag reveals nothing.
     """
 
-    def __init__(self, content: Content, span: tuple[int, int], md5: str) -> None:
-        self._content, self._span, self._md5 = content, span, md5
+    def __init__(self, content: Content, span: tuple[int, int], fingerprint: bytes) -> None:
+        self._content, self._span, self._fingerprint = content, span, fingerprint
 
     def __iter__(self) -> Iterator[bytes]:
-        digest, left = hashlib.md5(usedforsecurity=False), self._span[1] - self._span[0]
+        sent, left = Fingerprint(), self._span[1] - self._span[0]
         for view in Body(self._content, *self._span):
-            block = bytes(view)  # a view of a tensor could change between hashing and sending
-            digest.update(block)
+            block = _copy_into(sent, view)
             left -= len(block)
-            if not left and digest.hexdigest() != self._md5:
+            if not left and sent.finish() != self._fingerprint:
                 self._content.check_unchanged()  # raises a more specific error
                 raise _changed()
             yield block
+
+
+def _copy_into(fingerprint: Fingerprint, view: bytes | memoryview) -> bytes:
+    """Add a block to a fingerprint, and return exactly those bytes: a view could still change."""
+    block = bytes(view)
+    fingerprint.update(block)
+    return block
 
 
 def _changed() -> UpdateError:

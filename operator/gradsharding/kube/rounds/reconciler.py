@@ -111,7 +111,7 @@ class RoundReconciler:
         """
         async with self._lock:
             if self._runner is not None:
-                self._runner.dispatcher.begin_reconciliation()
+                self._runner.begin_reconciliation()
             self._last_pass = self._monotonic()
             try:
                 spec = _parse(body)
@@ -178,18 +178,13 @@ class RoundReconciler:
             with self._metrics.passes.time():
                 step = await step_unless_unreachable(runner, intent, self._timing.outage)
             observed = self._observe(step, runner, intent)
-            # The phases of secure aggregation are polled several times a second. Returning to Kopf
-            # for each poll would read the Secrets and the series from the API just as often.
-            is_polling = spec.secure is not None and step.until is not None
             if (
-                (step.delay and not is_polling)
+                step.delay
                 or step.finished
-                or self._monotonic() + step.delay - started > self._timing.chain
+                or self._monotonic() - started > self._timing.chain
                 or self._has_progressed(observed)
             ):
                 break
-            if step.delay:
-                await runner.wait(step.delay)
         self._observed, self._backoff = observed, self._new_backoff()
         return Reconciliation(observed, step.delay)
 

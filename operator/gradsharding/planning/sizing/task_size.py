@@ -6,6 +6,7 @@ In a secure round it also has every stream, and a row per tensor that counts as 
 ``Tasks.heaviest`` gives the actual maximum afterwards and never exceeds that bound.
 """
 
+import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import quote
 
+from gradsharding.api.aggregation import MAX_UPDATES
 from gradsharding.api.platforms import DEFAULT_PLATFORM, Capabilities
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.inputs.encodings import (
@@ -33,11 +35,24 @@ from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding_reducer import methods
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import DTYPES, STATE_WIDTH, Extent, MaskedRange, Run, Span
+from gradsharding_reducer.task import (
+    DTYPES,
+    STATE_WIDTH,
+    Extent,
+    MaskedRange,
+    ReduceTask,
+    Run,
+    Span,
+)
 
 URL_BYTES = 700
-"""Approximate size of a presigned URL. A session token makes it 1.4 kB, but compresses to a few
-bytes."""
+"""Approximate size of a presigned URL without a session token, and of the fields around it."""
+
+USUAL_SIGNATURE = 520
+"""Length of a URL without its key that ``URL_BYTES`` includes. A session token adds 1 kB or more."""
+
+PACKED_URL_BYTES = 70
+"""Compressed size of a URL without its key: the signature and ETag. A token only repeats."""
 
 USUAL_KEY = 100
 """Length of the URL-encoded key that ``URL_BYTES`` includes."""
@@ -56,7 +71,7 @@ _NOT_ENCODED = SpanTables()
 
 
 class Load(NamedTuple):
-    """The contents of one task. ``key_bytes`` counts key lengths in excess of ``USUAL_KEY``."""
+    """The contents of one task. ``key_bytes`` counts what URLs have beyond ``URL_BYTES``."""
 
     urls: int
     key_bytes: int
@@ -118,7 +133,7 @@ class Tasks:
             cut = self.patch.parts
             count = -(-len(cut) // shards)
             ranges = [(a.start, b.end) for a, b in zip(cut, cut[count - 1 :], strict=False)]
-            return self.heaviest(ranges, [count])
+            return _signed(self.heaviest(ranges, [count]), tuning)
         total = self.size + self.header_bytes
         least = memory.least_part(total, self.min_part(tuning))
         parts = 1 + total // shards // least
@@ -128,12 +143,13 @@ class Tasks:
             _max_overlaps([e.start for e in update], [e.start + e.length for e in update], window)
             for update in self._fragmented
         )
-        return self._load(
+        load = self._load(
             parts,
             many + self._contiguous_count,
             _max_within(self.runs, window),
             sum(_max_within(spans, window) for spans in self._tables),
         )
+        return _signed(load, tuning)
 
     def heaviest(self, shards: Sequence[tuple[int, int]], parts: Sequence[int]) -> Load:
         """Return the maximum of each quantity over the tasks.
@@ -187,6 +203,8 @@ class Tasks:
         )
         if load.json_bytes > MAX_TASK_BYTES:
             raise self._too_large(load, request, tuning)
+        if load.json_bytes * platform.task_expansion > platform.task_bytes:
+            self._check_packed(platform)
         if tuning.sizing is not None:
             return replace(tuning.sizing, part_bytes=patched_part or tuning.sizing.part_bytes)
         return choose(request)
@@ -270,6 +288,18 @@ class Tasks:
         """Number of objects read in addition to the updates: the base and any previous state."""
         return len(self.extents) - self.sources
 
+    def _check_packed(self, platform: Capabilities) -> None:
+        """Raise RoundFailed if the URLs alone exceed the platform's limit after compression."""
+        keys = zlib.compress("".join(map(quote, self.keys)).encode())
+        size = (len(keys) + len(self.keys) * PACKED_URL_BYTES) * platform.task_expansion
+        if size > platform.task_bytes:
+            raise refusal.NoRemedy(
+                Reason.TASK_TOO_LARGE,
+                f"a task would be {size / memory.MIB:.1f} MiB compressed, over the platform's limit "
+                f"of {platform.task_bytes >> 20} MiB; "
+                f"{_fewer_updates(self.sources, platform.task_bytes / size)}",
+            )
+
     def _too_large(self, load: Load, request: SizingRequest, tuning: Tuning) -> RoundFailed:
         """Suggest the fewest shards whose tasks fit, and any other setting that they would need."""
         kind: type[RoundFailed] = RoundFailed
@@ -295,9 +325,10 @@ class Tasks:
             kind = refusal.NoRemedy
             remedy = (
                 f"even the maximum spec.function.shards ({memory.MAX_SHARDS}) is not enough: "
-                "use fewer updates (spec.updates.maxCount), "
-                "or have all clients save their tensors in the same order"
+                f"{_fewer_updates(self.sources, MAX_TASK_BYTES / load.json_bytes)}"
             )
+            if self._fragmented:
+                remedy += ", or have all clients save their tensors in the same order"
         spans = f", {load.spans} encoded spans" if load.spans else ""
         return kind(
             Reason.TASK_TOO_LARGE,
@@ -342,6 +373,31 @@ class Tasks:
     @property
     def _contiguous_count(self) -> int:
         return len(self.extents) - len(self._fragmented)
+
+
+def oversized_remedy(task: ReduceTask, size: int, limit: int) -> str:
+    """Suggest a fix for a built task that has ``size`` bytes, more than its estimate and ``limit``."""
+    urls = sum(len(one.url) for source in task.sources for one in source.objects)
+    extents = sum(len(source.extents) - 1 for source in task.sources)
+    divisible = sum(len(part.url) for part in task.parts) + extents * EXTENT_JSON
+    if len(task.parts) > 1 and divisible > urls:
+        return "increase spec.function.shards, or have all clients save their tensors in the same order"
+    return _fewer_updates(len(task.sources), limit / size)
+
+
+def _fewer_updates(sources: int, share: float) -> str:
+    """Suggest the number of updates whose task has at most ``share`` of the current size."""
+    count = min(MAX_UPDATES, max(1, int(sources * share * 0.95)))  # keys differ in length
+    return (
+        f"every task lists a URL for each update, so use at most {count} updates "
+        "(spec.updates.maxCount), shorten their keys, or aggregate groups of them in separate "
+        "rounds and then those rounds' outputs"
+    )
+
+
+def _signed(load: Load, tuning: Tuning) -> Load:
+    excess = max(0, tuning.signature_bytes - USUAL_SIGNATURE)
+    return load._replace(key_bytes=load.key_bytes + load.urls * excess)
 
 
 def _excess_key_bytes(key: str) -> int:

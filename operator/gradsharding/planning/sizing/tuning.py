@@ -21,5 +21,8 @@ class Tuning:
     sizing: Sizing | None = None
     """A fixed sizing. None chooses it from the functions' memory and timeout."""
 
+    signature_bytes: int = 0
+    """Length of a presigned URL without its key. 0 assumes one without a session token."""
+
 
 DEFAULT = Tuning()

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
+from gradsharding.planning.sizing.task_size import oversized_remedy
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
 from gradsharding.platforms.aws_lambda.readiness import Readiness, check
 from gradsharding.platforms.aws_lambda.response import (
@@ -260,8 +261,8 @@ def pack(task: ReduceTask) -> bytes:
             Reason.TASK_TOO_LARGE,
             f"the task for shard {task.shard} is {len(sent) / 2**20:.1f} MiB compressed, over the "
             f"Lambda payload limit of {SENT_BYTES >> 20} MiB ({len(task.sources)} updates with "
-            f"{extents} extents, {len(task.parts)} parts): increase spec.function.shards, "
-            "or have all clients save their tensors in the same order",
+            f"{extents} extents, {len(task.parts)} parts): "
+            f"{oversized_remedy(task, len(sent), SENT_BYTES)}",
         )
     return sent
 

@@ -16,6 +16,7 @@ from kubernetes.aio.client import ApiException
 
 from gradsharding.api.platforms import KNATIVE
 from gradsharding.errors import RoundFailed
+from gradsharding.planning.sizing.task_size import oversized_remedy
 from gradsharding.platforms.base import (
     FunctionFailed,
     FunctionSpec,
@@ -202,7 +203,8 @@ class KnativePlatform:
                 Reason.TASK_TOO_LARGE,
                 f"the task of shard {task.shard} is {len(body) >> 20} MiB compressed "
                 f"({len(task.sources)} updates, {len(task.parts)} parts), but the limit is "
-                f"{MAX_REQUEST_BYTES >> 20} MiB: raise spec.function.shards",
+                f"{MAX_REQUEST_BYTES >> 20} MiB: "
+                f"{oversized_remedy(task, len(body), MAX_REQUEST_BYTES)}",
             )
         started = time.monotonic()
         async with self._watched(), self._until_deleted():

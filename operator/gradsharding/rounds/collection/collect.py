@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import timedelta
 from enum import Enum, auto
 from functools import cache
 from typing import NamedTuple
+from urllib.parse import quote
 
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
@@ -64,6 +66,9 @@ _UNREADABLE = {
     ),
 }
 """Rejection reasons for objects that cannot be read with any permissions, by S3 error code."""
+
+_FEW_URLS = 1000
+"""Up to this many URLs fit a task at any length, so the plan need not depend on the credentials."""
 
 
 class Quorum(Enum):
@@ -249,7 +254,16 @@ class Collector:
             convertible=tuple(folders.convertible),
             attendance=membership.attendance(self._last[2]) if membership else None,
             lateness={one.prefix: one.lateness for one in late},
+            signature_bytes=self._signature_bytes(self._last[2].accepted),
         )
+
+    def _signature_bytes(self, accepted: Sequence[Accepted]) -> int:
+        """Measure one URL: a session token or a long endpoint can make it five times as long."""
+        if sum(len(one.update.files) or 1 for one in accepted) <= _FEW_URLS:
+            return 0
+        first = accepted[0].update
+        url = self._bucket.presign_get(first.key, first.version_id, timedelta(seconds=1))
+        return len(url) - len(quote(first.key))
 
     def _match(self, inspected: list[Update | Rejection], layout: TensorLayout | None) -> Collected:
         if self._rules.roster is None:

@@ -109,6 +109,8 @@ class Collected:
     """None if the round has no list of members."""
     lateness: Mapping[str, Lateness] = field(default_factory=dict)
     """The prefixes that were listed, oldest first. Empty if the round takes no late updates."""
+    signature_bytes: int = 0
+    """Length of an update's presigned URL without its key, or 0 if there are too few to matter."""
 
 
 class Replacements:

@@ -95,6 +95,7 @@ def propose(
         absent=collected.attendance.absent if collected.attendance else (),
         secure=secure,
     )
+    tuning = replace(tuning, signature_bytes=collected.signature_bytes or tuning.signature_bytes)
     return replace(first_plan(spec, request, tuning), prefixes=tuple(late))
 
 

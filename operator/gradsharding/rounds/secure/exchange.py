@@ -3,6 +3,8 @@
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
+from math import inf
 from typing import NamedTuple
 
 from gradsharding.api.members import Member, member_of
@@ -51,6 +53,7 @@ class Exchange:
         collector: Collector,
         clock: Callable[[], float],
         timing: Timing,
+        max_listed: int,
     ) -> None:
         assert spec.secure is not None
         self._limits, self._prefix = spec.updates, spec.updates.prefix
@@ -58,6 +61,12 @@ class Exchange:
         self._collector, self._clock, self._timing = collector, clock, timing
         self._cadence = ListingCadence(timing.in_series())
         self._opened: dict[Phase, float] = {}
+        self._list = partial(bucket.list, self._prefix, max_listed)
+        self._awaited: dict[str, str | None] = {}
+        """The keys that the open phase waits for, with the ETags of unusable messages there."""
+        self._opened_last = 0.0
+        self.peek_delay = inf
+        """Seconds until the next ``peek`` is due."""
         self._problems: dict[tuple[str, str], str] = {}
         self.board = Board(bucket, self._prefix, spec.secure)
         self.collected: Collected | None = None
@@ -69,6 +78,17 @@ class Exchange:
     def restart(self) -> None:
         """Give the open phase its full time again, after a suspension."""
         self._opened.clear()
+
+    def peek(self, begun: float) -> bool:
+        """Return whether every awaited site has written, with one request. Raises StoreError."""
+        etags = {info.key: info.etag for info in self._list()}
+        self._schedule_peek(begun)
+        return all(etags.get(key) != etag for key, etag in self._awaited.items())
+
+    def _schedule_peek(self, begun: float) -> None:
+        time, timing = self._clock(), self._timing
+        delay = max(timing.phase_poll, time - begun, (time - self._opened_last) / AGE_RATIO)
+        self.peek_delay = delay if self._awaited and delay < timing.shortest else inf
 
     def advance(self, listing: Mapping[str, ObjectInfo], poll: Poll) -> step.Step | SecurePlan:
         """Wait for the open phase or close it. After the last, return what unmasks the sum.
@@ -86,7 +106,10 @@ class Exchange:
             if transcript.survivors:
                 self._keep_survivors(found, listing)
             if (phase := transcript.phase) is not None:
-                return self._wait_or_close(self._attendees(phase, found, listing, current), poll)
+                attendees = self._attendees(phase, found, listing, current)
+                keys = (message_key(self._prefix, phase, name) for name in attendees.awaited)
+                self._awaited = {k: listing[k].etag if k in listing else None for k in keys}
+                return self._wait_or_close(attendees, poll)
             roster, absent = self._roster, dict(self.board.absent)
             return SecurePlan(transcript.streams(), roster.range, roster.total_weight, absent)
         except ObjectGone:
@@ -170,10 +193,11 @@ class Exchange:
         # Without a quorum, a removed member may still be added again.
         if poll.begun < until and (now.awaited or not has_quorum):
             took, left, seen = time - poll.begun, max(0.0, until - time), (phase, now.awaited)
-            usual = self._cadence.after(
+            delay = self._cadence.after(
                 seen, now=time, took=took, left=left, updates=len(now.usable), ignored=0
             )
-            delay = min(usual, max(timing.phase_poll, took, (time - opened) / AGE_RATIO))
+            self._opened_last = opened
+            self._schedule_peek(poll.begun)
             return waiting_step(now, self.collected, until, delay)
         if not has_quorum:
             absent = tuple(n for n in self.board.transcript.expected if n not in now.usable)

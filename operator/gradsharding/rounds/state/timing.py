@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
+
+from gradsharding.store.wire.polling import QUICKEST_SECONDS, quick_pause
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,6 +14,9 @@ class Timing:
 
     shortest: float = 2.0
     """Interval between listings while updates keep arriving."""
+
+    quickest: float = QUICKEST_SECONDS
+    """Interval between listings while the last updates are due."""
 
     longest: float = 30.0
     """Maximum interval between listings. Also the interval between reconciliations while
@@ -25,6 +31,9 @@ class Timing:
     expects_updates: bool = False
     """Whether clients start training when the round starts, so that an empty round is not idle."""
 
+    expected: float | None = None
+    """How long the previous round of the series collected, if that is known."""
+
     phase_poll: float = 0.1
     """Interval between listings when a phase of secure aggregation has just opened."""
 
@@ -32,9 +41,9 @@ class Timing:
     longest_phase: float = 60.0
     """Bounds of the time that sites have for a phase without training: a quarter of the deadline."""
 
-    def in_series(self) -> Timing:
+    def in_series(self, expected: float | None = None) -> Timing:
         """Return the timing for a round of a series."""
-        return replace(self, expects_updates=True)
+        return replace(self, expects_updates=True, expected=expected)
 
 
 DEFAULT_TIMING = Timing()
@@ -96,6 +105,10 @@ class ListingCadence:
         self._seen: object = None
         self._changed: float | None = None
 
+    def unchanged_seconds(self, now: float) -> float:
+        """Return the time since the listing that found the last change."""
+        return inf if self._changed is None else now - self._changed
+
     def after(
         self, seen: object, *, now: float, took: float, left: float, updates: int, ignored: int
     ) -> float:
@@ -117,6 +130,40 @@ class ListingCadence:
         proportional = (now - self._changed) / (ARRIVING_RATIO if updates else EXPECTING_RATIO)
         affordable = max(self._timing.shortest, took, (updates + ignored) / OBJECTS_PER_SECOND)
         return min(backoff, max(proportional, affordable))
+
+
+FEW_MISSING = 4
+"""With more missing updates than this, the quickest interval grows in proportion."""
+
+
+class PeekCadence:
+    """Delays between peeks, which list only the updates, between reconciliations that back off.
+
+    They follow ``ListingCadence``, but are quicker while the update that closes the round is due:
+    after the start or a change, and at the time when the previous round closed.
+    """
+
+    def __init__(self, timing: Timing) -> None:
+        self._timing, self._usual = timing, ListingCadence(timing)
+
+    def after(
+        self, seen: object, *, now: float, took: float, age: float, updates: int, ignored: int,
+        missing: float,
+    ) -> float:  # fmt: skip
+        """Return the delay after a listing, which is infinite for a round that needs no peeks.
+
+        ``age`` is the time since collection began, and ``missing`` the number of updates that would
+        end it early. The other arguments are those of ``ListingCadence.after``.
+        """
+        timing = self._timing
+        usual = self._usual.after(
+            seen, now=now, took=took, left=inf, updates=updates, ignored=ignored
+        )
+        if not updates and not timing.expects_updates:
+            return inf
+        quick = quick_pause(self._usual.unchanged_seconds(now), age, timing.expected)
+        quickest = timing.quickest * max(1.0, missing / FEW_MISSING)
+        return min(usual, max(quick, quickest, took, (updates + ignored) / OBJECTS_PER_SECOND))
 
 
 @dataclass(slots=True)

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from gradsharding.api.fields import shown
 from gradsharding.api.spec import RoundSpec
@@ -29,6 +30,19 @@ def check_text(name: str, value: object, rules: Sequence[Rule] = ()) -> None:
     for rule in rules:
         if not rule.holds(value):
             raise UsageError(f"{name} {rule.description}.")
+
+
+def check_range(name: str, value: object, low: float, high: float) -> None:
+    """Raise UsageError unless the value is a number within inclusive bounds."""
+    if not isinstance(value, int | float) or not low <= value <= high:
+        raise UsageError(f"{name} must be from {low} to {high}, not {shown(value)}.")
+
+
+def optional_path(name: str, value: object) -> Path | None:
+    """Convert a value to a Path unless it is None. Raises UsageError."""
+    if value is not None and not isinstance(value, str | os.PathLike):
+        raise UsageError(f"{name} must be a path, not {shown(value)}.")
+    return None if value is None else Path(value)
 
 
 def check_callback(name: str, value: object) -> None:

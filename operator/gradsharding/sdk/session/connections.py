@@ -162,6 +162,18 @@ class CheckTarget:
     spec: RoundSpec | None = field(default=None, compare=False, repr=False)
     """The round whose file may contain the credentials and certificates."""
 
+    @staticmethod
+    def of_round(spec: RoundSpec, options: StoreOptions) -> CheckTarget:
+        """Choose a folder next to a round's output. The options override the round's settings."""
+        return CheckTarget(
+            store_endpoint(spec, options.profile, options.endpoint),
+            options.region or spec.store.region,
+            spec.output.bucket,
+            f"{spec.output.key}.doctor/",
+            options.addressing_style or spec.store.addressing_style,
+            spec,
+        )
+
 
 def open_bench(target: CheckTarget, profile: str | None) -> Bench:
     """Open the clients. Raises StoreRefused without credentials or for an invalid target."""

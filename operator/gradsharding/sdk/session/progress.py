@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,26 +47,12 @@ class RoundProgress:
     awaited: tuple[str, ...] = ()
 
 
-class RoundObserver(Protocol):
-    """Receives the events of one round, on the thread of its event loop."""
+class RoundObserver(ABC):
+    """Tracks the events of one round. All calls must come from the thread of its event loop."""
 
-    def watch(self, step: Step, calls: Calls, /) -> None:
-        """Handle the result of a reconciliation."""
-        ...
-
-    def read(self, shard: int, count: int, /) -> None:
-        """Handle a running reducer's report that it has read ``count`` bytes so far."""
-        ...
-
-
-class ProgressReporter:
-    """A RoundObserver that emits a RoundProgress whenever it changes."""
-
-    def __init__(self, emit: Callable[[RoundProgress], None], number: int | None = None) -> None:
-        self._emit, self._number = emit, number
+    def __init__(self) -> None:
         self._step: Step | None = None
         self._in_flight: dict[int, int] = {}
-        self._last: RoundProgress | None = None
 
     def watch(self, step: Step, calls: Calls) -> None:
         """Record a reconciliation. The bytes of ended invocations are in its counts."""
@@ -73,18 +60,29 @@ class ProgressReporter:
         self._in_flight = {
             shard: count for shard, count in self._in_flight.items() if shard in calls.running
         }
-        self._report()
+        self._report(step)
 
     def read(self, shard: int, count: int) -> None:
-        """Record the bytes that a running reducer has read."""
+        """Record that the running invocation of ``shard`` has read ``count`` bytes so far."""
         self._in_flight[shard] = count
-        self._report()
+        if self._step is not None:
+            self._report(self._step)
 
-    def _report(self) -> None:
-        step, last = self._step, self._last
-        if step is None:
-            return
-        counts, plan = step.counts, step.plan
+    @abstractmethod
+    def _report(self, step: Step) -> None:
+        """Report the progress after an event. ``step`` is the latest reconciliation."""
+
+
+class ProgressReporter(RoundObserver):
+    """Emits a RoundProgress whenever it changes."""
+
+    def __init__(self, emit: Callable[[RoundProgress], None], number: int | None = None) -> None:
+        super().__init__()
+        self._emit, self._number = emit, number
+        self._last: RoundProgress | None = None
+
+    def _report(self, step: Step) -> None:
+        counts, plan, last = step.counts, step.plan, self._last
         updates = counts.accepted
         if updates is None:
             updates = len(plan.participants) if plan else last.updates if last else 0

@@ -32,6 +32,14 @@ _VOLUMES = 1000
 """The maximum number of volumes. Each bucket has its own; they are not preallocated."""
 
 
+_CHUNK_MB = 2
+"""The size of the pieces that objects are stored in, several of which each request buffers.
+
+The default of 4 outgrows the buffers that the volume server preallocates, so every write allocates
+new ones. Smaller chunks lengthen the chunk list, which every ranged read of the object loads.
+"""
+
+
 class PortTaken(Exception):
     """Another process took a port first. A retry with other ports may succeed."""
 
@@ -99,7 +107,7 @@ def command(weed: Path, directory: Path, ports: Ports) -> list[str]:
         # one would come 5 s later.
         "-master.peers=none",
         f"-volume.port={ports.volume}", f"-volume.max={_VOLUMES}", "-volume.preStopSeconds=0",
-        "-filer", f"-filer.port={ports.filer}",
+        "-filer", f"-filer.port={ports.filer}", f"-filer.maxMB={_CHUNK_MB}",
         "-s3", f"-s3.port={ports.s3}", f"-s3.port.grpc={ports.s3_grpc}", f"-s3.config={directory / 's3.json'}",
         "-s3.autoCreateBucket=false", "-s3.port.iceberg=0", "-s3.port.lance=0",
     ]  # fmt: skip

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import copy
 import re
+import time
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreRefused
@@ -41,6 +43,11 @@ _MAX_LIFETIME = timedelta(days=7)
 _HEAD_ATTEMPTS = 3
 """An object may appear between a HEAD that misses it and the GET that follows."""
 
+_TRUST_SECONDS = 10.0
+"""How long a successful HEAD proves that the bucket exists, and that HEAD finds its objects."""
+
+_NO_SUCH_KEY = b"<Error><Code>NoSuchKey</Code></Error>"
+
 _REGION = re.compile(r"[a-z0-9-]{1,63}")
 
 
@@ -52,11 +59,13 @@ class SigningState:
         region: The configured region, until the store names another one.
         clock_offset: The store's clock minus ours. Zero while they agree within a minute.
         relocated: The store has corrected the region.
+        found_at: When a HEAD last found an object, as a time of ``time.monotonic``.
     """
 
     region: str
     clock_offset: timedelta = timedelta(0)
     relocated: bool = False
+    found_at: float = -inf
 
 
 class Transport:
@@ -110,7 +119,7 @@ class Transport:
     def for_bucket(self, bucket: str) -> Transport:
         """Return a transport to another bucket, with the same credentials and connections."""
         other = copy.copy(self)
-        other.bucket, other.state = bucket, replace(self.state)
+        other.bucket, other.state = bucket, replace(self.state, found_at=-inf)
         return other
 
     def reached_at(self, endpoint: str, addressing_style: str) -> Transport:
@@ -208,13 +217,16 @@ class Transport:
         """Return the 200 of a HEAD request, or else a response whose body has the error code.
 
         A response to HEAD has no body, and may not name the bucket's region, so a failed one is
-        followed by a GET of one byte.
+        followed by a GET of one byte. Just after a successful HEAD, a 404 needs no explanation.
         """
         probe = Request(action, "GET", {"Range": "bytes=0-0"})
         for _ in range(_HEAD_ATTEMPTS):
             response = self.send(Request(action, "HEAD"), key, query)
             if response.status == 200:
+                self.state.found_at = time.monotonic()
                 return response
+            if response.status == 404 and time.monotonic() - self.state.found_at < _TRUST_SECONDS:
+                return replace(response, body=_NO_SUCH_KEY)
             response = self.send(probe, key, query)
             if response.status not in (200, 206, 416):
                 return response

@@ -215,3 +215,18 @@ def test_async_federation_takes_part_in_a_round(bucket, urls, tmp_path):
 
     assert asyncio.run(take_part()) == (7, 5, UPDATE)
     assert bucket.stat(UPDATE) is not None
+
+
+@pytest.mark.parametrize(("max_count", "sites"), [(3, 3), (None, 100), (1000, 1000)])
+def test_closing_round_is_polled_as_quickly_as_its_size_allows(
+    bucket, federation, max_count, sites
+):
+    now = Pointer(
+        "digits", SeriesState.COLLECTING, 7, 7, bucket.name, "7/", 1, max_count, None, "Weights", None
+    )  # fmt: skip
+    bucket.put(POINTER, now.to_json())
+    federation.wait()
+    bucket.put(POINTER, replace(now, state=SeriesState.AGGREGATING).to_json())
+    assert federation.participation.estimate_sites(now) == sites
+    # A slow read lengthens the pause, but never to the minute that an idle site would wait.
+    assert sites / 500 <= federation.waiting(600, 60, print).look() < 60

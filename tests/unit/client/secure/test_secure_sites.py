@@ -165,6 +165,20 @@ def test_diverged_site_drops_out_and_mismatched_update_can_be_corrected(board):
     assert board.written("d") == [Phase.KEYS, Phase.SHARES]
 
 
+def test_site_whose_tensors_change_before_they_are_masked_drops_out(board):
+    tensors = trained("d")
+    board.join("abc")
+    board.fetch("d")
+    board.upload("d", tensors, check=lambda _header: tensors["w"].fill(0))
+    board.run(until=Phase.UPDATE)
+    with pytest.raises(UpdateError, match="snapshot=True"):
+        board.uploads["d"].result(30)
+    board.run("abc")
+    assert_mean_of(board, "abc")
+    assert board.written("d") == [Phase.KEYS, Phase.SHARES]
+    assert not [*(board.folder / "state").rglob("masked.safetensors")]
+
+
 def test_repeated_upload_resends_the_same_bytes(board):
     class Interrupted(StoreRefused):
         pass

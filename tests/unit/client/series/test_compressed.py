@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import ExitStack
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -30,6 +31,7 @@ from support.stepped_series import (
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, load
+from gradsharding.client.series.state_folder import StateFolder
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.model_files.filesystem import exclusive_lock
 from gradsharding.numpy import save_update
@@ -112,6 +114,7 @@ def test_client_that_is_far_behind_downloads_no_patch(series, client):
     ("damage", "reason"),
     [
         ("copy", "damaged"),
+        ("copy header", "damaged"),
         ("no copy", "missing"),
         ("patch", "checksums"),
         ("patch header", "cannot use the patch"),
@@ -127,6 +130,10 @@ def test_fallback_to_the_full_model(series, client, damage, reason):
     match damage:
         case "copy":
             copy.write_bytes(flip(copy.read_bytes()))
+            wasted = patch["bytes"]
+        case "copy header":
+            copy.write_bytes(flip(copy.read_bytes(), 8))
+            wasted = patch["bytes"]
         case "no copy":
             copy.unlink()
         case "patch" | "patch header":
@@ -255,7 +262,7 @@ def opening_after(action):
     original = Path.open
 
     def open_file(path, mode="r", *arguments, **options):
-        if (path.suffix, mode) == (".safetensors", "wb"):
+        if ".safetensors" in path.suffixes and mode == "wb":
             action()
         return original(path, mode, *arguments, **options)
 
@@ -275,7 +282,7 @@ def test_snapshot_allows_training_during_the_upload(series, client, monkeypatch)
         client.upload(tensors, num_examples=1)
 
 
-@pytest.mark.parametrize("step", ["tensors", "delta", "patch", "copy"])
+@pytest.mark.parametrize("step", ["npz", "delta", "patch", "copy"])
 def test_full_disk_names_the_folder_and_the_remedy(series, client, monkeypatch, step):
     def no_space(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -284,20 +291,20 @@ def test_full_disk_names_the_folder_and_the_remedy(series, client, monkeypatch, 
     [state] = series.state.iterdir()
     if step == "copy":
         series.bucket.delete([PATCH])
-    if step in ("tensors", "delta"):
+    if step in ("npz", "delta"):
         series.download(client)
     client.wait()
-    target = {
-        "tensors": (Path, "open", opening_after(no_space)),
-        "copy": (shutil, "copyfile", no_space),
-    }
-    folder, remedy = (
-        (tempfile.gettempdir(), "TMPDIR") if step == "tensors" else (state, "state_dir")
+    target = (
+        (shutil, "copyfile", no_space)
+        if step == "copy"
+        else (Path, "open", opening_after(no_space))
     )
-    upload = partial(client.upload, initial_tensors(), num_examples=1)
-    call = upload if step in ("tensors", "delta") else partial(series.download, client)
+    folder, remedy = (tempfile.gettempdir(), "TMPDIR") if step == "npz" else (state, "state_dir")
+    np.savez(archive := series.folder / "update.npz", **initial_tensors())
+    upload = partial(client.upload, archive if step == "npz" else initial_tensors(), num_examples=1)
+    call = upload if step in ("npz", "delta") else partial(series.download, client)
     with monkeypatch.context() as patched:
-        patched.setattr(*target.get(step, (os, "fsync", no_space)))
+        patched.setattr(*target)
         with pytest.raises(OSError, match=remedy) as raised:
             call()
     assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(folder))
@@ -322,6 +329,58 @@ def test_state_does_not_grow_and_is_removed_by_the_final_download(series, client
     series.finish()
     done = series.download(client)
     assert (done.bytes_received < done.bytes / 3, list(series.state.iterdir())) == (True, [])
+
+
+def test_steady_rounds_overwrite_obsolete_files(series, client):
+    def large_files():
+        files = series.state_files().values()
+        return {path.stat().st_ino for path in files if path.suffix != ".record"}
+
+    for number in range(2):
+        series.train(client, noise(number))
+        series.close()
+    with ExitStack() as stack:
+        for path in series.state_files().values():
+            stack.enter_context(path.open("rb"))  # or a new file could get a deleted one's number
+        before = large_files()
+        series.train(client, noise(2))
+        assert (large_files(), len(before), series.messages) == (before, 3, [])
+
+
+def test_backup_made_of_hard_links_is_not_overwritten(series, client, tmp_path):
+    series.close()
+    series.download(client)
+    backup = shutil.copytree(series.state, tmp_path / "backup", copy_function=os.link)
+    before = {path: path.read_bytes() for path in backup.glob("*/*") if path.is_file()}
+    series.train(client, noise(1))
+    series.close()
+    series.train(client, noise(2))
+    assert "spare" in {path.name for path in before}
+    assert [path.name for path, body in before.items() if path.read_bytes() != body] == []
+
+
+@pytest.mark.parametrize("kind", ["symbolic link", "read-only"])
+def test_spare_file_that_was_restored_from_a_backup_is_not_overwritten(tmp_path, kind):
+    state, backup = StateFolder(tmp_path / "state"), tmp_path / "backup"
+    backup.write_bytes(b"kept")
+    with state.opened():
+        if kind == "read-only":
+            shutil.copy(backup, state.path / "spare").chmod(0o400)
+        else:
+            (state.path / "spare").symlink_to(backup)
+        assert (state.take_spare(), list(state.scratch.iterdir())) == (None, [])
+    assert backup.read_bytes() == b"kept"
+
+
+def test_state_folder_needs_no_hard_links(series, client, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(os, "link", refuse)
+    for number in range(3):
+        series.train(client, noise(number))
+        size = series.close()["patch"]["bytes"]
+    assert series.download(client).bytes_received == size
 
 
 def test_final_model_is_rebuilt_next_to_one_residual(series, client):

@@ -6,6 +6,7 @@ import threading
 import tracemalloc
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import numpy as np
 import pytest
 
 from gradsharding.client import RetryPolicy, UrlAccess, UrlSet, upload
@@ -71,10 +72,12 @@ def file(tmp_path):
     return file
 
 
-def send(sink, file):
+def send(sink, update, **options):
     url = f"http://127.0.0.1:{sink.server_port}/b/{KEY}"
     urls = UrlSet("a", 1 << 40, None, None, (), (UpdateUrls(7, "b", KEY, url, None),))
-    return upload(file, UrlAccess(urls, "b", retry_policy=RetryPolicy(pause=0.01)), KEY)
+    return upload(
+        update, UrlAccess(urls, "b", retry_policy=RetryPolicy(pause=0.01)), KEY, **options
+    )
 
 
 def test_upload_is_streamed_and_reread_on_retry(sink, file):
@@ -98,4 +101,18 @@ def test_file_changed_in_flight_is_not_stored(sink, file):
     sink.in_the_middle = change
     with pytest.raises(UpdateError, match="changed"):
         send(sink, file)
+    assert sink.stored == []
+
+
+@pytest.mark.parametrize("moment", ["before hashing", "in flight"])
+def test_changed_tensors_are_not_stored(sink, moment):
+    weights = np.zeros(SIZE, np.uint8)
+
+    def change(*_):
+        weights[-1] = 1
+
+    sink.in_the_middle = change
+    check = change if moment == "before hashing" else None
+    with pytest.raises(UpdateError, match="snapshot=True"):
+        send(sink, {"w": weights}, num_examples=1, check=check)
     assert sink.stored == []

@@ -1,6 +1,7 @@
 """The operator shows a secure round's phase, and polls it without burdening the Kubernetes API."""
 
 import asyncio
+import itertools
 import time
 
 from support.inline_platform import InlinePlatform
@@ -17,9 +18,10 @@ from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.platforms.knative.service import PodSettings
 from gradsharding.rounds.state.timing import Timing
+from gradsharding.secure.phases import Phase
 
 
-def test_phases_are_polled_within_one_reconciliation_and_shown_in_the_status():
+def test_phases_are_polled_between_reconciliations_and_shown_in_the_status():
     roster, series_reads, statuses = make_roster("abcd"), [], [{}]
     body = resource(roster)
     created = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
@@ -36,9 +38,14 @@ def test_phases_are_polled_within_one_reconciliation_and_shown_in_the_status():
     async def finish(reconciler):
         sites.act("ac")
         await reconcile(reconciler)
-        store.after = lambda *request: request == ("list", PREFIX) and sites.act()
-        assert (await reconcile(reconciler)).phase == "Reducing"
-        assert len(series_reads) == 2
+        listings = itertools.count(1)
+        # The sites are slow, so that each phase is polled several times.
+        store.after = lambda *one: (
+            one == ("list", PREFIX) and not next(listings) % 5 and sites.act()
+        )
+        while (await reconcile(reconciler)).phase != "Reducing":
+            await reconciler.wait(60)
+        assert len(series_reads) <= 2 + len(Phase) < next(listings)
         while not (await reconcile(reconciler)).finished:
             await reconciler.wait(0.01)
 

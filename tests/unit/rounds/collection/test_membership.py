@@ -132,7 +132,7 @@ def test_member_removed_during_the_last_listing_does_not_count(bucket, store, pl
 def test_changed_members_end_the_listing_backoff(bucket, platform):
     deliver(bucket, "north", "south")
     current = [listed(*THREE)]
-    rare = Timing(shortest=3600, longest=3600, ask_again=0.001)
+    rare = Timing(quickest=3600, shortest=3600, longest=3600, ask_again=0.001)
     round_ = make_round(bucket, members=lambda: current[0], timing=rare)
 
     def remove_west(_step, _calls):

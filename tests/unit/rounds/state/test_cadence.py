@@ -89,9 +89,10 @@ def test_changed_updates_reset_backoff(bucket):
         lambda: bucket.delete(["round/updates/2.safetensors"]),
     ):
         change()
-        assert [round_.reconcile(Calls()).delay for _ in range(8)] == [2] * 8
+        assert [round_.reconcile(Calls()).delay for _ in range(3)] == [2, 3, 4.5]
+        assert round_.peek_delay == 0.02
         clock.now += 5000
-        assert round_.reconcile(Calls()).delay == 30
+        assert [round_.reconcile(Calls()).delay for _ in range(5)][-1] == round_.peek_delay == 30
 
 
 def delays(timing, seconds, updates=0, ignored=0, took=0.0):

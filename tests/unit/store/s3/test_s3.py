@@ -590,6 +590,18 @@ class TestStat:
             found = bucket.stat("k")
         assert (found.size, found.etag) == (4, "abc")
 
+    def test_missing_object_needs_no_get_after_a_successful_head(self):
+        with scripted((200, b"body", OBJECT), self.MISSING) as bucket:
+            assert bucket.stat("there").size == 4
+            assert bucket.stat("missing") is None
+
+    def test_denial_after_a_successful_head_is_still_explained(self):
+        with scripted((200, b"body", OBJECT), (403, b""), (403, error("ExpiredToken"))) as bucket:
+            bucket.stat("there")
+            with pytest.raises(StoreRefused) as refused:
+                bucket.stat("k")
+        assert refused.value.code == "ExpiredToken"
+
     def test_persistent_disagreement_is_reported(self):
         with (
             scripted(*[self.MISSING, self.THERE] * 3) as bucket,

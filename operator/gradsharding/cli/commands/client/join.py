@@ -56,6 +56,7 @@ After an interruption, rerun the command to rejoin at the current round.
 
 
 def join(
+    context: typer.Context,
     trainer: Annotated[
         str,
         typer.Option(
@@ -158,7 +159,10 @@ def join(
     poll: Annotated[
         float,
         typer.Option(
-            min=0.02, max=3600, metavar="SECONDS", help="Interval between reads of the pointer."
+            min=0.02,
+            max=3600,
+            metavar="SECONDS",
+            help="Longest pause between reads of the pointer. The default grows by a quarter after five idle minutes.",
         ),
     ] = 1,
 ) -> int:
@@ -170,6 +174,7 @@ def join(
         from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
         from gradsharding.cli.joining.workspace import STATE, Workspace
         from gradsharding.client import Federation, Invitation
+        from gradsharding.client.connection.waiting import DefaultInterval
         from gradsharding.client.transfer.file_names import file_name_problem
 
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
@@ -177,6 +182,8 @@ def join(
         evaluator = [] if evaluate is None else _arguments(evaluate, "--evaluate", "evaluation")
         if isnan(poll):
             raise typer.BadParameter("--poll must be a number of seconds, not nan.")
+        if (origin := context.get_parameter_source("poll")) and origin.name == "DEFAULT":
+            poll = DefaultInterval(poll)
         if (identity is None) != (roster is None) or (share_metrics and identity is None):
             raise typer.BadParameter("Secure aggregation needs both --identity and --roster.")
         if identity is not None and evaluator and not share_metrics:

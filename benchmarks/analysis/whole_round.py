@@ -1,0 +1,61 @@
+"""Arrange the stored runs of ``whole_round.py`` for the pages."""
+
+from __future__ import annotations
+
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    Run = Mapping[str, Any]
+
+_CASES = ("small", "large", "limited")
+_SYSTEMS = ("ours", "nvflare", "flower")
+_STORES = {"embedded": "embedded store", "minio": "MinIO"}
+
+
+def cases(runs: Iterable[Run]) -> dict[str, list[dict[str, Any]]]:
+    """Return the rows of each measured case by its title, ours first.
+
+    A row has its run's options and results, and ``ratio``: its median time divided by NVFlare's,
+    or None if that was not measured.
+    """
+    rows = [{**run["options"], **run["results"]} for run in runs]
+    rows = [row for row in rows if row["system"] in _SYSTEMS]
+    rows.sort(key=lambda row: (_SYSTEMS.index(row["system"]), row["store"], row["encoding"]))
+    tables = {}
+    for case in _CASES:
+        own = [row for row in rows if row["case"] == case]
+        reference = next((median(r["seconds"]) for r in own if r["system"] == "nvflare"), None)
+        for row in own:
+            ratio = reference and median(row["seconds"]) / reference
+            extra = {"ratio": ratio, "variant": _variant(row)}
+            tables.setdefault(_title(row), []).append(row | extra)
+    return tables
+
+
+def site_cpu_ratios(runs: Iterable[Run]) -> list[dict[str, Any]]:
+    """Return a site's CPU time divided by that at a Git revision, for each encoding that has both."""
+    rows = [{**run["options"], **run["results"]} for run in runs]
+    return [
+        {
+            "encoding": old["encoding"],
+            "revision": old["revision"],
+            "ratio": median(new["cpu_seconds"]["site"]) / median(old["cpu_seconds"]["site"]),
+        }
+        for old in rows
+        for new in rows
+        if (old["system"], new["system"]) == ("revision", "ours")
+        and all(old[name] == new[name] for name in ("case", "encoding", "store"))
+    ]
+
+
+def _title(row: Run) -> str:
+    size = row["bytes"]
+    title = f"{size >> 20} MiB" if size >> 20 else f"{size // 1000} kB"
+    return f"{title} at {row['megabits']} Mbit/s" if row["megabits"] else title
+
+
+def _variant(row: Run) -> str:
+    return row["version"] if "version" in row else f"{row['encoding']}, {_STORES[row['store']]}"

@@ -1,0 +1,1 @@
+"""The programs that each system runs for ``whole_round.py``."""

@@ -1,0 +1,1 @@
+"""The whole round, from one global model to the next."""

@@ -1,0 +1,217 @@
+"""Measure the seconds from one global model to the next, as three sites that do no training see them.
+
+    python benchmarks/whole_round.py --minio minio --revision 7756355
+    python benchmarks/whole_round.py --only nvflare --case limited
+    python benchmarks/whole_round.py --only ours --case large --mib 64 --revision HEAD
+
+The cases are `small` (100 kB), `large` (256 MiB) and `limited` (256 MiB at 100 Mbit/s per site). NVFlare and Flower
+need `make nvflare flower`. Each measurement replaces its own published figures, and the same command resumes an
+interrupted run. With --mib or --output, nothing is published or resumed.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from argparse import ArgumentTypeError
+from dataclasses import asdict, dataclass
+from itertools import product
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+from baselines.rounds.workload import Workload
+from harness.arguments import parser_for, positive, writable_directory
+from harness.machine import machine, require_kernels
+from harness.results import DIRECTORY, MICRO_RESULTS, read_json, write_json
+from reporting.formatting import spread
+from reporting.pages import write_pages
+
+from suites.micro.recording import add_output_option, record
+from suites.micro.round_cpu import export, interpreter
+from suites.rounds import frameworks
+from suites.rounds.deployment import Deployment
+from suites.rounds.measure import follow
+from suites.rounds.ours import UNCOMPRESSED, Series
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Mapping, Sequence
+
+NAME = "whole_round"
+SMALL_BYTES, LARGE_MIB, MEGABITS = 100_000, 256, 100
+SYSTEMS, ENCODINGS = ("ours", "nvflare", "flower"), (UNCOMPRESSED, "Int8")
+STORES = ("embedded", "minio")
+ROUNDS = {
+    "small": {"ours": 10, "nvflare": 5, "flower": 1},
+    "large": {"ours": 3, "nvflare": 3, "flower": 1, "revision": 1},
+    "limited": {"ours": 1, "nvflare": 1, "flower": 1},
+}
+"""The timed rounds of each case and system. Slow ones get few, to keep a full run short."""
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One system in one case. The system ``revision`` is ours at ``--revision``."""
+
+    case: str
+    system: str
+    encoding: str = UNCOMPRESSED
+    store: str | None = None
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, asdict(self).values()))
+
+
+def select(options: Namespace) -> list[Cell]:
+    """Return the cells that the options ask for, with those of one case next to each other."""
+    stores = options.store or (STORES if options.minio else STORES[:1])
+    systems = [*(options.only or SYSTEMS), *(["revision"] if options.revision else [])]
+    cells = []
+    for case, system in product(options.case or ROUNDS, systems):
+        if system in frameworks.START:
+            cells.append(Cell(case, system))
+        elif system in ROUNDS[case]:
+            # The store matters little to a limited link, or to a site's CPU time.
+            is_one_store = case == "limited" or system == "revision"
+            variants = product(
+                stores[:1] if is_one_store else stores, options.encoding or ENCODINGS
+            )
+            cells += [Cell(case, system, encoding, store) for store, encoding in variants]
+    return list(dict.fromkeys(cells))
+
+
+def settings(cell: Cell, options: Namespace) -> dict[str, Any]:
+    """Return everything that defines a cell's measurement."""
+    return asdict(cell) | {
+        "bytes": SMALL_BYTES if cell.case == "small" else (options.mib or LARGE_MIB) << 20,
+        "megabits": MEGABITS if cell.case == "limited" else None,
+        "rounds": options.rounds or ROUNDS[cell.case][cell.system],
+        "revision": options.revision if cell.system == "revision" else None,
+    }
+
+
+def measure(cell: Cell, options: Namespace, python: str) -> dict[str, Any]:
+    """Start a system anew, measure it, and return the run in its stored format."""
+    work = settings(cell, options)
+    with tempfile.TemporaryDirectory(prefix="gradsharding-", dir=options.folder) as folder:
+        workload = Workload.create(Path(folder).resolve(), work["bytes"], work["rounds"])
+        with Deployment(workload, work["megabits"] and work["megabits"] * 1e6 / 8) as deployment:
+            series, version = None, {}
+            if cell.system in frameworks.START:
+                frameworks.START[cell.system](deployment)
+                version = {"version": frameworks.version(cell.system)}
+            else:
+                minio = options.minio if cell.store == "minio" else None
+                series = Series(deployment, python, cell.encoding, minio)
+            run = record(follow(deployment, series, work["bytes"], cell.encoding) | version, **work)
+    if options.minio:  # Its location on this machine is of no use to readers.
+        words = run["surroundings"]["command"].split(" ")
+        run["surroundings"]["command"] = " ".join(
+            word.replace(str(options.minio), options.minio.name) for word in words
+        )
+    return run
+
+
+def describe(results: Mapping[str, Any]) -> str:
+    """Return a cell's figures for the terminal, as medians per round."""
+    lines = [f"  {spread(results['seconds'])} s per round, error {results['error']:.0e}"]
+    for name in ("stages", "cpu_seconds", "site_cpu_seconds"):
+        if name in results:
+            figures = (f"{part} {median(values):.3f}" for part, values in results[name].items())
+            lines.append(f"  {name.replace('_', ' ')}: {', '.join(figures)}")
+    if "relayed_bytes" in results:
+        up, down = results["relayed_bytes"]
+        lines.append(f"  relayed per site: {up / 2**20:.1f} MiB up, {down / 2**20:.1f} MiB down")
+    return "\n".join(lines)
+
+
+def publish(runs: Sequence[Mapping[str, Any]], file: Path) -> None:
+    """Replace the stored runs of the same cells. Exits if the file would then mix machines."""
+    stored = read_json(file) if file.exists() else []
+    fields = "case", "system", "encoding", "store"
+    merged = {tuple(run["options"][name] for name in fields): run for run in (*stored, *runs)}
+    machines = {run["surroundings"]["machine"] for run in merged.values()}
+    if len(machines) > 1:
+        raise SystemExit(
+            f"{file} would mix machines ({'; '.join(sorted(machines))}), which makes its ratios "
+            "meaningless. Measure its other cells too, or delete it, and run the command again."
+        )
+    write_json(file, list(merged.values()))
+
+
+def revision_python(revision: str, directory: Path) -> str:
+    """Return a Python that runs a Git revision, with native kernels that match its source."""
+    source = export(revision, directory / "revision")
+    python = interpreter(source, directory / "venv")
+    probe = "from gradsharding_reducer import kernels; print(kernels.name())"
+    if subprocess.check_output([python, "-c", probe], text=True).strip() == "numpy":
+        subprocess.run([python, source / "reducer_image/kernels/build.py"], check=True)
+    return python
+
+
+def main() -> int:
+    """Measure the selected cells, print the figures of each, and publish them."""
+    options, cells = _parse()
+    require_kernels()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the systems on termination.
+    publishes = options.output is None and options.mib is None
+    begun = DIRECTORY / "begun" / f"{NAME}.json"
+    earlier = read_json(begun) if publishes and begun.exists() and not options.anew else []
+    earlier = [run for run in earlier if run["surroundings"]["machine"] == machine()]
+    runs = []
+    with tempfile.TemporaryDirectory(prefix="gradsharding-", dir=options.folder) as folder:
+        old = options.revision and revision_python(options.revision, Path(folder).resolve())
+        for cell in cells:
+            print(f"{cell}:", flush=True)
+            started = time.monotonic()
+            run = next((r for r in earlier if r["options"] == settings(cell, options)), None)
+            if run is None:
+                run = measure(cell, options, old if cell.system == "revision" else sys.executable)
+                earlier.append(run)
+                note = f"measured in {time.monotonic() - started:.0f} s"
+            else:
+                note = "from the interrupted run; --anew measures it again"
+            runs.append(run)
+            print(f"{describe(run['results'])}\n  ({note})", flush=True)
+            if publishes or options.output:
+                write_json(options.output or begun, earlier)
+    if publishes:
+        publish(runs, MICRO_RESULTS / begun.name)
+        write_json(begun, [run for run in earlier if run not in runs])
+        write_pages()
+        print(f"Wrote {MICRO_RESULTS / begun.name}", file=sys.stderr)
+    return 0
+
+
+def _parse() -> tuple[Namespace, list[Cell]]:
+    parser = parser_for(__doc__)
+    add = parser.add_argument
+    for flag, choices in ("--only", SYSTEMS), ("--case", ROUNDS), ("--encoding", ENCODINGS):
+        add(flag, choices=choices, action="append", help="repeatable (default: all)")
+    add("--store", choices=STORES, action="append", help="repeatable (default: both with --minio)")
+    add("--minio", type=_program, metavar="PROGRAM", help="the MinIO server to measure ours on too")
+    add("--revision", help="also measure ours at this Git revision, in the case `large`")
+    add("--mib", type=positive, help=f"model size of `large` and `limited` (default: {LARGE_MIB})")
+    add("--rounds", type=positive, help="timed rounds (default: 1 to 10, by case and system)")
+    add("--anew", action="store_true", help="discard an interrupted run")
+    add("--folder", type=writable_directory, help="keep temporary data there")
+    add_output_option(parser)
+    options = parser.parse_args()
+    if "minio" in (options.store or ()) and not options.minio:
+        parser.error("--store minio needs --minio PROGRAM")
+    cells = select(options)
+    for system in {cell.system for cell in cells} & frameworks.START.keys():
+        if not frameworks.program(system, "python").exists():
+            parser.error(f"{system} is not installed: run `make {system}`, or use --only")
+    return options, cells
+
+
+def _program(text: str) -> Path:
+    if (found := shutil.which(text)) is None:
+        raise ArgumentTypeError(f"expected an executable file, got {text}")
+    return Path(found).absolute()

@@ -1,0 +1,151 @@
+"""Check the whole-round benchmark's result checks, relay and pages, and run each system briefly."""
+
+import json
+import socket
+import time
+import zlib
+
+import numpy as np
+import pytest
+from baselines.rounds.workload import SITES, Workload
+from harness.relay import relay
+from reporting import pages
+from suites.micro.recording import record
+from suites.rounds import frameworks, main, measure
+
+
+def finish(workload, choose=lambda round_, updates: updates):
+    """Average the chosen updates of each round, and record the last model as every site would."""
+    model = workload.initial()
+    for round_ in range(1, workload.last_round):
+        updates = choose(round_, [workload.train(site, round_, model) for site in range(SITES)])
+        model = {name: np.mean([one[name] for one in updates], axis=0) for name in model}
+    error = workload.error(model)
+    for site in range(SITES):
+        workload.record(site, workload.last_round, "checked", checksum=[7], error=error)
+
+
+def stored(case, system, seconds, encoding="F32", site_cpu=1.0):
+    is_ours = system not in frameworks.START
+    results = {"seconds": seconds, "version": "9.9"}
+    if is_ours:
+        stages = dict.fromkeys(("upload", "notice", "aggregate", "pointer", "download"), (0.5,))
+        results = {"seconds": seconds, "stages": stages, "cpu_seconds": {"site": [site_cpu]}}
+    cell = {"case": case, "system": system, "encoding": encoding}
+    work = {"bytes": 256 << 20, "megabits": 100 if case == "limited" else None, "revision": "abc"}
+    store = "embedded" if is_ours else None
+    return record(results, **cell, **work, store=store, rounds=len(seconds))
+
+
+@pytest.fixture
+def workload(tmp_path):
+    return Workload.create(tmp_path, main.SMALL_BYTES, timed_rounds=10)
+
+
+def test_updates_are_incompressible_and_differ_by_site_and_round(workload):
+    model = workload.initial()
+    updates = [workload.train(site, round_, model) for site in range(SITES) for round_ in (1, 2)]
+    contents = {b"".join(one.values()) for one in (model, *updates)}
+    assert [len(content) for content in contents] == [main.SMALL_BYTES] * 7
+    assert len(zlib.compress(b"".join(contents))) > 0.9 * 7 * main.SMALL_BYTES
+
+
+def test_true_mean_is_accepted(workload):
+    finish(workload)
+    assert measure.checked_error(workload, "F32") < 1e-7
+
+
+@pytest.mark.parametrize("encoding", main.ENCODINGS)
+def test_one_missing_update_in_an_early_round_is_rejected(workload, encoding):
+    finish(workload, lambda round_, updates: updates[1:] if round_ == 2 else updates)
+    with pytest.raises(SystemExit, match="true mean"):
+        measure.checked_error(workload, encoding)
+
+
+def test_sites_with_different_models_are_rejected(workload):
+    finish(workload)
+    workload.record(2, workload.last_round, "checked", checksum=[8], error=None)
+    with pytest.raises(SystemExit, match="different models"):
+        measure.checked_error(workload, "F32")
+
+
+def test_traffic_that_bypasses_a_relay_is_rejected():
+    assert measure.checked_traffic([[260, 270], [280, 290]], 1000, "Int8") == [270, 280]
+    with pytest.raises(SystemExit, match="12 of 1000"):
+        measure.checked_traffic([[1000, 1000], [1000, 12]], 1000, "F32")
+
+
+def test_connections_share_a_relays_rate_once_it_is_limited():
+    is_limited = []
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        relay(f"http://127.0.0.1:{server.getsockname()[1]}", 100_000, is_limited.__len__) as link,
+    ):
+
+        def send(connections):
+            for _ in range(connections):
+                with socket.create_connection(link.server_address) as client:
+                    client.sendall(bytes(5000))
+            for _ in range(connections):
+                with server.accept()[0] as accepted:
+                    assert accepted.recv(5000, socket.MSG_WAITALL) == bytes(5000)
+
+        send(1)
+        is_limited.append(True)
+        started = time.monotonic()
+        send(4)
+        # Only a lower bound, which no load on the machine can break.
+        assert time.monotonic() - started > 0.17
+        assert (link.uploaded, link.limited_bytes) == (25_000, [20_000, 0])
+
+
+def test_publishing_replaces_only_the_measured_cells_of_one_machine(tmp_path):
+    file = tmp_path / "runs.json"
+    main.publish([stored("large", "ours", [9]), stored("large", "nvflare", [4])], file)
+    main.publish([stored("large", "ours", [2, 3])], file)
+    foreign = stored("large", "ours", [1])
+    foreign["surroundings"]["machine"] = "abacus"
+    with pytest.raises(SystemExit, match="abacus"):
+        main.publish([foreign], file)
+    assert [run["results"]["seconds"] for run in json.loads(file.read_text())] == [[2, 3], [4]]
+
+
+def test_pages_compute_ratios_and_show_wins_and_losses():
+    runs = [
+        stored("limited", "ours", [10], "Int8"),
+        stored("limited", "nvflare", [40]),
+        stored("large", "nvflare", [4]),
+        stored("large", "flower", [30]),
+        stored("large", "ours", [5, 6, 9]),
+        stored("large", "revision", [15], site_cpu=4.0),
+    ]
+    values = pages.context()
+    values["micro"]["whole_round"] = runs
+    page, readme = pages.render("results.md", **values), pages.render("_readme.md", **values)
+    assert "| 256 MiB | GradsSharding F32, embedded store | 3 | 6 (5 to 9) | 1.50 |" in page
+    assert "Mbit/s | GradsSharding Int8, embedded store | 1 | 10 | 0.25 |" in page
+    assert "0.25 times the CPU time of revision `abc`" in page
+    assert "256 MiB | 6 s | NVFlare 4 s, Flower 30 s |" in readme
+    assert "100 Mbit/s | 10 s with Int8 | NVFlare 40 s |" in readme
+
+
+@pytest.mark.parametrize("option", ["--store=minio", "--minio=/no/where"])
+def test_missing_minio_is_rejected(launch, option):
+    status, output = launch("whole_round", option)
+    assert status == 2
+    assert option.partition("=")[2] in output.splitlines()[-1]
+
+
+@pytest.mark.soak
+@pytest.mark.server
+@pytest.mark.parametrize("system", main.SYSTEMS)
+def test_system_sends_one_model_each_way_through_its_relays(launch, render_run, tmp_path, system):
+    if system in frameworks.START and not frameworks.program(system, "python").exists():
+        pytest.skip(f"run make {system}")
+    file = tmp_path / "run.json"
+    options = "--case=limited", "--encoding=F32", "--mib=4", f"--output={file}"
+    status, output = launch("whole_round", f"--only={system}", *options)
+    assert status == 0, output
+    (run,) = json.loads(file.read_text())
+    assert [round(size / 2**22) for size in run["results"]["relayed_bytes"]] == [1, 1]
+    assert "| 4 MiB at 100 Mbit/s |" in render_run(main.NAME, run)
