@@ -35,8 +35,10 @@ class Series:
     ) -> None:
         self._deployment, self._workload = deployment, deployment.workload
         endpoint, *keys = self._start_minio(minio) if minio else self._start_embedded(python)
-        # MinIO accepts connections before it serves requests.
-        retries = urllib3.Retry(10, backoff_factor=0.1, status_forcelist=[503])
+        # MinIO accepts connections before it serves requests, and then asks for a minute's pause.
+        retries = urllib3.Retry(
+            10, backoff_factor=0.1, status_forcelist=[503], respect_retry_after_header=False
+        )
         pool = deployment.enter_context(urllib3.PoolManager(retries=retries))
         host = endpoint.removeprefix("http://")
         self._client = Minio(host, *keys, secure=False, region="us-east-1", http_client=pool)
