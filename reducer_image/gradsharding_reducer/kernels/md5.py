@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ctypes
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 if TYPE_CHECKING:
+    import ctypes
     from collections.abc import Iterable, Sequence
 
 LANES = 8
@@ -20,6 +20,8 @@ def md5_lanes(library: ctypes.CDLL, rows: Iterable[Sequence[bytes | memoryview]]
     Each row holds the next block of every message. Its blocks have one length, which is a multiple
     of 64 in all rows but the last.
     """
+    import ctypes
+
     state = np.repeat(np.array(_INITIAL_STATE, "<u4"), LANES).reshape(4, LANES)
 
     def add(blocks: Sequence[bytes | memoryview]) -> None:
