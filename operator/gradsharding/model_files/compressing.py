@@ -57,8 +57,8 @@ def encode_delta(
     """Write ``update - base + residual`` as a marked delta, in bounded memory.
 
     The result has the base's tensor order, so a shard reads one range of it. Equal inputs give
-    equal bytes. Each file appears atomically, and neither does after an UpdateError. Only the
-    residual is synced, because nothing could recompute it after a power failure.
+    equal bytes. Each file appears atomically, and neither does after an UpdateError. Neither is
+    synced.
 
     Args:
         update: Tensors, or a model file, index or folder, in any floating-point dtypes. Its
@@ -113,7 +113,7 @@ def encode_delta(
         earlier = _read_residual(residual, encodings)
         file = None
         if next_residual is not None:
-            file = stack.enter_context(replacing(next_residual, spare=spare))
+            file = stack.enter_context(replacing(next_residual, sync=False, spare=spare))
         if file is not None and encodings:
             kept = (TensorToWrite(name, "F32", one.shape, ()) for name, one in encodings.items())
             file.write(header_for(kept, {}))

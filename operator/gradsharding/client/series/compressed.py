@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.download import DownloadRequest, download, download_from_copy
-from gradsharding.client.series.error_feedback import ErrorFeedback
+from gradsharding.client.series.error_feedback import ErrorFeedback, seal_residual
 from gradsharding.client.series.lineage import Lineage
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.model_copy import ModelCopy, NeedsFullModel
@@ -29,7 +29,6 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
-from gradsharding.model_files.filesystem import sha256_of
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.locating import read_header
 from gradsharding_reducer.task import DELTAS
@@ -145,7 +144,7 @@ class CompressedTransfers:
             for warning in found:
                 warnings.warn(warning, stacklevel=3)
             with ThreadPoolExecutor(1) as pool:
-                digest = pool.submit(sha256_of, left)  # while the upload waits for the network
+                digest = pool.submit(seal_residual, left)  # while the upload waits for the network
                 sent = send(delta, header, options)
             # Without bytes, the key holds an earlier update that cannot be read.
             if sent.bytes and now.compression is not None:

@@ -9,6 +9,7 @@ before an upload, and a folder that is restored from a backup is safe too.
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -75,6 +76,13 @@ class ErrorFeedback:
     def _write(self, **changes: object) -> None:
         self._record |= changes
         self._state.write(_RECORD, self._record)
+
+
+def seal_residual(residual: Path) -> str | None:
+    """Sync a new residual, which nothing could recompute after a power failure, and hash it."""
+    with residual.open("r+b") as file:  # Windows syncs only files that are open for writing
+        os.fsync(file.fileno())
+    return sha256_of(residual)
 
 
 def _used_since(

@@ -73,6 +73,14 @@ def test_steady_round_reads_only_the_patch_and_its_manifest(series, client, tmp_
     assert series.download(series.client(lambda key: "/updates/" not in key)).bytes_received == 0
 
 
+def test_residual_is_synced_before_it_is_kept(series, client, monkeypatch, tmp_path):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    client.upload(series.model, num_examples=1)
+    (pending,) = tmp_path.rglob("pending.safetensors")
+    assert synced == [pending.stat().st_ino]
+
+
 def test_config_without_an_md5_is_fetched_only_if_it_differs(series, client, tmp_path):
     body = b'{"large": true}'
     series.bucket.store.write("federation", f"0/{CONFIG}", body, f"{'0' * 32}-2", {})
