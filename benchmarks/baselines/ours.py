@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -68,6 +69,10 @@ class MeasuredPlatform(LocalPlatform):
         endpoints = self._backend.pool.endpoints
         origins = tuple(sorted({*function.origins, *endpoints}))
         return replace(function, origins=origins, ca_pem=self._backend.ca(endpoints[0]))
+
+    def turn(self, round_: str) -> contextlib.nullcontext[None]:  # noqa: ARG002 (protocol)
+        """Admit every invocation, as a platform with many machines would."""
+        return contextlib.nullcontext()
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:
         """Invoke the reducer when a slot is free."""

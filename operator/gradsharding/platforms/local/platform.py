@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
+from urllib.parse import urlsplit
 
 from gradsharding.api.platforms import LOCAL
 from gradsharding.errors import RoundFailed
@@ -33,6 +34,7 @@ from gradsharding.platforms.local.process import (
     ignore_progress,
 )
 from gradsharding.reason import Reason
+from gradsharding_reducer.network.addresses import is_loopback
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
 
 MEASURE = """
@@ -94,6 +96,8 @@ class LocalPlatform:
         # Starting a reducer is CPU-bound. While invocations wait here, other reducers become idle,
         # so many short shards need only a few processes.
         self._starts = asyncio.Semaphore(self._cores)
+        # One more than the cores, since a reducer sometimes waits for the store.
+        self._running = asyncio.Semaphore(self._cores + 1)
 
     def start_early(self, function: FunctionSpec) -> None:
         """Start reducers in the background. Failures are left for ``prepare`` to report."""
@@ -127,8 +131,14 @@ class LocalPlatform:
         self._prepared = function, sandbox
 
     def turn(self, round_: str) -> AbstractAsyncContextManager[None]:  # noqa: ARG002 (protocol)
-        """Admit the invocation immediately."""
-        return contextlib.nullcontext()
+        """Admit the invocation immediately, unless the store is on this machine.
+
+        Such a round is limited by the cores. More reducers would only start more processes and
+        touch more memory, whose first use costs more CPU time than the fold.
+        """
+        origins = self._prepared[0].origins if self._prepared else ()
+        is_nearby = origins and all(is_loopback(urlsplit(one).hostname or "") for one in origins)
+        return self._running if is_nearby else contextlib.nullcontext()
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task in a subprocess. Cancelling terminates it, after a grace period."""

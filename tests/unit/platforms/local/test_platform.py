@@ -642,6 +642,35 @@ def test_progress_is_reported_and_omitted_from_errors():
     assert failed.value.detail == "last words (exit status 3)"
 
 
+@pytest.mark.parametrize(
+    ("origins", "admitted"),
+    [
+        (("http://127.0.0.1:1", "http://localhost:2"), 3),
+        (("http://127.0.0.1:1", "https://store.example:443"), 8),
+    ],
+)
+def test_cores_limit_the_reducers_only_of_a_store_on_this_machine(monkeypatch, origins, admitted):
+    monkeypatch.setattr("gradsharding.platforms.local.platform._cores", lambda: 2)
+    platform, inside, peaks = LocalPlatform(), set(), []
+
+    async def take_turn(shard):
+        async with platform.turn("round"):
+            inside.add(shard)
+            await asyncio.sleep(0)
+            peaks.append(len(inside))
+            inside.remove(shard)
+
+    async def run():
+        try:
+            await platform.prepare(replace(FUNCTION, origins=origins))
+            await asyncio.gather(*map(take_turn, range(8)))
+        finally:
+            await platform.release()
+
+    asyncio.run(run())
+    assert (max(peaks), len(peaks)) == (admitted, 8)
+
+
 def test_concurrent_invocations_have_separate_caps():
     command = program(
         f"import sys; sys.stdin.read(); b'x' * {60 * MIB}; print({RESULT.to_json().decode()!r})"
