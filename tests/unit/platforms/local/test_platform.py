@@ -643,14 +643,14 @@ def test_progress_is_reported_and_omitted_from_errors():
 
 
 @pytest.mark.parametrize(
-    ("origins", "admitted"),
+    ("origins", "waiting"),
     [
-        (("http://127.0.0.1:1", "http://localhost:2"), 3),
-        (("http://127.0.0.1:1", "https://store.example:443"), 8),
+        (("http://127.0.0.1:1", "http://localhost:2"), 4),
+        (("http://127.0.0.1:1", "https://store.example:443"), 0),
     ],
 )
-def test_cores_limit_the_reducers_only_of_a_store_on_this_machine(monkeypatch, origins, admitted):
-    monkeypatch.setattr("gradsharding.platforms.local.platform._cores", lambda: 2)
+def test_cores_limit_the_reducers_only_of_a_store_on_this_machine(origins, waiting):
+    shards = len(os.sched_getaffinity(0)) + 5
     platform, inside, peaks = LocalPlatform(), set(), []
 
     async def take_turn(shard):
@@ -663,12 +663,12 @@ def test_cores_limit_the_reducers_only_of_a_store_on_this_machine(monkeypatch, o
     async def run():
         try:
             await platform.prepare(replace(FUNCTION, origins=origins))
-            await asyncio.gather(*map(take_turn, range(8)))
+            await asyncio.gather(*map(take_turn, range(shards)))
         finally:
             await platform.release()
 
     asyncio.run(run())
-    assert (max(peaks), len(peaks)) == (admitted, 8)
+    assert (max(peaks), len(peaks)) == (shards - waiting, shards)
 
 
 def test_concurrent_invocations_have_separate_caps():
