@@ -8,7 +8,7 @@ import pytest
 from compatibility.frozen import RELEASES, SCENARIOS, outline
 from support.mutations import DEEP, VALUES, mutated, paths
 
-from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.manifest import Manifest, parse_outcome
 from gradsharding.documents.shapes import DocumentError
 
 
@@ -33,7 +33,7 @@ def test_documents_of_every_release_are_accepted_unchanged(release):
         assert manifest.document == json.loads(body)
         assert sum(part.bytes for part in manifest.parts) == manifest.document["output"]["bytes"]
     for body in failures:
-        assert Manifest.from_outcome(body).document == json.loads(body)
+        assert parse_outcome(body) == json.loads(body)
 
 
 @pytest.fixture(scope="module")

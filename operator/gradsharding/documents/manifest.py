@@ -125,7 +125,7 @@ class Manifest:
     @staticmethod
     def from_outcome(body: bytes) -> Manifest:
         """Parse the ``outcome.json`` of a revision. Raises DocumentError, which names the field."""
-        return Manifest(_load(body, _OUTCOME))
+        return Manifest(parse_outcome(body))
 
     @property
     def outcome(self) -> str | None:
@@ -361,6 +361,11 @@ class Manifest:
         """Return the participants' weights before any cap, smallest first."""
         rows = self.document.get("participants", ())
         return sorted(row.get("own_weight", row.get("weight", 0)) for row in rows)
+
+
+def parse_outcome(body: bytes) -> dict[str, Any]:
+    """Validate the JSON of an outcome. Raises DocumentError."""
+    return _load(body, _OUTCOME)
 
 
 def _load(body: bytes, shape: Shape) -> dict[str, Any]:

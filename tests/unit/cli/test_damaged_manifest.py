@@ -16,7 +16,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.client import UrlSet, download
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.connection.urls import Read
-from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.manifest import Manifest, parse_outcome
 from gradsharding.documents.shapes import DocumentError
 from gradsharding.errors import GradsShardingError
 from gradsharding.rounds.results import unusable_updates
@@ -128,7 +128,7 @@ def test_failed_round_survives_any_damaged_field(
     file = round_file(aggregation_invalidUpdatePolicy="Fail")
     assert command("run", file, "--no-wait")[0] == 3
     [key] = [info.key for info in bucket.list(OUTPUT) if info.key.endswith("outcome.json")]
-    for label in damage(key, Manifest.from_outcome):
+    for label in damage(key, parse_outcome):
         survives(label, "report", file, "--html", str(tmp_path / "report.html"))
         assert len(unusable_updates(bucket, read_round(file))) <= 1
 
