@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _BURST_SECONDS = 0.02
-"""How far a link may catch up, so that a thread that wakes late does not lower the rate."""
+"""The limit on a link's catch-up burst, so that a thread that wakes late does not lower the rate."""
 
 
 class Relay(socketserver.ThreadingTCPServer):

@@ -1,4 +1,4 @@
-"""What the sites of every system do in place of training, and what they record.
+"""The stand-in for training at the sites of every system, and the sites' event records.
 
 NVFlare's and Flower's environments import this too. All state is in the run's folder, because
 Flower starts a new process for each round.

@@ -96,7 +96,7 @@ def settings(cell: Cell, options: Namespace) -> dict[str, Any]:
 
 
 def measure(cell: Cell, options: Namespace, python: str) -> dict[str, Any]:
-    """Start a system anew, measure it, and return the run in its stored format."""
+    """Start a new instance of a system, measure it, and return the run in its stored format."""
     work = settings(cell, options)
     with tempfile.TemporaryDirectory(prefix="gradsharding-", dir=options.folder) as folder:
         workload = Workload.create(Path(folder).resolve(), work["bytes"], work["rounds"])

@@ -30,7 +30,7 @@ MEMBERS_POLL_SECONDS = 0.5
 """Interval at which a collecting round checks for a change of members. It costs no request."""
 
 PEEK_SECONDS = 5.0
-"""How long a peek may take before a reconciliation follows, which can report an outage."""
+"""The timeout of a peek. A reconciliation then follows, which can report an outage."""
 
 
 class Runner:

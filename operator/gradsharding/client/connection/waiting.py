@@ -21,7 +21,7 @@ T = TypeVar("T")
 _READS_PER_SECOND = 500
 """The rate that the quick polls of all sites together stay below."""
 _MAX_SPEEDUP = 100
-"""Whoever asks for long pauses wants few requests, so the shortest pause grows with the longest."""
+"""The maximum ratio of the longest pause to the shortest, since long pauses aim to save requests."""
 _APPROACH = 3
 """While the next round is not yet due, a pause is the remaining time divided by this."""
 _IDLE_SECONDS, _IDLE_FACTOR = 300.0, 1.25
@@ -36,7 +36,7 @@ POLL_SECONDS = DefaultInterval(2.0)
 
 
 class PollSchedule:
-    """When a site reads the pointer: often while the next round is due, and rarely otherwise.
+    """A site's schedule of pointer reads: frequent while the next round is due, otherwise rare.
 
     It is due after this site's upload, after a change of the pointer, and when the previous wait
     had ended, but not while this wait is shorter than both of the previous two. The schedule

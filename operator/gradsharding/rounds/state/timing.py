@@ -32,7 +32,7 @@ class Timing:
     """Whether clients start training when the round starts, so that an empty round is not idle."""
 
     expected: float | None = None
-    """How long the previous round of the series collected, if that is known."""
+    """The collection time of the series' previous round, if known."""
 
     phase_poll: float = 0.1
     """Interval between listings when a phase of secure aggregation has just opened."""

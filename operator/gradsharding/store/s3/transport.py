@@ -44,7 +44,7 @@ _HEAD_ATTEMPTS = 3
 """An object may appear between a HEAD that misses it and the GET that follows."""
 
 _TRUST_SECONDS = 10.0
-"""How long a successful HEAD proves that the bucket exists, and that HEAD finds its objects."""
+"""The period in which a successful HEAD proves that the bucket exists and HEAD finds its objects."""
 
 _NO_SUCH_KEY = b"<Error><Code>NoSuchKey</Code></Error>"
 
