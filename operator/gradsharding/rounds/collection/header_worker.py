@@ -20,12 +20,15 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import FORMATS, Format, TensorEntry, UpdateHeader
 from gradsharding.formats.checkpoint import INTERPRETED
 from gradsharding.formats.metadata.encoding import as_update
+from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.planning.inputs.layout import passthrough
 
 IN_PLACE_BYTES = 64 * 1024
 """Headers and metadata up to this size are parsed in process, which is faster than the pipe."""
 
 IDLE_SECONDS = 60.0
+_KEPT = (*INTERPRETED, MASKED)
+"""The metadata that a round reads. Only a file can be masked, so an index has no such key."""
 _READERS = dict(FORMATS)
 """Formats registered at import time, which the subprocess also knows. Formats registered later
 are parsed in process."""
@@ -124,7 +127,7 @@ def _parse(name: str, header: bytes, object_size: int) -> _Response:
         parsed = as_update(_READERS[name].parse(header, object_size))
     except UpdateError as error:
         return _Response(str(error))
-    interpreted = {key: parsed.metadata[key] for key in INTERPRETED if key in parsed.metadata}
+    interpreted = {key: parsed.metadata[key] for key in _KEPT if key in parsed.metadata}
     kept = {**passthrough(parsed.metadata), **interpreted}
     encodings = tuple(parsed.encodings.items())
     return _Response("", parsed.data_start, parsed.tensors, tuple(kept.items()), encodings)

@@ -275,6 +275,14 @@ def test_worker_exits_when_stdin_closes(worker):
     assert child.wait(30) == 0
 
 
+@pytest.mark.parametrize("name", ["masked", "content", "config", "metrics", "num_examples"])
+def test_subprocess_keeps_the_marks_that_a_round_reads(worker, name):
+    metadata = {f"gradsharding.{name}": "Deltas"}
+    text = json.dumps({"__metadata__": metadata, **json.loads("{" + TENSOR + "}")})
+    found = parsed(parse_in_subprocess, text + " " * header_worker.IN_PLACE_BYTES)
+    assert found.metadata == metadata
+
+
 def test_subprocess_drops_metadata_that_is_not_passed_on(worker):
     metadata = {"num_examples": "7", "big": "x" * 70_000, "format": "pt"}
     found = parsed(

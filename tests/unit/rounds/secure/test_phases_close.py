@@ -2,7 +2,9 @@
 
 import json
 
+import numpy as np
 import pytest
+import safetensors.numpy
 from support.round_kit import OUTPUT, PREFIX, Clock, document, keys_under, upload
 from support.secure_kit import CONTEXT, identity_of, make_roster
 from support.secure_rounds import (
@@ -20,6 +22,7 @@ from gradsharding.documents.manifest import OVERWRITTEN, Manifest
 from gradsharding.documents.shapes import DocumentError
 from gradsharding.errors import StoreUnreachable
 from gradsharding.reason import Reason
+from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES
 from gradsharding.rounds.collection.masked import NOT_MASKED
 from gradsharding.rounds.secure import progress
 from gradsharding.rounds.secure.exchange import NOT_A_SURVIVOR, OTHER_CONTEXT
@@ -337,3 +340,15 @@ def test_a_manifest_with_a_damaged_record_names_the_field(bucket):
     with pytest.raises(DocumentError) as caught:
         Manifest.from_json(json.dumps(damaged).encode())
     assert caught.value.path == ("secure", "absent", "Keys")
+
+
+def test_model_with_a_long_header_is_aggregated(bucket):
+    sites = Sites(bucket, ROSTER)
+    names = [f"layers.{number}.weight" for number in range(1200)]
+    sites.base = dict.fromkeys(names, np.ones(2, "f4"))
+    for seed, site in enumerate(ROSTER.names):
+        sites.deltas[site] = dict.fromkeys(names, np.full(2, seed / 8, "f4"))
+    bucket.put(BASE, safetensors.numpy.save(sites.base))
+    assert Coordinator(bucket, SPEC).run(sites).finished.succeeded
+    assert int.from_bytes(bucket.get(f"{PREFIX}a.safetensors")[:8], "little") > IN_PLACE_BYTES
+    sites.assert_mean_of(ROSTER.names)
