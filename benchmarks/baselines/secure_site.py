@@ -25,7 +25,7 @@ def main(index: int, mib: int, options: dict[str, str]) -> None:
         if command == "train":
             weights = {tensor_name(i): tensor(int(arguments[0]), index, i) for i in range(mib)}
         else:
-            federation.wait(poll_seconds=0.2)
+            federation.wait()
         if command == "upload":
             federation.download(f"model-{index}.safetensors")
             federation.upload(weights, num_examples=1)
