@@ -76,8 +76,7 @@ def select(options: Namespace) -> list[Cell]:
         if system in frameworks.START:
             cells.append(Cell(case, system))
         elif system in ROUNDS[case]:
-            # The store matters little to a limited link, or to a site's CPU time.
-            is_one_store = case == "limited" or system == "revision"
+            is_one_store = system == "revision"  # the store matters little to a site's CPU time
             variants = product(
                 stores[:1] if is_one_store else stores, options.encoding or ENCODINGS
             )
