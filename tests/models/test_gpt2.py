@@ -8,10 +8,10 @@ import torch
 from models import reference
 from models.training import NOTES, trained
 from peft import LoraConfig, PeftModel, get_peft_model
+from support.patch_files import rebuild
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from gradsharding.client import download
-from gradsharding.model_files.patching import apply_patch
 from gradsharding.torch import load_aggregate, save_update
 
 NAME = "distilbert/distilgpt2"
@@ -102,7 +102,7 @@ def test_quantized_deltas_and_patch(server, tokenizer, tmp_path):
     )
 
     patch = download(server.store, f"{result.key}.patch", tmp_path / "patch").path
-    rebuilt = apply_patch(base, patch, tmp_path / "rebuilt.safetensors")
+    rebuilt = rebuild(base, patch, tmp_path / "rebuilt.safetensors")
     assert filecmp.cmp(rebuilt, folder / "model.safetensors", shallow=False)
     model, expected = copy.deepcopy(initial), reference.averaged(initial, clients, EXAMPLES)
     load_aggregate(model, rebuilt)

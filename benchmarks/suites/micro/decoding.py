@@ -89,11 +89,9 @@ def upload(backend: LocalBackend, work: Workload, directory: Path) -> None:
         values = work.model(client % work.distinct)
         plain.write_bytes(safetensors_header(work.layout, weight) + values.tobytes())
         for encoding in QUANTIZATIONS:
-            file = encode_delta(
-                plain, plain, plain.with_stem(encoding), DeltaRules(encoding, holds_deltas=True)
-            )
+            delta = encode_delta(plain, plain, DeltaRules(encoding, holds_deltas=True))
             key = deltas(work, encoding).update_keys()[client]
-            put(bucket, key, b"", [np.fromfile(file, np.uint8)])
+            put(bucket, key, b"", [np.frombuffer(b"".join(delta.chunks), np.uint8)])
 
 
 class Rounds:

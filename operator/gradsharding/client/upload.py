@@ -104,6 +104,7 @@ def upload(
     # Imported here, so that importing the client stays fast.
     from gradsharding.client.sources.conversion import converted, converted_key, needs_conversion
     from gradsharding.client.sources.model_folder import config_metadata, find_model
+    from gradsharding.model_files.growing import GrowingFile
     from gradsharding.secure.phases import Phase, message_key
 
     if isinstance(store, UrlAccess) and any(
@@ -162,9 +163,8 @@ def upload(
             require_weight(num_examples, weighted=weighted)
             source, left_out = stack.enter_context(converted(source, num_examples))
             found.extend(left_out)
-        content = stack.enter_context(
-            content_of(source or update, key, num_examples, snapshot=snapshot)
-        )
+        update = update if isinstance(update, GrowingFile) else source or update
+        content = stack.enter_context(content_of(update, key, num_examples, snapshot=snapshot))
         header, metadata = check_update(content, key, num_examples, weighted=weighted)
         unmarked = None
         if reported and not key.endswith(".safetensors"):  # the format has no metadata

@@ -1,6 +1,7 @@
 """Turn a trainer's model file into a delta, optionally quantized, and keep the quantization error."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -23,8 +24,8 @@ from gradsharding.model_files.filesystem import replacing
 from gradsharding.model_files.left_out import warn_left_out
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.reading import StoredTensor, stored_tensors
-from gradsharding.model_files.writing import TensorToWrite, header_for, write_update
-from gradsharding_reducer.task import DELTAS, FLOATS
+from gradsharding.model_files.writing import TensorToWrite, header_for, update_header
+from gradsharding_reducer.task import DELTAS, DTYPES, FLOATS
 
 
 class DeltaRules(NamedTuple):
@@ -43,29 +44,33 @@ class DeltaRules(NamedTuple):
     is_selected: Callable[[str], bool] = lambda _name: True
 
 
+class EncodedDelta(NamedTuple):
+    """The size of a delta's file, and its bytes, which are computed as they are read."""
+
+    size: int
+    chunks: Generator[bytes | memoryview, None, None]
+
+
 def encode_delta(
     update: Path | Sequence[TensorToWrite],
     base: Path,
-    target: Path,
     rules: DeltaRules,
     *,
     residual: Path | None = None,
     next_residual: Path | None = None,
     metadata: Mapping[str, str] | None = None,
     spare: Path | None = None,
-) -> Path:
-    """Write ``update - base + residual`` as a marked delta, in bounded memory.
+) -> EncodedDelta:
+    """Encode ``update - base + residual`` as a marked delta, in bounded memory.
 
     The result has the base's tensor order, so a shard reads one range of it. Equal inputs give
-    equal bytes. Each file appears atomically, and neither does after an UpdateError. Neither is
-    synced.
+    equal bytes. ``next_residual`` appears atomically after the last chunk, and is not synced.
 
     Args:
         update: Tensors, or a model file, index or folder, in any floating-point dtypes. Its
             metadata is kept. Integer tensors that the base lacks are left out, with a
             ``TensorsLeftOut`` warning.
         base: The model that training started from.
-        target: The file to write.
         rules: The encoding, and the round's settings that affect it.
         residual: The ``next_residual`` of the last delta that a round used. Tensors that it lacks
             have none.
@@ -75,10 +80,10 @@ def encode_delta(
         spare: An obsolete file to overwrite instead of creating ``next_residual``.
 
     Returns:
-        ``target``.
+        The delta. Reading its chunks raises NonFiniteDelta if a difference is not finite or
+        overflows.
 
     Raises:
-        NonFiniteDelta: A difference is not finite or overflows.
         UpdateError: A file is invalid, or the update does not match the base.
     """
     encoding, holds_deltas, buffers, is_selected = rules
@@ -109,17 +114,24 @@ def encode_delta(
     ]
     encodings = {} if encoding is None else encodings_of(tensors, encoding, start, buffers)
     marks = {**own, **(metadata or {}), CONTENT: DELTAS, **describe(encodings)}
-    with ExitStack() as stack:
-        earlier = _read_residual(residual, encodings)
-        file = None
-        if next_residual is not None:
-            file = stack.enter_context(replacing(next_residual, sync=False, spare=spare))
-        if file is not None and encodings:
-            kept = (TensorToWrite(name, "F32", one.shape, ()) for name, one in encodings.items())
-            file.write(header_for(kept, {}))
-        stored = encode(tensors, encodings, Feedback(earlier, file))
-        # Sorted, because the safetensors library writes metadata in a random order.
-        return write_update(target, stored, None, dict(sorted(marks.items())), sync=False)
+    stored, earlier = encode(tensors, encodings), _read_residual(residual, encodings)
+    # Sorted, because the safetensors library writes metadata in a random order.
+    header = update_header(stored, dict(sorted(marks.items())))
+
+    def chunks() -> Generator[bytes | memoryview, None, None]:
+        with ExitStack() as stack:
+            file = None
+            if next_residual is not None:
+                file = stack.enter_context(replacing(next_residual, sync=False, spare=spare))
+            if file is not None and encodings:
+                kept = (TensorToWrite(key, "F32", one.shape, ()) for key, one in encodings.items())
+                file.write(header_for(kept, {}))
+            yield header
+            for tensor in encode(tensors, encodings, Feedback(earlier, file)):
+                yield from tensor.chunks
+
+    data_bytes = sum(math.prod(one.shape) * DTYPES[one.dtype] for one in stored)
+    return EncodedDelta(len(header) + data_bytes, chunks())
 
 
 def check_fit(

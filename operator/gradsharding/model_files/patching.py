@@ -6,42 +6,38 @@ from pathlib import Path
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import safetensors, shown
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, UpdateHeader, safetensors, shown
 from gradsharding.formats.differences import difference
 from gradsharding.formats.metadata.encoding import logical
 from gradsharding.formats.metadata.patch import patch_target
 from gradsharding.model_files import floats
-from gradsharding.model_files.filesystem import replacing
+from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.locating import locate, read_header
 from gradsharding.model_files.reading import StoredTensor, stored_tensors
 from gradsharding_reducer.task import QUANTIZATIONS
 
 
-def apply_patch(base: Path, patch: Path, target: Path, spare: Path | None = None) -> Path:
-    """Write the model that a patch describes, bit for bit, in bounded memory.
+def apply_patch(base: Path, patch: GrowingFile) -> Iterator[bytes | memoryview]:
+    """Yield the file of the model that a patch describes, bit for bit, in bounded memory.
 
     Another model with the same tensors cannot be told from the patch's base, so the caller must
     compare the result with the digest in the manifest.
 
     Args:
         base: The model that the round started from.
-        patch: The round's patch. Whatever it holds, the result has only the base's tensors.
-        target: The file to write. It appears atomically, is not synced, and may be ``base``.
-        spare: An obsolete file to overwrite instead of creating one.
-
-    Returns:
-        ``target``.
+        patch: The round's patch, in a file that has its full size from the start. Whatever it
+            holds, the result has only the base's tensors.
 
     Raises:
         UpdateError: A file is invalid, or the patch is for a model with other tensors.
     """
     old = stored_tensors(locate(base, safetensors).headers)
     try:
-        header = logical(read_header(patch, safetensors))
+        header = logical(_header(patch))
         new_header = patch_target(header.metadata).header
         size = sum(tensor.bytes for tensor in old.values())
         new = safetensors.parse(new_header, len(new_header) + size).tensors
-        changes = stored_tensors({patch: header})
+        changes = stored_tensors({patch.path: header})
         expected = [tensor[:3] for tensor in old.values()]
         differs = difference((tensor[:3] for tensor in new), expected) or difference(
             (tensor[:3] for tensor in changes.values()),
@@ -55,12 +51,18 @@ def apply_patch(base: Path, patch: Path, target: Path, spare: Path | None = None
             if change.encoding not in (change.dtype, *QUANTIZATIONS):
                 raise UpdateError(f"tensor {shown(name)} is neither quantized nor verbatim")
     except UpdateError as error:
-        raise UpdateError(f"{patch} is not a valid patch for {base}: {error}") from None
-    with replacing(target, sync=False, spare=spare) as file:
-        file.write(new_header)
-        for tensor in new:
-            file.writelines(_patched(old[tensor.name], changes.get(tensor.name)))
-    return target
+        raise UpdateError(f"{patch.path} is not a valid patch for {base}: {error}") from None
+    yield new_header
+    for tensor in new:
+        change = changes.get(tensor.name)
+        yield from _patched(old[tensor.name], change and change._replace(wait=patch.wait))
+
+
+def _header(patch: GrowingFile) -> UpdateHeader:
+    patch.wait(FRONT_BYTES)
+    with patch.path.open("rb") as file:
+        patch.wait(safetensors.header_length(file.read(FRONT_BYTES), patch.size, HEADER_LIMIT))
+    return read_header(patch.path, safetensors)
 
 
 def _patched(old: StoredTensor, change: StoredTensor | None) -> Iterator[memoryview]:

@@ -19,7 +19,7 @@ from gradsharding_reducer.task import DTYPES, QUANTIZATIONS, stored_bytes
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
     from gradsharding.formats import UpdateHeader
@@ -39,6 +39,7 @@ class StoredTensor(NamedTuple):
         path: The file.
         offset: The position of the first stored byte in the file.
         version: Identifies the file's content when its header was read.
+        wait: For a file that is still growing, ``GrowingFile.wait``. It then has no version.
     """
 
     name: str
@@ -48,6 +49,7 @@ class StoredTensor(NamedTuple):
     path: Path
     offset: int
     version: tuple[int, int]
+    wait: Callable[[int], None] | None = None
 
     @property
     def bytes(self) -> int:
@@ -59,10 +61,13 @@ class StoredTensor(NamedTuple):
         end = self.offset + stored_bytes(self.encoding, math.prod(self.shape))
         size = stored_bytes(self.encoding, floats.TILE * _TILES_PER_READ)
         for at in range(self.offset, end, size):
+            if self.wait is not None:
+                self.wait(min(at + size, end))
             with self.path.open("rb") as file:
                 file.seek(at)
                 data = file.read(min(size, end - at))
-            if len(data) < min(size, end - at) or _version(self.path.stat()) != self.version:
+            has_changed = self.wait is None and _version(self.path.stat()) != self.version
+            if len(data) < min(size, end - at) or has_changed:
                 raise UpdateError(
                     f"{self.path} changed while it was being read: finish writing it, then retry"
                 )

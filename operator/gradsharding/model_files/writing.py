@@ -73,24 +73,27 @@ def write_update(
     tensors: Sequence[TensorToWrite],
     num_examples: int | None,
     metadata: Mapping[str, str] | None = None,
-    *,
-    sync: bool = True,
 ) -> Path:
     """Write an update atomically. Raises UpdateError if a round could not aggregate it."""
     weight = {} if num_examples is None else {NUM_EXAMPLES: written(num_examples)}
-    if not any(math.prod(tensor.shape) for tensor in tensors):
-        raise UpdateError(
-            "nothing to write: include and exclude select no tensors, or only empty ones"
-        )
-    header, path = header_for(tensors, {**PYTORCH, **weight, **(metadata or {})}), Path(path)
+    header, path = update_header(tensors, {**weight, **(metadata or {})}), Path(path)
     if path.is_dir():
         raise UpdateError(f"{path} is a folder: specify a file name")
-    with replacing(path, sync=sync) as file:
+    with replacing(path) as file:
         file.write(header)
         for tensor in tensors:
             for chunk in tensor.chunks:
                 file.write(chunk)
     return path
+
+
+def update_header(tensors: Sequence[TensorToWrite], metadata: Mapping[str, str]) -> bytes:
+    """Serialize the header of an update. Raises UpdateError if a round could not aggregate it."""
+    if not any(math.prod(tensor.shape) for tensor in tensors):
+        raise UpdateError(
+            "nothing to write: include and exclude select no tensors, or only empty ones"
+        )
+    return header_for(tensors, {**PYTORCH, **metadata})
 
 
 def header_for(tensors: Iterable[TensorToWrite], metadata: Mapping[str, str]) -> bytes:

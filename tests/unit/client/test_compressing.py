@@ -21,12 +21,21 @@ from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
+from gradsharding.model_files.filesystem import replacing
 from gradsharding.model_files.floats import TILE
 from gradsharding.model_files.locating import locate
 from gradsharding.numpy import load_aggregate, save_update
 
 FLOATS = [np.float16, BF16, np.float32, np.float64]
 ENCODINGS = ["bf16", "int8", "int4"]
+
+
+def write_delta(update, base, target, rules, **options):
+    delta = encode_delta(update, base, rules, **options)
+    with replacing(target, sync=False) as file:
+        file.writelines(delta.chunks)
+    assert target.stat().st_size == delta.size
+    return target
 
 
 def model(dtype=np.float32, seed=0):
@@ -71,7 +80,7 @@ def test_both_writers_match_the_reference(saved, out, dtype, encoding):
     )
     trained = saved("trained", weights, {"num_examples": "3"})
     for write in (
-        lambda: encode_delta(trained, start, out, DeltaRules(encoding)),
+        lambda: write_delta(trained, start, out, DeltaRules(encoding)),
         lambda: save_update(
             weights, out, num_examples=3, as_delta=start, encoding=encoding, chunk_bytes=999
         ),
@@ -122,7 +131,7 @@ def test_narrow_copy_cannot_make_a_variance_negative(saved, out, dtype):
         saved("trained", dict.fromkeys(names, trained)),
         saved("base", dict.fromkeys(names, base)),
     )
-    result = base + load(encode_delta(*files, out, DeltaRules("int8")))["bn.running_var"]
+    result = base + load(write_delta(*files, out, DeltaRules("int8")))["bn.running_var"]
     assert result.tolist() == [0] * 32 + base[32:].tolist()
 
 
@@ -132,7 +141,7 @@ def test_untrained_narrow_copy_has_no_delta(saved, out, dtype):
     base["w"][0, :2] = -np.inf, np.finfo("f4").min
     with np.errstate(over="ignore"):
         copy = {name: one.astype(dtype) if one.ndim else one for name, one in base.items()}
-    encode_delta(saved("copy", copy), saved("base", base), out, DeltaRules("int4"))
+    write_delta(saved("copy", copy), saved("base", base), out, DeltaRules("int4"))
     assert not any(one.any() for one in load(out).values())
 
 
@@ -143,7 +152,7 @@ def test_residual_is_only_the_quantization_error(saved, out, tmp_path, encoding)
     sent = np.zeros(base["w"].shape)
     for number in range(1, 5):
         following = tmp_path / f"residual-{number}"
-        encode_delta(*files, out, DeltaRules(encoding), residual=residual, next_residual=following)
+        write_delta(*files, out, DeltaRules(encoding), residual=residual, next_residual=following)
         sent, residual = sent + load(out)["w"], following
         kept, _ = raw(residual)
         assert list(kept) == ["w"]
@@ -153,14 +162,12 @@ def test_residual_is_only_the_quantization_error(saved, out, tmp_path, encoding)
 
 def test_residual_of_other_tensors_is_ignored(saved, out, tmp_path):
     files = saved("trained", model(seed=1)), saved("base", model())
-    plain = encode_delta(*files, out, DeltaRules("int4")).read_bytes()
+    plain = write_delta(*files, out, DeltaRules("int4")).read_bytes()
     empty = tmp_path / "residual"
-    encode_delta(*files, out, DeltaRules("int4", buffers=["*"]), next_residual=empty)
+    write_delta(*files, out, DeltaRules("int4", buffers=["*"]), next_residual=empty)
     assert ENCODING not in raw(out)[1]
     for residual in (empty, saved("other", {"w": np.ones(3, "f4")})):
-        assert (
-            encode_delta(*files, out, DeltaRules("int4"), residual=residual).read_bytes() == plain
-        )
+        assert write_delta(*files, out, DeltaRules("int4"), residual=residual).read_bytes() == plain
 
 
 @pytest.mark.parametrize(
@@ -169,7 +176,7 @@ def test_residual_of_other_tensors_is_ignored(saved, out, tmp_path):
 )
 def test_mark_overrides_holds_deltas(saved, out, mark, holds_deltas, is_subtracted):
     files = saved("trained", model(), mark), saved("base", model())
-    encode_delta(*files, out, DeltaRules("int8", holds_deltas=holds_deltas))
+    write_delta(*files, out, DeltaRules("int8", holds_deltas=holds_deltas))
     assert load(out)["w"].any() != is_subtracted
 
 
@@ -178,9 +185,9 @@ def test_selection_and_extra_integers(saved, out):
     del weights["b"]
     files = saved("trained", weights), saved("base", model())
     with pytest.raises(UpdateError, match=r"missing.*'b'.*unexpected.*'head'"):
-        encode_delta(*files, out, DeltaRules("int8"))
+        write_delta(*files, out, DeltaRules("int8"))
     with pytest.warns(ModelWarning, match="position_ids"):
-        encode_delta(
+        write_delta(
             *files, out, DeltaRules("int8", is_selected=lambda name: name not in ("b", "head"))
         )
     assert load(out).keys() == model().keys() - {"b"}
@@ -190,13 +197,13 @@ def test_quantized_layers_stay_verbatim(saved, out):
     layer = {"l.qweight": np.ones(4096, "i4"), "l.scales": np.ones(4096, "f2")}
     base = saved("base", layer | model())
     for path in (
-        encode_delta(base, base, out, DeltaRules("int4")),
+        write_delta(base, base, out, DeltaRules("int4")),
         save_update(load(base), out.with_stem("b"), num_examples=1, as_delta=base, encoding="int4"),
     ):
         assert all(raw(path)[0][name].tobytes() == one.tobytes() for name, one in layer.items())
     wider = saved("wider", layer | model() | {"l.scales": np.ones(4096, "f4")})
     with pytest.raises(UpdateError, match=r"F32 instead of F16.*'l.scales'"):
-        encode_delta(wider, base, out, DeltaRules("int4"))
+        write_delta(wider, base, out, DeltaRules("int4"))
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e300])
@@ -206,7 +213,7 @@ def test_bad_value_is_named_and_leaves_no_file(saved, out, tmp_path, encoding, v
     weights["w"].flat[TILE + 3] = value
     trained, base = saved("trained", weights), saved("base", model("f8"))
     with pytest.raises(NonFiniteDelta, match=f"'w'.*element {TILE + 3}"):
-        encode_delta(trained, base, out, DeltaRules(encoding), next_residual=tmp_path / "residual")
+        write_delta(trained, base, out, DeltaRules(encoding), next_residual=tmp_path / "residual")
     with pytest.raises(UpdateError, match=f"'w'.*element {TILE + 3}"):
         save_update(weights, out, num_examples=1, as_delta=base, encoding=encoding)
     assert set(tmp_path.iterdir()) == {trained, base}
@@ -222,8 +229,8 @@ def test_kernels_and_numpy_write_equal_files(saved, out, monkeypatch, dtype, bas
     for kernels in ("auto", "numpy"):
         monkeypatch.setenv("GRADSHARDING_KERNELS", kernels)
         left = out.with_name(kernels)
-        first = encode_delta(*files, DeltaRules(encoding), next_residual=left).read_bytes()
-        encode_delta(*files, DeltaRules(encoding), residual=left, next_residual=left)
+        first = write_delta(*files, DeltaRules(encoding), next_residual=left).read_bytes()
+        write_delta(*files, DeltaRules(encoding), residual=left, next_residual=left)
         results.append(hash((first, out.read_bytes(), left.read_bytes())))
     assert results[0] == results[1]
 
@@ -231,7 +238,7 @@ def test_kernels_and_numpy_write_equal_files(saved, out, monkeypatch, dtype, bas
 def test_invalid_choice_of_kernels_is_named(saved, out, monkeypatch):
     monkeypatch.setenv("GRADSHARDING_KERNELS", "fast")
     with pytest.raises(UpdateError, match="GRADSHARDING_KERNELS is 'fast'"):
-        encode_delta(saved("a", model()), saved("base", model()), out, DeltaRules("int8"))
+        write_delta(saved("a", model()), saved("base", model()), out, DeltaRules("int8"))
 
 
 def test_encoding_argument_is_validated(saved, out):
@@ -255,7 +262,7 @@ def test_every_kind_of_update_gives_the_same_delta(saved, out, tmp_path):
         with local_update(update, 7) as local:
             assert not local.is_encoded
             results.add(
-                encode_delta(
+                write_delta(
                     local.weights, base, out, DeltaRules("int8"), metadata=local.metadata
                 ).read_bytes()
             )
@@ -290,7 +297,7 @@ def test_upload_validates_each_file_of_a_checkpoint(embedded, tmp_path):
 
 def test_npy_update(saved, out, tmp_path):
     np.save(tmp_path / "update.npy", np.full(5000, 7, "f2"))
-    encode_delta(
+    write_delta(
         tmp_path / "update.npy",
         saved("base", {"array": np.zeros(5000, "f4")}),
         out,
@@ -302,10 +309,10 @@ def test_npy_update(saved, out, tmp_path):
 def test_memory_does_not_depend_on_the_model(saved, out, tmp_path):
     weights = {"w": np.ones((1, 4 << 20), "f4")}
     base, residual = saved("base", weights), tmp_path / "residual"
-    encode_delta(base, base, out, DeltaRules("int4"), next_residual=residual)
+    write_delta(base, base, out, DeltaRules("int4"), next_residual=residual)
     tracemalloc.start()
     try:
-        encode_delta(base, base, out, DeltaRules("int4"), residual=residual, next_residual=residual)
+        write_delta(base, base, out, DeltaRules("int4"), residual=residual, next_residual=residual)
         save_update(weights, out, num_examples=1, as_delta=base, encoding="int8")
         _, peak = tracemalloc.get_traced_memory()
     finally:

@@ -4,14 +4,17 @@ import json
 import subprocess
 import sys
 import tracemalloc
+from pathlib import Path
 
 import numpy as np
 import pytest
 from support.encoded_updates import BF16, ENCODING, decoded, encoded_update
+from support.patch_files import rebuild
 
 from gradsharding.client import load
 from gradsharding.errors import UpdateError
 from gradsharding.model_files.floats import TILE
+from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.patching import apply_patch
 
 PATCH = "gradsharding.patch"
@@ -55,7 +58,7 @@ def write_round(folder, dtype=np.float32, encoding="int8", size=2 * TILE + 300):
 def test_spare_file_of_any_size_is_used_up(tmp_path, extra):
     model, _ = write_round(tmp_path)
     (spare := tmp_path / "spare").write_bytes(b"x" * (len(model) + extra))
-    new = apply_patch(tmp_path / "base", tmp_path / "patch", tmp_path / "new", spare)
+    new = rebuild(tmp_path / "base", tmp_path / "patch", tmp_path / "new", spare)
     assert (new.read_bytes() == model, spare.exists()) == (True, False)
 
 
@@ -64,15 +67,16 @@ def test_spare_file_of_any_size_is_used_up(tmp_path, extra):
 def test_model_is_rebuilt_in_place(tmp_path, dtype, encoding):
     model, _ = write_round(tmp_path, dtype, encoding)
     base = tmp_path / "base"
-    assert apply_patch(base, tmp_path / "patch", base).read_bytes() == model
+    assert rebuild(base, tmp_path / "patch", base).read_bytes() == model
 
 
 def test_bfloat16_needs_neither_ml_dtypes_nor_kernels(tmp_path, monkeypatch):
     model, _ = write_round(tmp_path, BF16)
     program = (
         "import sys, pathlib; sys.modules['ml_dtypes'] = None\n"
-        "from gradsharding.model_files.patching import apply_patch\n"
-        "apply_patch(*map(pathlib.Path, ['base', 'patch', 'new']))"
+        f"sys.path.append({str(Path(__file__).parents[2])!r})\n"
+        "from support.patch_files import rebuild\n"
+        "rebuild(*map(pathlib.Path, ['base', 'patch', 'new']))"
     )
     monkeypatch.setenv("GRADSHARDING_KERNELS", "numpy")
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True, timeout=50)
@@ -94,7 +98,7 @@ def test_invalid_tensor_is_named(tmp_path, changed, encoding, keyword):
     with np.errstate(invalid="ignore"):
         (tmp_path / "patch").write_bytes(patch_of(changes | changed, {"w": encoding}, model))
     with pytest.raises(UpdateError, match=keyword):
-        apply_patch(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
+        rebuild(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
     assert {path.name for path in tmp_path.iterdir()} == {"base", "patch"}
 
 
@@ -103,9 +107,9 @@ def test_other_files_are_rejected(tmp_path):
     other = (tmp_path / "base").rename(tmp_path / "other")
     write_round(tmp_path)
     with pytest.raises(UpdateError, match="not a valid patch"):
-        apply_patch(other, tmp_path / "patch", tmp_path / "new")
+        rebuild(other, tmp_path / "patch", tmp_path / "new")
     with pytest.raises(UpdateError, match="not a patch"):
-        apply_patch(tmp_path / "base", other, tmp_path / "new")
+        rebuild(tmp_path / "base", other, tmp_path / "new")
     for name in ("model.safetensors.patch", "model.safetensors"):
         (tmp_path / name).write_bytes((tmp_path / "patch").read_bytes())
         with pytest.raises(UpdateError, match="is a patch"):
@@ -121,7 +125,7 @@ def test_damaged_header_raises_only_update_error(tmp_path):
         damaged = patch[:at] + bytes([random.choice(list(b'09-"[{,:F\xff'))]) + patch[at + 1 :]
         (tmp_path / "patch").write_bytes(damaged)
         try:
-            new = apply_patch(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
+            new = rebuild(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
         except UpdateError:
             rejected += 1
         else:
@@ -133,8 +137,28 @@ def test_memory_does_not_depend_on_the_model(tmp_path):
     model, _ = write_round(tmp_path, size=4 << 20)
     tracemalloc.start()
     try:
-        apply_patch(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
+        rebuild(tmp_path / "base", tmp_path / "patch", tmp_path / "new")
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert peak < len(model) / 3
+
+
+def test_patch_is_applied_while_it_arrives(tmp_path):
+    model, _ = write_round(tmp_path, size=40 * TILE)
+    path, asked = tmp_path / "patch", []
+    body = path.read_bytes()
+    path.write_bytes(b"\xff" * len(body))
+
+    class ArrivesOnDemand(GrowingFile):
+        def wait(self, end):
+            asked.append(end)
+            with path.open("r+b") as file:
+                file.write(body[:end])
+
+    chunks = apply_patch(tmp_path / "base", ArrivesOnDemand(path, len(body)))
+    start = b""
+    while len(start) < len(model) / 4:
+        start += next(chunks)
+    assert max(asked) < len(body) / 2
+    assert start + b"".join(chunks) == model

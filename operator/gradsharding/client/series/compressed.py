@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import warnings
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,12 +29,13 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
+from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.locating import read_header
 from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from gradsharding.client.connection.access import Access
     from gradsharding.client.connection.waiting import Tell
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
     from gradsharding.client.series.local_update import LocalUpdate
     from gradsharding.client.sources.content import Update
     from gradsharding.client.transfer.sending import Uploaded
-    from gradsharding.errors import ModelWarning
     from gradsharding.formats import UpdateHeader
 
     Send = Callable[[Update, UpdateHeader, dict[str, Any]], Uploaded]
@@ -139,42 +139,35 @@ class CompressedTransfers:
             header = read_header(base, safetensors)
             if local.is_encoded:
                 return self._remember(now, send(update, header, options))
-            delta, left = scratch / "update.safetensors", scratch / "residual.safetensors"
-            found = self._encode(local, base, delta, now, feedback.residual(), left)
+            left = scratch / "residual.safetensors"
+            with collected_warnings() as found:
+                delta = encode_delta(
+                    local.weights,
+                    base,
+                    delta_rules(now),
+                    residual=feedback.residual(),
+                    next_residual=left,
+                    metadata=local.metadata,
+                    spare=self._state.take_spare(),
+                )
+            found[:0] = local.warnings
             for warning in found:
                 warnings.warn(warning, stacklevel=3)
-            with ThreadPoolExecutor(1) as pool:
-                digest = pool.submit(seal_residual, left)  # while the upload waits for the network
-                sent = send(delta, header, options)
+            file = GrowingFile(scratch / "update.safetensors", delta.size)
+
+            def encode() -> str | None:
+                with closing(delta.chunks) as chunks:
+                    file.write(_then_check(chunks, local))
+                return seal_residual(left)
+
+            with file.alongside(encode) as digest:
+                file.wait(1)  # the header
+                sent = send(file, header, options)
             # Without bytes, the key holds an earlier update that cannot be read.
             if sent.bytes and now.compression is not None:
                 feedback.record(sent, left, digest.result())
             self._remember(now, sent)
         return replace(sent, warnings=(*found, *sent.warnings))
-
-    def _encode(
-        self,
-        local: LocalUpdate,
-        base: Path,
-        target: Path,
-        now: Pointer,
-        residual: Path | None,
-        left: Path,
-    ) -> list[ModelWarning]:
-        """Write the delta, and the residual that quantization leaves. Returns the warnings."""
-        with collected_warnings() as found:
-            encode_delta(
-                local.weights,
-                base,
-                target,
-                delta_rules(now),
-                residual=residual,
-                next_residual=left,
-                metadata=local.metadata,
-                spare=self._state.take_spare(),
-            )
-        local.check_unchanged()
-        return [*local.warnings, *found]
 
     def _remember(self, now: Pointer, sent: Uploaded) -> Uploaded:
         """Record an upload that later rounds may use.
@@ -224,6 +217,14 @@ def delta_rules(now: Pointer) -> DeltaRules:
     is_selected = TensorPatterns(selection.include, selection.exclude).takes
     encoding = now.compression and now.compression.lower()
     return DeltaRules(encoding, now.content == DELTAS, now.buffers, is_selected)
+
+
+def _then_check(
+    chunks: Iterable[bytes | memoryview], local: LocalUpdate
+) -> Iterator[bytes | memoryview]:
+    """Fail before the delta ends if the tensors have changed, so that it is never stored."""
+    yield from chunks
+    local.check_unchanged()
 
 
 def _update(

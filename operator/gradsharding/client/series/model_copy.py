@@ -2,20 +2,24 @@
 
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from gradsharding.client.download import Downloaded
 from gradsharding.client.series.lineage import Lineage, ModelVersion
 from gradsharding.client.series.state_folder import RESUMABLE, StateFolder
 from gradsharding.client.transfer.options import DownloadOptions
-from gradsharding.client.transfer.receiving import PartialDownload, Source, has_digests
+from gradsharding.client.transfer.receiving import PartialDownload, Source, Verifier
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
-from gradsharding.model_files.filesystem import replace_file, sha256_of
+from gradsharding.model_files.filesystem import replace_file, replacing, sha256_of
 from gradsharding.model_files.patching import apply_patch
 
 _RECORD = "model"
 _FILE = "model.safetensors"
+
+_PIECES, _MIN_PIECE_BYTES = 32, 1 << 20
+"""A patch's pieces are small, because those that arrive last are applied after the download."""
 
 
 class NeedsFullModel(Exception):
@@ -72,24 +76,34 @@ class ModelCopy:
         done, total = 0, sum(patch.size for patch, _, _ in rounds)
         file = self._state.scratch / f"{RESUMABLE}.patch"
         for patch, version, manifest in rounds:
-            transfer = PartialDownload(lineage.store, patch, file, options.within(done, total))
+            piece_bytes = min(options.piece_bytes, max(patch.size // _PIECES, _MIN_PIECE_BYTES))
+            settings = replace(options.within(done, total), piece_bytes=piece_bytes)
             try:
-                self.bytes_received += transfer.run()
-                transfer.finish()  # a patch has no checksum: the rebuilt model is verified instead
-                self._apply(file, version, manifest.parts)
+                self._apply(PartialDownload(lineage.store, patch, file, settings), manifest.parts)
             except (ObjectGone, StoreRefused, UpdateError) as error:
                 self._verify()
                 raise NeedsFullModel(f"cannot use the patch {patch.key!r}: {error}") from None
+            self._write(version, manifest.parts, "sha256")
             done += patch.size
 
-    def _apply(self, patch: Path, version: ModelVersion, parts: Sequence[tuple[int, str]]) -> None:
-        spare = self._state.take_spare()
-        rebuilt = apply_patch(self.path, patch, self._state.scratch / _FILE, spare)
-        if not _has_parts(rebuilt, parts):
+    def _apply(self, transfer: PartialDownload, parts: Sequence[tuple[int, str]]) -> None:
+        """Download a patch, and meanwhile rebuild the copy, which must then have these parts."""
+        patch, rebuilt, verifier = transfer.share(), self._state.scratch / _FILE, Verifier(parts)
+
+        def rebuild() -> None:
+            with replacing(rebuilt, sync=False, spare=self._state.take_spare()) as file:
+                for chunk in apply_patch(self.path, patch):
+                    verifier.update(chunk)
+                    file.write(chunk)
+
+        with patch.alongside(rebuild) as rebuilding:
+            self.bytes_received += transfer.run()
+        rebuilding.result()
+        transfer.finish()  # a patch has no checksum: the rebuilt model is verified instead
+        if not verifier.matches():
             rebuilt.unlink()
             raise UpdateError("the rebuilt model does not have the checksums in the manifest")
         self._state.replace(rebuilt, self.path)
-        self._write(version, parts, "sha256")
 
     def _verify(self) -> None:
         if not _has_parts(self.path, self._record["parts"]):
@@ -103,7 +117,7 @@ class ModelCopy:
 def _has_parts(path: Path, parts: Sequence[tuple[int, str]]) -> bool:
     try:
         with path.open("rb") as file:
-            return has_digests(file, parts)
+            return Verifier(parts).finish(file)
     except FileNotFoundError:
         return False
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
     from gradsharding.formats import Format, UpdateHeader
+    from gradsharding.model_files.growing import GrowingFile
 
     Update = Mapping[str, ArrayLike] | str | os.PathLike[str]
 
@@ -45,6 +46,8 @@ class Content(ABC):
     size: int
     is_quick_to_check = False
     """Whether ``check_unchanged`` takes constant time."""
+    is_growing = False
+    """Whether a read may have to wait for its bytes."""
     fingerprint: bytes | None = None
     """The ``Fingerprint`` of all bytes when the content was opened, if it was computed."""
 
@@ -137,6 +140,24 @@ class FileContent(Content):
         )
 
 
+class GrowingContent(FileContent):
+    """The content of a temporary file that this process is still writing."""
+
+    is_growing = True
+
+    def __init__(self, file: GrowingFile) -> None:
+        super().__init__(file.path)
+        self._growing, self.size = file, file.size
+
+    def read(self, start: int, end: int) -> bytes:
+        """Wait for a range, and read it. Raises the writer's error."""
+        self._growing.wait(end)
+        return super().read(start, end)
+
+    def check_unchanged(self) -> None:
+        """Do nothing: the writer only appends."""
+
+
 class MemoryContent(Content):
     """The concatenation of several buffers."""
 
@@ -186,6 +207,7 @@ class ContentWithHeader(Content):
         self._ends = [*accumulate((end - start for _, start, end in ranges), initial=len(header))]
         self.size = self._ends[-1]
         self.is_quick_to_check = all(one.is_quick_to_check for one in self._originals)
+        self.is_growing = any(one.is_growing for one in self._originals)
 
     def read(self, start: int, end: int) -> bytes | memoryview:
         """Read a range. Raises UpdateError if an original was truncated."""
@@ -239,6 +261,11 @@ def content_of(
     Raises:
         UpdateError: The tensors cannot be serialized.
     """
+    # Imported here, so that importing the client stays fast.
+    from gradsharding.model_files.growing import GrowingFile
+
+    if isinstance(update, GrowingFile):
+        return GrowingContent(update)
     if isinstance(update, (str, os.PathLike)):
         return FileContent(Path(update))
     from gradsharding.formats.serialize import to_buffers

@@ -120,7 +120,8 @@ class MultipartUpload:
         self._to.content.check_unchanged()
 
     def _batches(self, numbers: list[int]) -> Iterator[_Batch]:
-        size, spans = md5_batch_size(), self._spans
+        # In a batch, the first part would wait until the last one is written.
+        size, spans = 1 if self._to.content.is_growing else md5_batch_size(), self._spans
         for _, group in groupby(numbers, lambda number: spans[number][1] - spans[number][0]):
             equal = list(group)
             for at in range(0, len(equal), size):

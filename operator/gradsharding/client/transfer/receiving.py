@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from gradsharding.client.connection.access import Access
     from gradsharding.client.transfer.options import DownloadOptions
+    from gradsharding.model_files.growing import GrowingFile
     from gradsharding.store.wire.response import Response
 
 
@@ -63,8 +64,16 @@ class PartialDownload:
         self._done = 0
         self._finished = set[int]()
         self._verifier, self._verifying = self._new_verifier(), threading.Lock()
-        self._first_missing = 0
+        self._first_missing = self._verified = 0
         self._hashed: os.stat_result | None = None
+        self._growing: GrowingFile | None = None
+
+    def share(self) -> GrowingFile:
+        """Return the partial file, for another thread to read during ``run``."""
+        from gradsharding.model_files.growing import GrowingFile  # only patches need it
+
+        self._growing = GrowingFile(self._partial, self._size)
+        return self._growing
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -91,12 +100,12 @@ class PartialDownload:
         numbers = range(-(-self._size // self._piece_bytes))
         self._partial.touch()
         self._finished = finished = self._finished_pieces()
-        self._verifier, self._first_missing = self._new_verifier(), 0
+        self._verifier, self._first_missing, self._verified = self._new_verifier(), 0, 0
         if not finished:
             self._journal.write_text(self._head + "\n", encoding="ascii")
         os.truncate(self._partial, self._size)
         self._done = sum(self._length(number) for number in finished)
-        self._options.progress(self._done, self._size)
+        self._report()
         missing = [number for number in numbers if number not in finished]
         before = self._done
         with (
@@ -177,62 +186,75 @@ class PartialDownload:
             journal.flush()
             self._finished.add(number)
             self._done += length
-            self._options.progress(self._done, self._size)
+            self._report()
+
+    def _report(self) -> None:
+        while self._first_missing in self._finished:
+            self._first_missing += 1
+        if self._growing is not None:
+            self._growing.extend_to(self._first_missing * self._piece_bytes)
+        self._options.progress(self._done, self._size)
 
     def _verify_so_far(self, file: BinaryIO) -> None:
         """Hash the file up to its first missing piece, while other threads keep receiving."""
         if not self._verifying.acquire(blocking=False):
             return  # a later call or ``finish`` catches up
         try:
-            while self._first_missing in self._finished and not is_cancelled():
-                self._first_missing += 1
-                self._verifier.advance(file, self._first_missing * self._piece_bytes)
+            while self._verified < self._first_missing and not is_cancelled():
+                self._verified += 1
+                self._verifier.advance(file, self._verified * self._piece_bytes)
         finally:
             self._verifying.release()
 
-    def _new_verifier(self) -> _Verifier:
+    def _new_verifier(self) -> Verifier:
         if self._source.has_md5_etag and not self._source.parts:
-            return _Verifier([(self._size, self._source.etag)], "md5")
-        return _Verifier(self._source.parts, "sha256")
+            return Verifier([(self._size, self._source.etag)], "md5")
+        return Verifier(self._source.parts)
 
-    def _check(self, file: BinaryIO, verifier: _Verifier) -> str | None:
+    def _check(self, file: BinaryIO, verifier: Verifier) -> str | None:
         """Return the kind of check that the file passed, or None if it failed."""
         if not (self._source.parts or self._source.has_md5_etag):
             return "length"
         return verifier.algorithm if verifier.finish(file) else None
 
 
-def has_digests(file: BinaryIO, parts: Iterable[tuple[int, str]]) -> bool:
-    """Check whether a file consists of exactly these parts, given by size and SHA-256."""
-    return _Verifier(parts, "sha256").finish(file)
-
-
-class _Verifier:
+class Verifier:
     """Compare a file with the sizes and digests of its parts, in one pass that can pause."""
 
-    def __init__(self, parts: Iterable[tuple[int, str]], algorithm: str) -> None:
+    def __init__(self, parts: Iterable[tuple[int, str]], algorithm: str = "sha256") -> None:
         self.algorithm, self._unmatched = algorithm, deque(parts)
         self._digest = hashlib.new(algorithm, usedforsecurity=False)
         self._part_start = self._position = 0
+        self._differs = False
 
-    def advance(self, file: BinaryIO, end: int) -> None:
-        """Read on to offset ``end``, or to the end of a part that differs."""
-        file.seek(self._position)
+    def update(self, block: bytes | memoryview) -> None:
+        """Add the file's next bytes."""
+        rest = memoryview(block)
         while self._unmatched:
             size, expected = self._unmatched[0]
-            part_end = self._part_start + size
-            while (left := min(part_end, end) - self._position) > 0:
-                if not (block := file.read(min(left, _HASHED_BYTES))):
-                    return
-                self._digest.update(block)
-                self._position += len(block)
-            if self._position < part_end or self._digest.hexdigest() != expected:
+            taken = rest[: self._part_start + size - self._position]
+            self._digest.update(taken)
+            self._position += len(taken)
+            if self._position < self._part_start + size:
                 return
+            self._differs |= self._digest.hexdigest() != expected
             self._unmatched.popleft()
-            self._part_start = part_end
+            self._part_start, rest = self._position, rest[len(taken) :]
             self._digest = hashlib.new(self.algorithm, usedforsecurity=False)
+        self._differs |= len(rest) > 0
+
+    def matches(self) -> bool:
+        """Check whether the bytes so far are exactly the parts."""
+        self.update(b"")  # completes an empty part
+        return not (self._differs or self._unmatched)
+
+    def advance(self, file: BinaryIO, end: int) -> None:
+        """Read on to offset ``end``, or to the first difference."""
+        file.seek(self._position)
+        while not self._differs and (block := file.read(min(end - self._position, _HASHED_BYTES))):
+            self.update(block)
 
     def finish(self, file: BinaryIO) -> bool:
         """Read the rest, and check that the file consists of exactly the parts."""
         self.advance(file, sys.maxsize)
-        return not self._unmatched and file.seek(0, os.SEEK_END) == self._position
+        return self.matches() and file.seek(0, os.SEEK_END) == self._position
