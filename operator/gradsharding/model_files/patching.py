@@ -37,7 +37,8 @@ def apply_patch(base: Path, patch: GrowingFile) -> Iterator[bytes | memoryview]:
         new_header = patch_target(header.metadata).header
         size = sum(tensor.bytes for tensor in old.values())
         new = safetensors.parse(new_header, len(new_header) + size).tensors
-        changes = stored_tensors({patch.path: header})
+        stored = stored_tensors({patch.path: header})
+        changes = {name: one._replace(wait=patch.wait) for name, one in stored.items()}
         expected = [tensor[:3] for tensor in old.values()]
         differs = difference((tensor[:3] for tensor in new), expected) or difference(
             (tensor[:3] for tensor in changes.values()),
@@ -54,8 +55,7 @@ def apply_patch(base: Path, patch: GrowingFile) -> Iterator[bytes | memoryview]:
         raise UpdateError(f"{patch.path} is not a valid patch for {base}: {error}") from None
     yield new_header
     for tensor in new:
-        change = changes.get(tensor.name)
-        yield from _patched(old[tensor.name], change and change._replace(wait=patch.wait))
+        yield from _patched(old[tensor.name], changes.get(tensor.name))
 
 
 def _header(patch: GrowingFile) -> UpdateHeader:
