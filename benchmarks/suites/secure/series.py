@@ -21,6 +21,7 @@ from harness.backend import ROOT
 from harness.commands import Commands, environment_for
 
 from gradsharding import sdk
+from gradsharding.client import Store, download, load
 from gradsharding.client.secure.identity_file import create_identity
 from gradsharding.secure.roster import Roster, RosterMember, default_threshold
 
@@ -170,7 +171,9 @@ class Series(contextlib.ExitStack):
         )
 
     def _output(self) -> list[Any]:
-        model = safetensors.numpy.load(self._models.get(self._model_key(self._number)))
+        file, key = self._folder / "output.safetensors", self._model_key(self._number)
+        download(Store.from_environment(self._store.server.endpoint, _MODELS), key, file)
+        model = load(file)
         return [model[secure_updates.tensor_name(index)] for index in range(self._mib)]
 
 
