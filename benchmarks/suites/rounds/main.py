@@ -48,8 +48,8 @@ SYSTEMS, ENCODINGS = ("ours", "nvflare", "flower"), (UNCOMPRESSED, "Int8")
 STORES = ("embedded", "minio")
 ROUNDS = {
     "small": {"ours": 10, "nvflare": 5, "flower": 1},
-    "large": {"ours": 3, "nvflare": 3, "flower": 1, "revision": 1},
-    "limited": {"ours": 1, "nvflare": 1, "flower": 1},
+    "large": {"ours": 3, "nvflare": 3, "flower": 1, "revision": 3},
+    "limited": {"ours": 3, "nvflare": 1, "flower": 1},
 }
 """The timed rounds of each case and system. Slow ones get few, to keep a full run short."""
 

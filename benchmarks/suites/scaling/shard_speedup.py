@@ -1,6 +1,6 @@
 """Measure the wall-clock time of a round with 1, 2, 4 and more shards, when bandwidth limits each function.
 
-    python benchmarks/shard_speedup.py    # five minutes, and 4 GB of disk
+    python benchmarks/shard_speedup.py    # 13 minutes, and 4 GB of disk
     python benchmarks/shard_speedup.py --shards 4 --clients 2 --rate 100    # seconds
 
 Every function reaches the store through its own throttling proxy, whose rate is so low that two cores can serve all
@@ -29,7 +29,7 @@ from harness.backend import local_backend
 from harness.layouts import Layout
 from harness.measured_store import EndpointPool
 from harness.native import Native
-from harness.specs import round_spec
+from harness.specs import TIMEOUT_SECONDS, round_spec
 from harness.updates import TOLERANCE, Workload, download
 
 from gradsharding.planning.sizing.memory import MIN_PART
@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 
     from harness.backend import LocalBackend
 
-DEFAULT = {"shards": 32, "clients": 11, "rate": 8}
+DEFAULT = {"shards": 32, "clients": 11, "rate": 3}
+"""One shard takes ten minutes. At a much lower rate it would need a second invocation."""
 MEMORY_MIB = 256
 REPEATS = 3
 """Rounds with the most shards. The others are long enough to be measured once."""
@@ -111,7 +112,8 @@ def measure(backend: LocalBackend, shards: int, clients: int, rate: int) -> dict
     work = Workload(Layout("flat", (("weight", (shards * MIN_PART // 4,)),)), clients)
     work.upload_updates(backend.bucket())
     store = urlsplit(backend.store.server.endpoint)
-    with Native() as native, contextlib.ExitStack() as proxies, ReducerPool() as reducers:
+    warm = ReducerPool(idle_seconds=2 * TIMEOUT_SECONDS)  # most wait out the one-shard round
+    with Native() as native, contextlib.ExitStack() as proxies, warm as reducers:
         endpoints = [
             proxies.enter_context(
                 native.throttled(store.hostname, store.port, rate * 1e6, shared=True)
