@@ -104,7 +104,6 @@ def upload(
     # Imported here, so that importing the client stays fast.
     from gradsharding.client.sources.conversion import converted, converted_key, needs_conversion
     from gradsharding.client.sources.model_folder import config_metadata, find_model
-    from gradsharding.model_files.growing import GrowingFile
     from gradsharding.secure.phases import Phase, message_key
 
     if isinstance(store, UrlAccess) and any(
@@ -154,16 +153,16 @@ def upload(
                 inspect=inspect,
             )
             return finish(done)
-        source, key = model.weights, f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
+        update = source = model.weights
+        key = f"{key.rstrip('/').removesuffix('.safetensors')}.safetensors"
     with ExitStack() as stack:
         if source is None:
             require_weight(num_examples, weighted=weighted)
         elif needs_conversion(source):
             key = converted_key(key)
             require_weight(num_examples, weighted=weighted)
-            source, left_out = stack.enter_context(converted(source, num_examples))
+            update, left_out = stack.enter_context(converted(source, num_examples))
             found.extend(left_out)
-        update = update if isinstance(update, GrowingFile) else source or update
         content = stack.enter_context(content_of(update, key, num_examples, snapshot=snapshot))
         header, metadata = check_update(content, key, num_examples, weighted=weighted)
         unmarked = None
