@@ -36,6 +36,7 @@ class RoundRecord:
         skipped: The earlier rounds that failed and were skipped.
         initial_etag: The ETag of the initial model that the series started from, if known.
         settings: The parts of the spec digest that may change between rounds.
+        trainer_settings: What ``spec.trainerSettings`` was when the round opened, or None.
     """
 
     series: str
@@ -46,6 +47,7 @@ class RoundRecord:
     skipped: list[int]
     initial_etag: str | None
     settings: dict[str, Any]
+    trainer_settings: dict[str, Any] | None = None
 
     def conflict(self, series: SeriesSpec) -> str | None:
         """Explain why the round is not part of ``series``, or return None if it is."""
@@ -146,6 +148,7 @@ def read_record(output: Bucket, key: str) -> RoundRecord | None:
         and isinstance(values["digest"], str)
         and isinstance(values["immutable"], dict)
         and isinstance(values["settings"], dict)
+        and isinstance(values["trainer_settings"], dict | None)
         and isinstance(values["before"], int | None)
         and isinstance(values["initial_etag"], str | None)
         and isinstance(values["skipped"], list)
@@ -156,7 +159,10 @@ def read_record(output: Bucket, key: str) -> RoundRecord | None:
 
 def write_record(output: Bucket, key: str, record: RoundRecord) -> None:
     """Store the record for an output key. A concurrent writer wins. Raises StoreError."""
-    body = canonical_json({"version": VERSION, **asdict(record)})
+    document = {"version": VERSION, **asdict(record)}
+    if record.trainer_settings is None:
+        del document["trainer_settings"]  # the record stays as in releases without the field
+    body = canonical_json(document)
     key = key + SERIES_SUFFIX
     existing = output.stat(key)
     if existing is None:
