@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
@@ -34,8 +34,10 @@ _VERSIONS = (VERSION, COMPRESSED_VERSION, LATE_VERSION, SECURE_VERSION, PINNED_M
 _VERSION_OF_ROSTER = {1: SECURE_VERSION, 2: PINNED_MODEL_VERSION}
 MAX_BYTES = 64 << 10
 """Maximum size of a pointer. Readers can stop after this many bytes."""
+MAX_SPEC_BYTES = 48 << 10
+"""The room for settings, tensor patterns and the roster. The rest suffices for the longest keys."""
 MAX_UNUSABLE = 500
-"""Maximum number of unusable ETags, chosen so that the pointer fits in ``MAX_BYTES``."""
+"""Maximum number of unusable ETags. A pointer lists fewer if it would exceed ``MAX_BYTES``."""
 MOST_UNUSABLE = MAX_UNUSABLE
 """The name in release 0.1.0."""
 
@@ -61,6 +63,8 @@ _OPTIONAL = (
     "evaluation_seconds",
     "best",
     "best_metric",
+    "trainer_settings",
+    "restart_round",
 )
 
 
@@ -151,6 +155,10 @@ class Pointer:
         roster: The current round's roster if the series uses secure aggregation, otherwise None.
             It is untrusted until its fingerprint matches the one that the site has pinned.
         best_metric: The metric that ranks the models, which a client keeps if it has too many.
+        trainer_settings: What ``spec.trainerSettings`` was when the current round opened, or None.
+            Give a trainer ``Assignment.settings`` instead, which a secure round's masks cover.
+        restart_round: The first round after the series last went back, or None if it never has. No
+            update for an earlier round counts. It exceeds ``round`` until that round opens.
     """
 
     series: str
@@ -175,6 +183,8 @@ class Pointer:
     best: Model | None = None
     roster: Roster | None = None
     best_metric: str | None = None
+    trainer_settings: dict[str, Any] | None = field(default=None, hash=False)
+    restart_round: int | None = None
 
     def to_json(self) -> bytes:
         """Serialize the pointer.
@@ -222,11 +232,22 @@ class Pointer:
         Returns:
             True if a round that reads its prefix is collecting or is yet to start.
         """
-        if self.has_ended or number > self.round:
+        if self.has_ended or number > self.round or self.has_restarted_since(number):
             return False
         next_to_collect = self.round + (self.state is SeriesState.AGGREGATING)
         is_left = self.collects(self.round) or next_to_collect <= self.rounds
         return is_left and next_to_collect <= number + (self.max_staleness or 0)
+
+    def has_restarted_since(self, number: int) -> bool:
+        """Check whether the series has gone back since a round opened.
+
+        Args:
+            number: The round number.
+
+        Returns:
+            True if the round precedes ``restart_round``.
+        """
+        return self.restart_round is not None and number < self.restart_round
 
     def collects(self, number: int) -> bool:
         """Check whether a round is accepting updates.
@@ -284,6 +305,29 @@ class Pointer:
             raise ResourceError(f"{where} is not a series pointer: {error!s:.100}") from None
 
 
+def check_room(published: Mapping[str, object]) -> None:
+    """Check that values of a series' spec fit in its pointer together.
+
+    Sites of every release stop reading at ``MAX_BYTES``, so that limit cannot be raised.
+
+    Args:
+        published: The JSON values that the pointer must carry, by the path of their field.
+
+    Raises:
+        ResourceError: They do not fit. The message starts with the largest field.
+    """
+    sizes = {path: len(canonical_json(value)) for path, value in published.items() if value}
+    total = sum(sizes.values())
+    if total <= MAX_SPEC_BYTES:
+        return
+    largest = max(sizes, key=sizes.__getitem__)
+    shares = ", ".join(f"{path}: {size}" for path, size in sizes.items())
+    raise ResourceError(
+        f"{largest} does not fit in the pointer, which has {MAX_SPEC_BYTES} bytes for such fields, "
+        f"not {total} ({shares}): shorten them, for example with wildcards in the patterns"
+    )
+
+
 def _pointer(document: dict[str, Any]) -> Pointer:
     model = document["model"]
     unusable = document.get("unusable", [])
@@ -319,7 +363,14 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         best=_model(document.get("best")),
         roster=_roster(document),
         best_metric=None if document.get("best_metric") is None else _text(document, "best_metric"),
+        restart_round=_restart_round(document),
     )
+
+
+def _restart_round(document: dict[str, Any]) -> int | None:
+    if document.get("restart_round") is None:
+        return None
+    return _count(document, "restart_round")
 
 
 def _roster(document: dict[str, Any]) -> Roster | None:

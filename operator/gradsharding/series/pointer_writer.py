@@ -11,8 +11,10 @@ the progress and the stored one. The invariants are:
   Aggregating, unless it says Failed for that very round.
 - Within a round, the roster and the known unusable updates carry over from the stored pointer. So
   does the number of the last round in a secure series.
-- Buffers, validation rules and config files are optional, and are left out if they would make the
-  pointer too large for sites to read. Config files that a roster pins are required.
+- The trainers' settings come from the round's record, never from the spec, which may have changed.
+- Settings and tensor patterns are always published: the spec's parser has checked that they fit.
+  Only unusable updates and config files give way if the pointer would be too large for sites to
+  read, and config files that a roster pins are required.
 
 Every write goes through ``around_write``, with which a series that has members signs their access
 documents before the pointer sends them to a new round.
@@ -41,6 +43,7 @@ from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.members.keeper import POLL_SECONDS
 from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.rounds.results import committed_manifest, ended_manifest, unusable_updates
+from gradsharding.series.records import read_record
 
 if TYPE_CHECKING:
     from gradsharding.api.series import SeriesSpec
@@ -68,6 +71,8 @@ class PointerWriter:
         self.around_write: AroundWrite = lambda _stored, _new, put: put()
         self.best_round: int | None = None
         """The round whose model later writes publish as the best, if any."""
+        self.restart_round: int | None = None
+        """The first round after the series last went back, which later writes publish."""
         self._stored: Pointer | None = None
         self._etag: str | None = None
         """None if no pointer existed."""
@@ -75,6 +80,8 @@ class PointerWriter:
         """The round and attempt last published, for which the unusable updates are known."""
         self._unexplained = 0
         self._config: tuple[str, ...] = ()
+        self._settings: tuple[int, dict[str, Any] | None] | None = None
+        """The round whose record was last read, and its settings for trainers."""
 
     @property
     def stored(self) -> Pointer | None:
@@ -147,7 +154,7 @@ class PointerWriter:
 
         ``attempt`` distinguishes the attempts of one round. The pointer may move back to Collecting
         or to a final state, but never back to Aggregating. ``collecting`` is the spec of a round that
-        accepts updates; its validation rules are published if they fit.
+        accepts updates; its validation rules are published.
 
         Returns False if another process wrote the pointer since it was read; the caller must then
         determine the progress again. Raises ResourceError if the clients' model is missing, and
@@ -172,13 +179,15 @@ class PointerWriter:
             best=self._best(),
             roster=roster,
             best_metric=self.series.best_metric,
+            restart_round=self.restart_round,
         )
         pointer = self._with_evaluation(pointer, before)
-        pointer = replace(pointer, unusable=self._unusable(pointer, before, attempt, collecting))
+        pointer = replace(pointer, trainer_settings=self._trainer_settings(pointer, before))
         if pointer.takes_marked_deltas:
-            pointer = _extended(pointer, buffers=spec.aggregation.buffers)
+            pointer = replace(pointer, buffers=spec.aggregation.buffers)
         if collecting is not None:
-            pointer = _extended(pointer, validation=_validation(collecting, pointer.model))
+            pointer = replace(pointer, validation=_validation(collecting, pointer.model))
+        pointer = _with_unusable(pointer, self._unusable(pointer, before, attempt, collecting))
         if before is None:
             pointer = self._with_initial_config(pointer)
         stored = self._stored
@@ -197,10 +206,10 @@ class PointerWriter:
         return True
 
     def write_best(self) -> bool:
-        """Change only the best model of the stored pointer. Returns False as ``write`` does."""
+        """Change only the stored pointer's best model and restart. Returns False as ``write`` does."""
         if self._stored is None:
             return True
-        pointer = replace(self._stored, best=self._best())
+        pointer = replace(self._stored, best=self._best(), restart_round=self.restart_round)
         if pointer == self._stored or self._put(pointer):
             return True
         return self._read_after_rejection() == pointer
@@ -226,6 +235,21 @@ class PointerWriter:
         stored = self._stored
         known = stored.roster if stored is not None and stored.round == number else None
         return known or self.series.roster
+
+    def _trainer_settings(self, pointer: Pointer, before: int | None) -> dict[str, Any] | None:
+        """Return the settings that a round opened with. Its record is read once.
+
+        The evaluators of a final model get those of the round that wrote it.
+        """
+        number = before if pointer.has_ended else pointer.round
+        if number is None or (pointer.roster is not None and pointer.roster.version == 1):
+            return None
+        if self._settings is None or self._settings[0] != number:
+            record = read_record(self._output, self.series.output_key(number))
+            if record is None:
+                return None
+            self._settings = (number, record.trainer_settings)
+        return self._settings[1]
 
     def _read_after_rejection(self) -> Pointer | None:
         """Read the pointer, and raise StoreRefused if no other writer explains the rejections."""
@@ -281,15 +305,22 @@ class PointerWriter:
     def _with_initial_config(self, pointer: Pointer) -> Pointer:
         """Add the initial model's config files. Raises ResourceError if pinned ones do not fit."""
         self._config = self._config or initial_config(self.series, self._output)
-        extended = _extended(pointer, config=self._config)
-        is_pinned = pointer.roster is not None and pointer.roster.model_digest is not None
-        if is_pinned and extended.config != self._config:
+        extended = replace(pointer, config=self._config)
+        if _fits(extended):
+            return extended
+        if pointer.roster is not None and pointer.roster.model_digest is not None:
             raise ResourceError(
                 f"the names of the {len(self._config)} config files in "
                 "spec.template.output.configFrom do not fit in the pointer, so sites would refuse "
                 "the initial model: start a series with fewer files"
             )
-        return extended
+        _log.warning(
+            "series %s: sites get the initial model without its %d config files, whose names do "
+            "not fit in the pointer",
+            self.series.name,
+            len(self._config),
+        )
+        return pointer
 
     def _unusable(
         self, pointer: Pointer, before: int | None, attempt: object, running: RoundSpec | None
@@ -360,10 +391,15 @@ def initial_config(series: SeriesSpec, output: Bucket) -> tuple[str, ...]:
         return ()
 
 
-def _extended(pointer: Pointer, **optional: Any) -> Pointer:
-    """Add optional fields to a pointer, unless it would become too large to read."""
-    extended = replace(pointer, **optional)
-    return extended if len(extended.to_json()) <= MAX_BYTES else pointer
+def _fits(pointer: Pointer) -> bool:
+    return len(pointer.to_json()) <= MAX_BYTES
+
+
+def _with_unusable(pointer: Pointer, etags: tuple[str, ...]) -> Pointer:
+    """Add as many unusable updates as fit. The sites of the others sit the attempt out."""
+    while etags and not _fits(replace(pointer, unusable=etags)):
+        etags = etags[: len(etags) * 9 // 10]
+    return replace(pointer, unusable=etags)
 
 
 def _validation(spec: RoundSpec, model: Model | None) -> Validation:

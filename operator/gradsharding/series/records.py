@@ -101,6 +101,16 @@ def immutable_fields(series: SeriesSpec) -> dict[str, Any]:
     return values
 
 
+def settings_for_trainers(series: SeriesSpec, stored: RoundRecord | None) -> dict[str, Any] | None:
+    """Return the trainers' settings for a round that starts. ``stored`` is its record, if any.
+
+    A round that has opened before keeps its settings, because sites may have trained with them.
+    """
+    if stored is not None and stored.conflict(series) is None:
+        return stored.trainer_settings
+    return dict(series.trainer_settings or {}) or None
+
+
 def settings_of(spec: RoundSpec) -> dict[str, Any]:
     """Extract the parts of the spec digest that may change between rounds."""
     return {

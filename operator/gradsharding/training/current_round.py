@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,9 +18,12 @@ class Round:
         rounds: The number of the series' last round.
         deadline: When to finish training, as a time of rank 0's ``time.time``. None if the round
             has no deadline, or if it has not opened yet, as with overlap.
-        reset_state: In a secure series, the site has just discarded what it learned in its last
-            round. Discard any such state that ``Site`` does not know, such as a second optimizer,
-            a ``GradScaler``'s scale, or a moving average of the model.
+        reset_state: The site has just discarded what it learned, because the series has gone back,
+            or its last secure round was not confirmed. Discard any such state that ``Site`` does
+            not know, such as a second optimizer, a ``GradScaler``'s scale, or a moving average of
+            the model.
+        settings: The round's ``spec.trainerSettings``, which may be empty. ``Site`` applies none of
+            them. If the round has not opened yet, as with overlap, they are the previous round's.
     """
 
     number: int
@@ -28,6 +31,7 @@ class Round:
     deadline: float | None
     reset_state: bool
     _should_stop: Callable[[], bool] = field(repr=False, compare=False)
+    settings: dict[str, Any] = field(default_factory=dict, hash=False)
 
     def should_stop(self) -> bool:
         """Check whether to stop training and submit. Call it on every rank after each step.

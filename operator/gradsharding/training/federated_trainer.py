@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.documents.invitation import Invitation
     from gradsharding.documents.urls import UrlSet
+    from gradsharding.training.current_round import Round
 
 _MARK = "_is_federated_by_gradsharding"
 
@@ -34,6 +35,7 @@ def federate(
     *,
     steps: int,
     num_examples: int | None = None,
+    on_round: Callable[[Round], object] | None = None,
     overlap: bool = False,
     store: Access | None = None,
     pointer: str | None = None,
@@ -59,6 +61,8 @@ def federate(
         steps: The optimizer steps of a round. Except in a secure series, a round has fewer if its
             deadline requires that.
         num_examples: The weight of this site's updates. Defaults to the size of the training set.
+        on_round: Called on every rank with each ``Round``, before its first step. It is the place
+            to apply ``Round.settings``, which ``federate`` itself leaves alone.
 
     Raises:
         TypeError: ``trainer`` is not a Trainer, or ``steps`` is not an integer.
@@ -101,7 +105,7 @@ def federate(
     @functools.wraps(train)
     def train_in_series(*args: Any, **kwargs: Any) -> Any:
         ignored_keys = kwargs.get("ignore_keys_for_eval")
-        callback = SeriesCallback(trainer, make_site, steps, num_examples, ignored_keys)
+        callback = SeriesCallback(trainer, make_site, steps, num_examples, ignored_keys, on_round)
         return callback.run(functools.partial(train, *args, **kwargs))
 
     trainer.train = train_in_series

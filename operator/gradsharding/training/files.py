@@ -10,6 +10,7 @@ from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ResourceError
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.filesystem import remove_path
+from gradsharding.training.messages import tell
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,6 +65,12 @@ class SiteFiles:
                 raise ResourceError(
                     f"round {pointer.round} changes updates.tensors from {record['patterns']} to "
                     f"{patterns}, which a secure series must not: contact its owner"
+                )
+            earlier = record.get("patterns", {})
+            if any(earlier.values()) and earlier != patterns:
+                tell(
+                    f"round {pointer.round} changes updates.tensors from {earlier} to {patterns}: "
+                    "a local tensor that it selects takes the global model's values, and is uploaded"
                 )
             record = {"patterns": patterns, "roster": roster}
             self._state.write(_SELECTION, record)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gradsharding.formats.selection import TensorPatterns
 
@@ -19,7 +20,7 @@ class Offer:
         round: The number of the round.
         rounds: The number of the series' last round.
         deadline: When to finish training, as a time of rank 0's ``time.time``, or None.
-        reset_state: Whether the site must discard what it learned in its last round.
+        reset_state: Whether the site must discard what it has learned.
         is_final: Whether the series has finished with this model.
         model: The model's path on rank 0, or None in the first round of a series without one.
         update: The path on rank 0 to which the site saves its update.
@@ -27,6 +28,7 @@ class Offer:
         exclude: Its ``updates.tensors.exclude``.
         buffers: The patterns of normalization statistics, or None for the default names.
         wants_evaluation: Whether the series asks for scores of the model, and the site shares them.
+        settings_json: The round's settings for trainers as JSON, or None if it has none.
     """
 
     round: int
@@ -40,6 +42,12 @@ class Offer:
     exclude: Sequence[str] = ()
     buffers: Sequence[str] | None = None
     wants_evaluation: bool = False
+    settings_json: str | None = None
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """A new copy of the round's settings for trainers."""
+        return dict(json.loads(self.settings_json or "{}"))
 
     @property
     def selection(self) -> TensorPatterns:

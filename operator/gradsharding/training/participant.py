@@ -156,6 +156,7 @@ class Participant:
             exclude=selection.exclude,
             buffers=pointer.buffers,
             wants_evaluation=asks_for_scores and self._may_evaluate,
+            settings_json=assignment.settings_json,
         )
 
     def watch(self) -> None:

@@ -72,7 +72,7 @@ class Site:
         model: The module, with any of DistributedDataParallel, FSDP2, ``torch.compile`` and PEFT.
         urls: An invitation or URL file, as for ``Federation``. Without it and ``store``, the file
             that ``GRADSHARDING_INVITATION`` names.
-        optimizer: The optimizer, whose state a secure series may have to discard.
+        optimizer: The optimizer, whose state is discarded as ``Round.reset_state`` describes.
         scheduler: The learning rate scheduler, which a secure series may have to rewind.
         overlap: Keep training while an update is uploaded and aggregated.
         store: The bucket that holds the pointer, for a site with credentials.
@@ -129,6 +129,8 @@ class Site:
         """The round that is being trained, until it is submitted."""
         self._is_exchanging = False
         """With overlap, whether a snapshot is waiting for its global model."""
+        self._has_gone_back = False
+        """With overlap, whether the last global model has voided the training, and is not loaded."""
         self._has_finished = False
         self._is_closed = False
         self._ranks = join_ranks()
@@ -201,6 +203,14 @@ class Site:
         """Whether the series asks for scores of the last loaded model, and the site shares them."""
         return self._offer is not None and self._offer.wants_evaluation and not self._overlaps
 
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The ``spec.trainerSettings`` that came with the last global model, which may be empty.
+
+        They equal ``Round.settings``, except that with overlap they change when a model arrives.
+        """
+        return {} if self._offer is None else self._offer.settings
+
     def rounds(self) -> Iterator[Round]:
         """Load each global model in place, and yield its round. At the end, load the final model.
 
@@ -208,7 +218,8 @@ class Site:
         If the loop's body ends without ``submit``, the site sits that round out.
 
         With overlap, a round starts as soon as the previous one is submitted. Its global model is
-        merged later, by ``should_stop`` or ``submit``.
+        merged later, by ``should_stop`` or ``submit``. If the series has gone back, that round
+        is stopped and sends nothing, and the next one starts from the global model itself.
 
         Raises:
             SeriesFailed: The series has failed.
@@ -259,6 +270,9 @@ class Site:
             if offer.is_final:
                 self._tell("the series has finished without this site's last training")
                 return
+            if self._has_gone_back:
+                self._tell("the series has gone back, so this site's last training is not sent")
+                return
             started = time.monotonic()
             self._weights.save(offer, num_examples)
             self._pace.saving_seconds = time.monotonic() - started
@@ -307,11 +321,12 @@ class Site:
         if self._is_exchanging:
             assert offer is not None
             if is_submitted and offer.round < offer.rounds:
-                return Round(offer.round + 1, offer.rounds, None, False, self._should_stop)
+                number = offer.round + 1
+                return Round(number, offer.rounds, None, False, self._should_stop, offer.settings)
             offer = self._receive()
             if is_submitted:
                 return self._enter(offer)
-        if offer is not None and offer.is_final:
+        if offer is not None and (offer.is_final or self._has_gone_back):
             return self._enter(offer)
         if offer is not None and not is_submitted:
             self._tell(f"nothing was submitted for round {offer.round}, so this site sits it out")
@@ -321,6 +336,7 @@ class Site:
 
     def _enter(self, offer: Offer) -> Round | None:
         """Load a global model outright, and return its round unless it is the final one."""
+        self._has_gone_back = False
         if offer.reset_state:
             self._round_start.reset()
         shared_before = self._weights.shared
@@ -339,7 +355,12 @@ class Site:
             self._round_start.record(self._weights.shared)
         log.info("round %d of %d", offer.round, offer.rounds)
         return Round(
-            offer.round, offer.rounds, offer.deadline, offer.reset_state, self._should_stop
+            offer.round,
+            offer.rounds,
+            offer.deadline,
+            offer.reset_state,
+            self._should_stop,
+            offer.settings,
         )
 
     def _should_stop(self) -> bool:
@@ -365,7 +386,7 @@ class Site:
     def _verdict(self) -> str | None:
         assert self._exchange is not None
         assert self._offer is not None
-        if self._offer.is_final or self._exchange.is_round_over:
+        if self._offer.is_final or self._has_gone_back or self._exchange.is_round_over:
             return _STOP
         # The coordinator sets the deadline, and could use it to make this site's update vanish.
         if not self.is_secure and self._pace.would_miss(self._offer.deadline):
@@ -375,12 +396,14 @@ class Site:
     def _merge(self) -> None:
         """Wait for the exchange in flight, and add its model minus the snapshot to the live one."""
         offer = self._receive()
-        if not offer.is_final:  # that is loaded outright, once the training has stopped
+        # These two are loaded outright, once the training has stopped.
+        if not offer.is_final and not self._has_gone_back:
             self._weights.load(offer, merges=True)
             log.info("merged the global model of round %d", offer.round)
 
     def _receive(self) -> Offer:
         offer = Offer(**self._await_result("rounds"))
+        self._has_gone_back = self._is_exchanging and offer.reset_state
         self._is_exchanging = False
         if self._overlaps and offer.wants_evaluation and not offer.is_final:
             raise SettingsError(_OVERLAP_CANNOT_EVALUATE)

@@ -75,12 +75,14 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         steps: int,
         num_examples: int,
         ignored_keys: list[str] | None,
+        on_round: Callable[[Round], object] | None = None,
     ) -> None:
         self._trainer = trainer
         self._make_site = make_site
         self._steps = steps
         self._num_examples = num_examples
         self._ignored_keys = ignored_keys
+        self._on_round = on_round
         self._open_site = ExitStack()
         self._round: Round | None = None
         """The round that was last entered, or None once the final model is loaded."""
@@ -91,6 +93,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._advised_max_steps = 0
         self._is_save_postponed = False
         self._has_reported_no_eval_dataset = False
+        self._has_reported_unused_settings = False
 
     def run(self, train: Callable[[], Any]) -> Any:
         """Call the Trainer's own ``train`` with this callback attached, and close the site."""
@@ -197,8 +200,16 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._loss = _RoundLoss()
         if self._round is not None:
             self._check_step_limit(self._round)
+            self._announce(self._round)
         if self._site.wants_evaluation:
             self._submit_evaluation()
+
+    def _announce(self, current: Round) -> None:
+        if self._on_round is not None:
+            self._on_round(current)
+        elif current.settings and not self._has_reported_unused_settings:
+            self._has_reported_unused_settings = True
+            self._warn("ignoring the series' trainerSettings: apply them with federate's on_round")
 
     def _postpone_secure_checkpoint(self) -> None:
         """Keep what a secure round taught the site out of checkpoints until the round is over.

@@ -15,6 +15,7 @@ def trainer_environment(assignment: Assignment, files: RunFiles) -> dict[str, st
         "GRADSHARDING_MODEL_DIR": _absolute(assignment.config_folder),
         "GRADSHARDING_UPDATE": _absolute(files.update),
         "GRADSHARDING_METRICS": _absolute(files.metrics),
+        "GRADSHARDING_SETTINGS": _absolute(files.settings),
         "GRADSHARDING_ROUND": str(assignment.round),
         "GRADSHARDING_ROUNDS": str(assignment.rounds),
         "GRADSHARDING_CONTENT": assignment.content,

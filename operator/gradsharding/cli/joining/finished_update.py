@@ -91,7 +91,17 @@ class UpdateRecord:
     def _task(self, current: Pointer) -> list[object]:
         """Identify what the trainer was asked for. A retry changes only the round's deadline."""
         model = None if current.model is None else asdict(current.model)
-        return [self._workspace.series, current.round, current.prefix, current.content, model]
+        task: list[object] = [
+            self._workspace.series,
+            current.round,
+            current.prefix,
+            current.content,
+            model,
+        ]
+        # A round's settings never change, but the series may have been created again.
+        if current.trainer_settings:
+            task.append(current.trainer_settings)
+        return task
 
     def _read(self) -> _Record | None:
         try:

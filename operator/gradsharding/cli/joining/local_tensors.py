@@ -254,7 +254,8 @@ class LocalTensors:
         if not lost:
             return
         fate = "have their initial values" if rules.has_base else "lack them"
-        advice = "Restart join with --keep-local to carry them into each round"
+        # The next round may open at once, and its training deletes this update.
+        advice = "To keep the values that it trains from now on, restart join with --keep-local"
         if are_deltas:
             advice = f"{_NEEDS_WEIGHTS}, so the trainer must save and restore them"
         self._warn_once(

@@ -205,6 +205,8 @@ class JoinLoop:
             return
         if self._preflight is not None:
             self._preflight.check_options(current)
+        if current.round == current.restart_round:
+            print_message(f"round {current.round}: the series has gone back to an earlier model")
         # The download follows the pointer if the model is gone, and may outlast the round.
         if current.model is not None:
             is_same = self._download(current)
@@ -265,6 +267,7 @@ class JoinLoop:
             return False
         self._evaluated = current.model
         files = RunFiles(self._workspace)
+        files.write_settings(self._assignment)
         seconds, advice = self._evaluation_limit(current)
 
         def is_needed() -> bool:
@@ -348,6 +351,7 @@ class JoinLoop:
         self._record.forget()
         self._local.forget_update()
         files = TrainingFiles(self._workspace)
+        files.write_settings(self._assignment)
         print_message(f"round {current.round} of {current.rounds}: {options.trainer}")
         environment = trainer_environment(self._assignment, files)
         is_open = partial(self._is_open, current)

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from gradsharding.cli.joining.trainer_output import SUFFIXES, TrainerOutput
 from gradsharding.cli.joining.workspace import Workspace
-from gradsharding.model_files.filesystem import intended_name, remove_path, replace_file
+from gradsharding.client import Assignment
+from gradsharding.model_files.filesystem import intended_name, remove_path, replace_file, replacing
 
 _RUN_FILE = re.compile(r"update\.run-[0-9a-f]{8}(\..+)")
 _OWN_ENDINGS = {
@@ -33,6 +34,7 @@ class RunFiles:
     Attributes:
         update: The value of ``GRADSHARDING_UPDATE``.
         metrics: The value of ``GRADSHARDING_METRICS``.
+        settings: The value of ``GRADSHARDING_SETTINGS``.
     """
 
     def __init__(self, workspace: Workspace) -> None:
@@ -41,6 +43,7 @@ class RunFiles:
         stem = f"update.run-{secrets.token_hex(4)}"
         self.update = workspace.folder / f"{stem}.safetensors"
         self.metrics = workspace.folder / f"{stem}.metrics.json"
+        self.settings = workspace.settings
         remove_path(workspace.metrics)
         for path in list(workspace.folder.iterdir()):
             intended = intended_name(path.name)  # each killed rank leaves a temporary file
@@ -48,6 +51,11 @@ class RunFiles:
             if (match and match[1] in _OWN_ENDINGS) or intended == workspace.update.name:
                 with suppress(OSError):  # its writer may still be running, or be another user
                     remove_path(path)
+
+    def write_settings(self, assignment: Assignment) -> None:
+        """Write the round's settings. Each run gets a new file, since the last may have changed it."""
+        with replacing(self.settings, sync=False) as file:
+            file.write((assignment.settings_json or "{}").encode())
 
     def collect_metrics(self) -> Path:
         """Move any metrics of this run to the workspace's fixed path, and return that."""

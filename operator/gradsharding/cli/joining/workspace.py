@@ -57,6 +57,7 @@ class Workspace:
         model_folder: The same weights under the name that their library expects, with the config.
         update: Where the trainer's update ends up. A trainer may also write it there itself.
         metrics: The same for the metrics of the trainer or evaluator.
+        settings: The round's settings for the trainer and the evaluator.
     """
 
     def __init__(self, folder: Path, series: str, shard_size: int | None = None) -> None:
@@ -69,6 +70,7 @@ class Workspace:
         self.model = folder / "model.safetensors"
         self.update = folder / "update.safetensors"
         self.metrics = folder / "update.metrics.json"
+        self.settings = folder / ".gradsharding-settings.json"  # settings.json may be the user's
         usual, other = self._model_folders = folder / "model", folder / "gradsharding-model"
         is_foreign = usual.is_file() or (any(usual.glob("*")) and not (usual / _MARKER).exists())
         self.model_folder = other if is_foreign else usual

@@ -7,6 +7,7 @@ work. It should default to None, which is left out, so that it does not change e
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
 
@@ -28,11 +29,13 @@ class Assignment:
         deadline: When to finish training, as a time of this machine's ``time.time``, or None.
         model: Where ``download`` put the round's model, or None before that.
         config_folder: Where ``download`` was asked to put the model's config files, or None.
-        reset_state: In a secure series, the trainer must discard what it learned in its last
-            round, such as its optimizer's state. No other site is known to have got the same.
+        reset_state: The trainer must discard what it has learned, such as its optimizer's state,
+            because the series has gone back, or the site's last secure round was not confirmed. No
+            other site is known to have got the same.
         model_name: In a secure series, the file name that the coordinator gave the model.
         model_sha256: In a secure series, the hash of the downloaded model.
         config_sha256: In a secure series, the name and hash of each downloaded config file.
+        settings_json: ``settings`` as canonical JSON, or None if the round has none.
     """
 
     round: int
@@ -45,6 +48,15 @@ class Assignment:
     model_name: str | None = None
     model_sha256: str | None = None
     config_sha256: tuple[tuple[str, str], ...] | None = None
+    settings_json: str | None = None
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The round's ``spec.trainerSettings``, which may be empty. The coordinator chose them.
+
+        Each use returns a new copy, so a trainer cannot change what a secure round's masks cover.
+        """
+        return dict(json.loads(self.settings_json or "{}"))
 
 
 def shared_values(assignment: Assignment) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from gradsharding.client.transfer.options import ignore_step_progress, parse_sha
 from gradsharding.client.upload import Uploaded, upload
 from gradsharding.errors import ObjectGone, StoreRefused
 from gradsharding.formats.metadata.metrics import ranking_first
+from gradsharding_reducer.document import canonical_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -118,6 +119,7 @@ class Federation:
         # Imported here, so that a program that only uploads or downloads starts quickly.
         from gradsharding.client.series.access.choice import open_credentials, open_urls
         from gradsharding.client.series.config_changes import ConfigChanges
+        from gradsharding.client.series.going_back import RestartRecord
         from gradsharding.client.series.transfers.base import TransferSetup
         from gradsharding.client.series.transfers.choice import choose_transfer
 
@@ -149,6 +151,7 @@ class Federation:
         )
         self._transfer = choose_transfer(self._setup, None, pinned)
         self._config_changes = ConfigChanges(self._access.identity, state_dir)
+        self._restart = RestartRecord(self._access.identity, state_dir)
         self._schedule = PollSchedule()
         self._current: Pointer | None = None
         self._assignment: Assignment | None = None
@@ -179,7 +182,7 @@ class Federation:
     def assignment(self) -> Assignment | None:
         """What a trainer needs to know about the current round, or None before the first ``wait``.
 
-        ``download`` adds the model's files to it.
+        It has the round's ``settings``, and ``reset_state``. ``download`` adds the model's files.
         """
         return self._assignment
 
@@ -341,7 +344,15 @@ class Federation:
         """Make a pointer's round the current one. A repeated ``wait`` keeps the downloaded files."""
         previous = self._current
         self._current = pointer
-        assignment = Assignment(pointer.round, pointer.rounds, pointer.content, self.deadline)
+        settings = pointer.trainer_settings
+        assignment = Assignment(
+            pointer.round,
+            pointer.rounds,
+            pointer.content,
+            self.deadline,
+            reset_state=self._restart.needs_reset(pointer),
+            settings_json=canonical_json(settings).decode() if settings else None,
+        )
         if self._assignment is not None and _has_same_model(previous, pointer):
             files = self._assignment
             assignment = replace(assignment, model=files.model, config_folder=files.config_folder)
@@ -535,6 +546,7 @@ class Federation:
         """
         _validate_options(upload, options)
         pointer = self._current_round()
+        self._restart.record_training(pointer)  # even if the update turns out to be too late
         if "metrics" in options:
             options["metrics"] = ranking_first(options["metrics"], pointer.best_metric)
         started = time.monotonic()

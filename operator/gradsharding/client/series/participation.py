@@ -19,6 +19,7 @@ UNREADABLE_ETAG = "there"
 
 _MAX_GUESSES = 4
 _UNKNOWN_SITES = 100
+_WENT_BACK = "the series went back to an earlier model"
 
 
 class SentUpdate(NamedTuple):
@@ -80,7 +81,7 @@ class RoundCounts:
             if sent.round > open_round:
                 self._pending = None
             elif sent.max_staleness is None:
-                message = self._settle(sent, pointer.model, store)
+                message = self._settle(sent, pointer, store)
                 self._pending = None
             else:
                 message = self._settle_late(pending, pointer, store)
@@ -96,6 +97,7 @@ class RoundCounts:
         name = f"{sent.prefix}{self._client}"
         is_used = False
         reason = None
+        has_restarted = pointer.has_restarted_since(number)
         if sent.model is not None and pointer.model not in (None, self._checked_model):
             start = ModelVersion(sent.model.key, sent.model.etag)
             steps = [*Lineage(store, pointer.model).back_to(start)]
@@ -103,7 +105,7 @@ class RoundCounts:
             if manifests:
                 self._count_contributors(manifests[-1])
             is_used, reason = _late_outcome(manifests, self._client, sent.prefix)
-            if None in steps and not is_used and reason is None:
+            if None in steps and not is_used and reason is None and not has_restarted:
                 # Training on is safe: a round uses only one of a member's eligible updates.
                 self._pending = None
                 self.unknown += self._is_counting
@@ -111,7 +113,9 @@ class RoundCounts:
             self._checked_model = pointer.model
         if not is_used and reason is None:
             last = number + (sent.max_staleness or 0)
-            if update.etag in pointer.unusable:
+            if has_restarted:
+                reason = _WENT_BACK
+            elif update.etag in pointer.unusable:
                 reason = "a round that failed could not use it"
             elif pointer.state is SeriesState.FINISHED:
                 reason = "the series finished first"
@@ -134,14 +138,19 @@ class RoundCounts:
         """False for the rounds that ended before a restarted client first read the pointer."""
         return self._open_round is not None
 
-    def _settle(self, sent: Pointer, model: Model | None, store: Access) -> str | None:
+    def _settle(self, sent: Pointer, pointer: Pointer, store: Access) -> str | None:
         from gradsharding.formats.names import name_of  # loads numpy
 
         name = f"{sent.prefix}{self._client}"
+        model = pointer.model
+        has_restarted = pointer.has_restarted_since(sent.round)
         if model is None or model == sent.model:
             self.left_out += 1
-            return not_included(name, f"round {sent.round} failed")
+            return not_included(name, _WENT_BACK if has_restarted else f"round {sent.round} failed")
         manifest = _manifest_of(sent, model, store.other(model.bucket))
+        if manifest is None and has_restarted:
+            self.left_out += 1
+            return not_included(name, _WENT_BACK)
         if manifest is None:
             self.unknown += 1
             return None

@@ -42,13 +42,14 @@ EPILOG = """[bold]Environment of the trainer[/bold]
                             or with --num-examples the output of save_pretrained, torch.save or
                             numpy.savez
   GRADSHARDING_METRICS      path of an optional JSON file to write, such as {"loss": 0.31}
+  GRADSHARDING_SETTINGS     path of a JSON file to read: the round's spec.trainerSettings, or {}
   GRADSHARDING_ROUND        number of the current round
   GRADSHARDING_ROUNDS       number of the last round
   GRADSHARDING_CONTENT      what the update must contain: Weights or Deltas
   GRADSHARDING_DEADLINE     Unix time, on this machine's clock, by which to finish so that the
                             upload arrives in the round; empty for the final model
-  GRADSHARDING_RESET_STATE  1 if a secure series needs the trainer to discard what it learned
-                            in its last round, such as its optimizer's state; otherwise empty
+  GRADSHARDING_RESET_STATE  1 if the trainer must discard its state, such as its optimizer's, as
+                            after the series has gone back; otherwise empty
 
 The evaluator has the same environment. It writes GRADSHARDING_METRICS, which may include num_examples.
 

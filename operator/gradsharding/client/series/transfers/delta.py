@@ -212,7 +212,11 @@ class DeltaTransfer(PlainTransfer):
 
     def _settle(self, lineage: Lineage, pointer: Pointer) -> ErrorFeedback:
         feedback = ErrorFeedback(self._state)
-        feedback.advance(lineage, lambda key: is_of(self._access.client, key, pointer.prefix))
+        feedback.advance(
+            lineage,
+            lambda key: is_of(self._access.client, key, pointer.prefix),
+            pointer.restart_round,
+        )
         return feedback
 
     def _base(self, lineage: Lineage, pointer: Pointer, tell: Tell, parallel: int) -> Path:

@@ -5,6 +5,9 @@ manifest of every round in between, and any update of this client in them may ha
 residual. A residual therefore survives only if none of those rounds used an update of this client,
 and is replaced only by the one that the very update in the manifest left. Nothing has to be written
 before an upload, and a folder that is restored from a backup is safe too.
+
+No residual survives a restart of the series, even if the series continues from the recorded model:
+the site's own training may be what was discarded.
 """
 
 from __future__ import annotations
@@ -40,15 +43,21 @@ class ErrorFeedback:
         self._current = state.path / "residual.safetensors"
         self._pending = state.path / "pending.safetensors"
 
-    def advance(self, lineage: Lineage, is_own: Callable[[str], bool]) -> None:
+    def advance(
+        self, lineage: Lineage, is_own: Callable[[str], bool], restart_round: int | None
+    ) -> None:
         """Settle the rounds up to the lineage's model. ``is_own`` recognizes this client's keys.
+
+        ``restart_round`` is that of the pointer which names the model.
 
         Raises:
             StoreError: A manifest could not be requested. Nothing has changed.
         """
+        if self._record.get("restart_round") != restart_round:
+            self._record = {} if restart_round is None else {"restart_round": restart_round}
         record = self._record
         current = None
-        if record and ModelVersion(*record["version"]) == lineage.latest:
+        if "version" in record and ModelVersion(*record["version"]) == lineage.latest:
             return
         if record.get("current") or record.get("pending"):
             used = _used_since(ModelVersion(*record["version"]), lineage, is_own)
