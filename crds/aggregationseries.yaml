@@ -144,6 +144,11 @@ spec:
                 - rule: has(self.members) || !has(oldSelf.members)
                   message: "must stay set, or any update would count: write 'members: []' to admit nobody"
                   fieldPath: .members
+                - rule: >-
+                    !has(oldSelf.discardedRounds) || oldSelf.discardedRounds.all(number,
+                    has(self.discardedRounds) && number in self.discardedRounds)
+                  message: must keep its entries, because a discarded model never counts again
+                  fieldPath: .discardedRounds
                 - rule: has(self.retries) == (self.onRoundFailure == 'Retry')
                   message: must be set if and only if onRoundFailure is Retry
                   fieldPath: .retries
@@ -553,6 +558,33 @@ spec:
                       description: mode is Min if lower values are better, or Max. Unset means Min.
                       enum: [Min, Max]
                       default: Min
+                    patience:
+                      type: integer
+                      format: int32
+                      description: >-
+                        patience finishes the series once this many scored models in a row have not improved on the
+                        best. Unset means that every round runs.
+                      minimum: 1
+                      maximum: 1000000
+                trainerSettings:
+                  type: object
+                  description: >-
+                    trainerSettings is a JSON object of up to 8 KiB that the sites' trainers receive, such as a learning
+                    rate. It can be changed at any time, and applies from the next round. Unset means no settings.
+                  x-kubernetes-preserve-unknown-fields: true
+                discardedRounds:
+                  type: array
+                  description: >-
+                    discardedRounds lists rounds whose models, and all that descend from them, no longer count. The
+                    series continues from the newest remaining model under a new round number. Entries name rounds that
+                    have started, and cannot be removed. Unset means none.
+                  maxItems: 100
+                  items:
+                    type: integer
+                    format: int32
+                    description: discardedRounds[] is the number of a round.
+                    minimum: 0
+                    maximum: 1999999
                 retention:
                   type: object
                   description: >-

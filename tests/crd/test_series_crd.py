@@ -17,7 +17,7 @@ from crd.series_manifests import (
 )
 from support.api_server import accepted, assert_rejected, condition, in_namespace, patch
 
-from gradsharding.api.series import parse_series
+from gradsharding.api.series import STAYS_DISCARDED, parse_series
 from gradsharding.api.spec import parse_round
 
 pytestmark = pytest.mark.cluster
@@ -66,6 +66,17 @@ def test_output_fields_are_immutable(created, case):
     process = patch(created, manifest(case.changes, {}), "--dry-run=server", check=False)
     assert process.returncode, f"changed: {process.stdout}"
     assert immutability_message("aggregationseries") in process.stderr
+
+
+def test_discarded_rounds_cannot_be_removed(namespace):
+    series = series_with({"metadata.name": "discarding", "spec.discardedRounds": [2, 3]})
+    in_namespace("create", "-f", "-", document=series)
+    name = "aggregationseries/discarding"
+    for remaining in ([3], [], None):
+        change = {"spec": {"discardedRounds": remaining}}
+        process = patch(name, change, "--dry-run=server", check=False)
+        assert STAYS_DISCARDED in process.stderr
+    patch(name, {"spec": {"discardedRounds": [5, 3, 2]}}, "--dry-run=server")
 
 
 def test_other_fields_are_mutable(created):

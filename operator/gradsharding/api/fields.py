@@ -147,6 +147,17 @@ class Fields:
         rows = Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
         return tuple(rows.text(str(i), rules) for i in range(len(values)))
 
+    def integer_list(self, name: str, bounds: range, max_items: int) -> tuple[int, ...]:
+        """Read a list of integers within bounds, which is empty if unset."""
+        values = self._values[name] if self.given(name) else []
+        if not isinstance(values, list) or len(values) > max_items:
+            raise ResourceError(
+                f"{self.path(name)} must be a list of at most {max_items} integers, in brackets, "
+                f"not {shown(values)}"
+            )
+        rows = Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
+        return tuple(rows.integer(str(i), bounds) for i in range(len(values)))
+
     def number(self, name: str) -> float:
         """Read a required finite number as a float, because kubectl may send 1.0 as 1."""
         value = self._require(name)

@@ -35,6 +35,8 @@ from gradsharding.api.secure import (
 )
 from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
+from gradsharding.api.trainer_settings import FIELD as TRAINER_SETTINGS
+from gradsharding.api.trainer_settings import read_trainer_settings
 from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
@@ -53,6 +55,8 @@ SKIP = "Skip"
 MIN = "Min"
 MAX = "Max"
 _MAX_ROUNDS = 1_000_000
+_ROUND_NUMBERS = range(2 * _MAX_ROUNDS)
+_MAX_DISCARDED = 100
 STATE_SUFFIX = ".state/"
 """Appended to the output key, this is the default state prefix of a compressed series."""
 _SECONDS = range(1, 365 * 24 * 3600 + 1)
@@ -100,6 +104,8 @@ SECURE_NEEDS = (
 NO_RETRY = "must not be Retry with secureAggregation, because a site enters each round only once"
 USE_HISTORY = "must not be set: use spec.history to limit how many finished rounds are kept"
 
+STAYS_DISCARDED = "must keep its entries, because a discarded model never counts again"
+
 MORE_ROUNDS = "Fix the cause, then raise spec.rounds: a secure round never runs again"
 """The remedy for a secure series whose rounds have all failed."""
 
@@ -118,6 +124,8 @@ class BestSpec:
 
     metric: str
     mode: str
+    patience: int | None = None
+    """The number of scored models in a row without improvement that finishes the series."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +173,10 @@ class SeriesSpec:
     late_updates: LateUpdates | None = None
     evaluation: EvaluationSpec | None = None
     secure: SecureAggregation | None = None
+    trainer_settings: Mapping[str, Any] | None = field(default=None, hash=False)
+    """What the trainers are told in the rounds that open from now on."""
+    discarded_rounds: tuple[int, ...] = ()
+    """The rounds whose models, and all that descend from them, no longer count. It is sorted."""
 
     @property
     def roster(self) -> Roster | None:
@@ -323,6 +335,8 @@ def parse_series(document: object) -> SeriesSpec:
         members=read_members(spec, has_keys=secure is not None),
         late_updates=read_policy(spec),
         secure=secure,
+        trainer_settings=read_trainer_settings(spec),
+        discarded_rounds=_discarded_rounds(spec),
     )
     _check(series, spec)
     return replace(series, evaluation=_evaluation(spec, series))
@@ -331,7 +345,7 @@ def parse_series(document: object) -> SeriesSpec:
 _SPEC = (
     "rounds", "firstRound", "template", "initialModel", "onRoundFailure", "retries", "history",
     "suspend", "pointer", "best", "retention", "compression", "members", "lateUpdates", "evaluation",
-    SECURE,
+    SECURE, TRAINER_SETTINGS, "discardedRounds",
 )  # fmt: skip
 
 
@@ -351,8 +365,17 @@ def _pointer(spec: Fields) -> PointerSpec | None:
 def _best(spec: Fields) -> BestSpec | None:
     if not spec.given("best"):
         return None
-    at = spec.section("best", ("metric", "mode"))
-    return BestSpec(at.text("metric", _METRIC), at.choice("mode", (MIN, MAX), MIN))
+    at = spec.section("best", ("metric", "mode", "patience"))
+    return BestSpec(
+        metric=at.text("metric", _METRIC),
+        mode=at.choice("mode", (MIN, MAX), MIN),
+        patience=at.integer("patience", range(1, _MAX_ROUNDS + 1), None),
+    )
+
+
+def _discarded_rounds(spec: Fields) -> tuple[int, ...]:
+    numbers = spec.integer_list("discardedRounds", _ROUND_NUMBERS, _MAX_DISCARDED)
+    return tuple(sorted(set(numbers)))
 
 
 _METRIC = (names.Rule(lambda name: 1 <= len(name) <= 64, "must be 1 to 64 characters"),)
