@@ -76,6 +76,7 @@ SERIES_ACCEPTED = [
     Good("secure", MASKED),
     Good("secure-adam-evaluated", MASKED | ADAM | {EVALUATION: {}}),
     Good("secure-pinned-model", MASKED | {f"{SECURE}.modelDigest": "0a" * 32}),
+    Good("secure-settings", MASKED | {f"{SECURE}.modelDigest": "0a" * 32, "spec.trainerSettings": {"lr": 1e-4}}),
     Good("secure-deltas", MASKED | {"spec.template.updates.content": "Deltas"}),
     Good("secure-largest", MASKED | {MEMBERS: keyed(100, weight=9), f"{SECURE}.threshold": 100, f"{SECURE}.range": 0.5}),
     Good("late", LATE_SERIES),
@@ -128,6 +129,7 @@ SERIES_REJECTED = [
         Bad(f"secure-without-{path}", without(MASKED, path), SECURE, "requires")
         for path in (MEMBERS, MODEL, "spec.pointer")
     ),
+    Bad("secure-settings-old-roster", MASKED | {"spec.trainerSettings": {"lr": 1}}, "spec.trainerSettings", "modelDigest"),
     Bad("secure-retry", MASKED | RETRY, "spec.onRoundFailure", "only once"),
     Bad("secure-compressed", MASKED | COMPRESSED, COMPRESSION, "with secureAggregation"),
     Bad("secure-late", MASKED | {LATE: {"maxStaleness": 2}}, LATE, "with secureAggregation"),

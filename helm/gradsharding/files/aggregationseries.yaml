@@ -295,6 +295,13 @@ spec:
                   message: must not be Retry with secureAggregation, because a site enters each round only once
                   fieldPath: .onRoundFailure
                 - rule: >-
+                    !has(self.secureAggregation) || !has(self.trainerSettings) ||
+                    has(self.secureAggregation.modelDigest)
+                  message: >-
+                    requires secureAggregation.modelDigest, without which the masks do not cover the settings: add the
+                    digest that gradsharding roster --urls prints
+                  fieldPath: .trainerSettings
+                - rule: >-
                     !has(self.secureAggregation) || has(self.members) && has(self.initialModel) && has(self.pointer)
                   message: >-
                     requires spec.members, spec.initialModel and spec.pointer, from which sites learn the roster and

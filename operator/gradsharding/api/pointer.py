@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import Any
 
 from gradsharding.api.sections import COMPRESSIONS
+from gradsharding.api.trainer_settings import validated_settings
 from gradsharding.documents.keys import MODELS
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
@@ -363,8 +364,17 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         best=_model(document.get("best")),
         roster=_roster(document),
         best_metric=None if document.get("best_metric") is None else _text(document, "best_metric"),
+        trainer_settings=_trainer_settings(document),
         restart_round=_restart_round(document),
     )
+
+
+def _trainer_settings(document: dict[str, Any]) -> dict[str, Any] | None:
+    settings = validated_settings(document.get("trainer_settings"), "trainer_settings")
+    # The masks of that version do not cover them, so each site could be told something else.
+    if settings is not None and document["version"] == SECURE_VERSION:
+        raise ValueError("trainer_settings needs a roster with a modelDigest")
+    return settings
 
 
 def _restart_round(document: dict[str, Any]) -> int | None:

@@ -22,7 +22,9 @@ from gradsharding.api.constraints import (
 from gradsharding.api.fields import Fields
 from gradsharding.api.late_updates import LateUpdates, check_policy, read_policy
 from gradsharding.api.members import Member, read_members
+from gradsharding.api.pointer import check_room
 from gradsharding.api.resource_file import resource_in_yaml
+from gradsharding.api.restarts import NO_RESTARTS, Restarts
 from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.sections import COMPRESSIONS
 from gradsharding.api.secure import FIELD as SECURE
@@ -36,7 +38,7 @@ from gradsharding.api.secure import (
 from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
 from gradsharding.api.trainer_settings import FIELD as TRAINER_SETTINGS
-from gradsharding.api.trainer_settings import read_trainer_settings
+from gradsharding.api.trainer_settings import NEEDS_MODEL_DIGEST, read_trainer_settings
 from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
@@ -109,6 +111,11 @@ STAYS_DISCARDED = "must keep its entries, because a discarded model never counts
 MORE_ROUNDS = "Fix the cause, then raise spec.rounds: a secure round never runs again"
 """The remedy for a secure series whose rounds have all failed."""
 
+ALL_DISCARDED = (
+    "spec.discardedRounds leaves no successful round. Raise spec.rounds to continue from the "
+    "initial model"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class PointerSpec:
@@ -177,6 +184,8 @@ class SeriesSpec:
     """What the trainers are told in the rounds that open from now on."""
     discarded_rounds: tuple[int, ...] = ()
     """The rounds whose models, and all that descend from them, no longer count. It is sorted."""
+    restarts: Restarts = field(default=NO_RESTARTS, compare=False)
+    """What the store records of going back. It is not part of the resource."""
 
     @property
     def roster(self) -> Roster | None:
@@ -249,7 +258,13 @@ class SeriesSpec:
         return updates["bucket"], updates["prefix"]
 
     def earlier_rounds(self, number: int) -> range:
-        """Return the earlier rounds whose updates may count in a round."""
+        """Return the earlier rounds whose updates may count in a round. None precedes a restart."""
+        reach = self.rounds_in_reach(number)
+        restart = self.restarts.before(number)
+        return reach if restart is None else range(max(reach.start, restart.round), number)
+
+    def rounds_in_reach(self, number: int) -> range:
+        """Return the earlier rounds that ``lateUpdates`` allows, whether or not they count."""
         reach = self.late_updates.max_staleness if self.late_updates else 0
         return range(max(self.first_round, number - reach), number)
 
@@ -339,6 +354,7 @@ def parse_series(document: object) -> SeriesSpec:
         discarded_rounds=_discarded_rounds(spec),
     )
     _check(series, spec)
+    _check_published(series, spec)
     return replace(series, evaluation=_evaluation(spec, series))
 
 
@@ -474,6 +490,25 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
         raise ResourceError(f"spec.template.updates.content {NO_MODEL}")
 
 
+def _check_published(series: SeriesSpec, spec: Fields) -> None:
+    """Validate what the pointer must tell the sites."""
+    roster = series.roster
+    if roster is not None and roster.model_digest is None and spec.given(TRAINER_SETTINGS):
+        raise ResourceError(f"{spec.path(TRAINER_SETTINGS)} {NEEDS_MODEL_DIGEST}")
+    if series.pointer is None:
+        return
+    first = series.round(series.first_round, None)
+    tensors = first.updates.tensors
+    published: dict[str, object] = {
+        spec.path(TRAINER_SETTINGS): series.trainer_settings,
+        "spec.members": roster and roster.to_document(),
+        "spec.template.updates.tensors": tensors and [tensors.include, tensors.exclude],
+    }
+    if series.takes_marked_deltas:
+        published["spec.template.aggregation.buffers"] = first.aggregation.buffers
+    check_room(published)
+
+
 _MODEL = "spec.initialModel.key"
 _STARTS_FROM = re.compile(r"spec\.(aggregation\.base|updates\.model)\.key")
 
@@ -549,7 +584,7 @@ def _clips_models(template: Mapping[str, Any]) -> bool:
 
 
 def _window(series: SeriesSpec, number: int, policy: LateUpdates) -> dict[str, Any]:
-    """Build a round's ``lateUpdates``. It depends only on the round's number."""
+    """Build a round's ``lateUpdates``. It depends only on the round's number and the restarts."""
     # A missing field is left for the round's parser to report.
     prefix, key = ((series.template.get(section) or {}).get(name) for section, name in NUMBERED[:2])
     rounds = [

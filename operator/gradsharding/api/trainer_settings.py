@@ -1,4 +1,7 @@
-"""Validate ``spec.trainerSettings``, which a series passes to its sites' trainers as data."""
+"""Validate ``spec.trainerSettings``, which a series passes to its sites' trainers as data.
+
+A site applies the same rules to the pointer, because it does not trust the coordinator.
+"""
 
 import json
 from typing import Any
@@ -9,23 +12,52 @@ from gradsharding.errors import ResourceError
 FIELD = "trainerSettings"
 MAX_BYTES = 8 * 1024
 """The limit for the settings as compact JSON. The API server cannot check it."""
+MAX_DEPTH = 32
+"""Python copies and parses nested values recursively, so much deeper ones would crash a site."""
+
+NEEDS_MODEL_DIGEST = (
+    "requires secureAggregation.modelDigest, without which the masks do not cover the settings: "
+    "add the digest that gradsharding roster --urls prints"
+)
 
 
 def read_trainer_settings(spec: Fields) -> dict[str, Any] | None:
     """Read the settings, or return None if they are unset or empty. Raises ResourceError."""
     if not spec.given(FIELD):
         return None
+    return validated_settings(spec.mapping(FIELD), spec.path(FIELD))
+
+
+def validated_settings(settings: object, path: str) -> dict[str, Any] | None:
+    """Return a copy of the settings as JSON values, or None if there are none.
+
+    Raises ResourceError, prefixed with ``path``.
+    """
+    if settings is None:
+        return None
+    if not isinstance(settings, dict):
+        raise ResourceError(f"{path} must be a JSON object")
+    _check_depth(settings, path)
     try:
-        text = json.dumps(spec.mapping(FIELD), separators=(",", ":"), allow_nan=False)
-    except (TypeError, ValueError, RecursionError):
+        text = json.dumps(settings, separators=(",", ":"), allow_nan=False)
+    except (TypeError, ValueError):
         raise ResourceError(
-            f"{spec.path(FIELD)} must hold only JSON values: strings, finite numbers, true, false, "
-            "null, lists and mappings. Put any other value in quotes"
+            f"{path} must hold only JSON values: strings, finite numbers, true, false, null, lists "
+            "and mappings. Put any other value in quotes"
         ) from None
     if len(text) > MAX_BYTES:
         raise ResourceError(
-            f"{spec.path(FIELD)} must be at most {MAX_BYTES} bytes as JSON, not {len(text)}: "
+            f"{path} must be at most {MAX_BYTES} bytes as JSON, not {len(text)}: "
             "give the trainers larger data in files of their own"
         )
-    settings: dict[str, Any] = json.loads(text)
-    return settings or None
+    copied: dict[str, Any] = json.loads(text)
+    return copied or None
+
+
+def _check_depth(value: object, path: str, depth: int = 1) -> None:
+    if not isinstance(value, dict | list):
+        return
+    if depth > MAX_DEPTH:
+        raise ResourceError(f"{path} must be nested at most {MAX_DEPTH} levels deep")
+    for child in value.values() if isinstance(value, dict) else value:
+        _check_depth(child, path, depth + 1)

@@ -12,6 +12,7 @@ from gradsharding.api.aggregation import MAX_UPDATES
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
 from gradsharding.api.spec import RoundSpec, parse_round
+from gradsharding.api.trainer_settings import validated_settings
 from gradsharding.documents.keys import SERIES_SUFFIX
 from gradsharding.errors import ResourceError
 from gradsharding.rounds.results import read_document
@@ -158,13 +159,22 @@ def read_record(output: Bucket, key: str) -> RoundRecord | None:
         and isinstance(values["digest"], str)
         and isinstance(values["immutable"], dict)
         and isinstance(values["settings"], dict)
-        and isinstance(values["trainer_settings"], dict | None)
+        and _are_valid_settings(values["trainer_settings"])
         and isinstance(values["before"], int | None)
         and isinstance(values["initial_etag"], str | None)
         and isinstance(values["skipped"], list)
         and all(isinstance(number, int) for number in values["skipped"])
     )
     return RoundRecord(**values) if is_valid else None
+
+
+def _are_valid_settings(settings: object) -> bool:
+    """Check settings as sites will, so that a damaged record cannot make the pointer unreadable."""
+    try:
+        validated_settings(settings, "trainer_settings")
+    except ResourceError:
+        return False
+    return True
 
 
 def write_record(output: Bucket, key: str, record: RoundRecord) -> None:

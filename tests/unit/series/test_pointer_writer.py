@@ -160,9 +160,8 @@ def test_compression_changes_only_after_the_series_ends(bucket, old, new):
     assert Pointer.from_json(bucket.get(POINTER), POINTER).compression == new
 
 
-def test_buffers_that_do_not_fit_are_omitted(bucket):
+def test_buffers_that_do_not_fit_are_rejected():
     template = {"aggregation": {"method": "FedAdam", "buffers": ["\u00e9" * 200] * 100}}
-    spec = parse_series(series(compression="Int8", template=template))
-    PointerWriter(spec, bucket, bucket).write(COLLECTING, 1, None, 9.0)
-    found = Pointer.from_json(bucket.get(POINTER), POINTER)
-    assert (found.compression, found.buffers, found.content) == ("Int8", None, "Weights")
+    assert parse_series(series(template=template)).compression is None  # sites do not need them
+    with pytest.raises(ResourceError, match=r"^spec\.template\.aggregation\.buffers .*pointer"):
+        parse_series(series(compression="Int8", template=template))

@@ -14,7 +14,7 @@ import pytest
 import safetensors.numpy
 from support.secure_sites import BASE, STEPS, eventually, trained
 
-from gradsharding.api.pointer import SeriesState
+from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.cli import main
 from gradsharding.cli.joining.environment import trainer_environment
 from gradsharding.client import Assignment, TooLate
@@ -30,6 +30,7 @@ posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs sh, links
 SITE_SPECIFIC = {"deadline", "model", "config_folder", "reset_state"}
 TOLD = Assignment(1, 9, "Weights", 5.0, Path("m"), Path("c"), False, "m", "0", (("c", "0"),))
 OTHER = Assignment(2, 8, "Deltas", 6.0, Path("n"), Path("d"), True, "n", "1", (("c", "1"),))
+OTHER = replace(OTHER, settings_json='{"lr":0}')
 
 
 @pytest.fixture
@@ -74,15 +75,15 @@ def test_threat_model_lists_the_values_that_differ_by_site():
 def test_field_that_is_added_later_is_covered_once_it_is_set():
     @dataclasses.dataclass(frozen=True)
     class Later(Assignment):
-        settings: str | None = None
+        hint: str | None = None
 
     values = dataclasses.asdict(TOLD)
     assert context_of(Later(**values)) == context_of(TOLD)
-    assert context_of(Later(**values, settings="{}")) != context_of(TOLD)
+    assert context_of(Later(**values, hint="{}")) != context_of(TOLD)
 
 
 def test_environment_differs_between_equal_contexts_only_in_the_documented_variables():
-    files = SimpleNamespace(update=Path("u"), metrics=Path("s"))
+    files = SimpleNamespace(update=Path("u"), metrics=Path("s"), settings=Path("t"))
     elsewhere = replace(TOLD, **{name: getattr(OTHER, name) for name in SITE_SPECIFIC})
     differing = (
         trainer_environment(TOLD, files).items() ^ trainer_environment(elsewhere, files).items()
@@ -91,8 +92,9 @@ def test_environment_differs_between_equal_contexts_only_in_the_documented_varia
     assert names == {"DEADLINE", "MODEL", "MODEL_DIR", "RESET_STATE"}
 
 
-def test_site_that_was_told_another_number_of_rounds_has_another_context(pinned):
-    pinned.announce(to="a", rounds=1_000_000_000)
+@pytest.mark.parametrize("told", [{"rounds": 1_000_000_000}, {"trainer_settings": {"lr": 0}}])
+def test_site_that_was_told_something_else_has_another_context(pinned, told):
+    pinned.announce(to="a", **told)
     found = contexts(pinned)
     assert found["a"] != found["b"] == found["c"] == found["d"]
     pinned.show(Phase.UPDATE, pinned.forge(pinned.messages()))
@@ -100,6 +102,19 @@ def test_site_that_was_told_another_number_of_rounds_has_another_context(pinned)
         with pytest.raises(ProtocolError, match="masked different"):
             pinned.uploads[name].result(30)
         assert pinned.stored(Phase.CONFIRM, name) is None
+
+
+def test_trainer_that_changes_its_settings_keeps_the_context(pinned):
+    pinned.announce(trainer_settings={"lr": 1e-4})
+    pinned.fetch("a")
+    assert pinned.sites["a"].assignment.settings.pop("lr") == 1e-4
+    assert len(set(contexts(pinned).values())) == 1
+
+
+def test_settings_that_an_old_roster_would_not_cover_are_rejected(board):
+    body = replace(board.pointer, trainer_settings={"lr": 0}).to_json()
+    with pytest.raises(ResourceError, match=r"trainer_settings.*modelDigest"):
+        Pointer.from_json(body, "here")
 
 
 def test_sites_with_different_deadlines_and_paths_reach_the_mean(pinned):
