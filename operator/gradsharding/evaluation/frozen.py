@@ -52,6 +52,9 @@ class FrozenEvaluations:
     def read_to(self, last: int) -> Iterator[ModelEvaluations]:
         """Continue up to the model ``last``, or to the first open record. Raises StoreError."""
         while self._home is not None and self._next <= last:
+            if self._series.restarts.drops(self._next):
+                self._next += 1
+                continue
             assert self._series.pointer is not None
             found = read_record(self._home, self._series.pointer.key, self._next)
             if found is not None and self._is_current(found):

@@ -47,7 +47,7 @@ class EvaluationKeeper:
     ) -> None:
         assert series.pointer is not None
         self.series = series
-        """The spec. Its members may be replaced at any time."""
+        """The spec. Its members and restarts may be replaced at any time."""
         self.failure: StoreError | None = None
         self._home = home
         self._pointer_key = series.pointer.key
@@ -94,7 +94,7 @@ class EvaluationKeeper:
             return
         with self._recording_failure():
             if number < self._next_unread:
-                self._reset()  # the round ran again, so what was reported on its model is void
+                self._reset()  # the round ran again or the series went back, so later models are void
             self._read_before(number)
             opened = ModelEvaluations(number, model, self._clock(), self._members())
             stored = self._write(opened, unless=lambda found: found.model == model)
@@ -187,7 +187,8 @@ class EvaluationKeeper:
 
     def _read_before(self, number: int) -> None:
         for earlier in range(self._next_unread, number):
-            if (found := read_record(self._home, self._pointer_key, earlier)) is not None:
+            found = read_record(self._home, self._pointer_key, earlier)
+            if found is not None and not self.series.restarts.drops(earlier):
                 self._remember(found)
             self._next_unread = earlier + 1
 

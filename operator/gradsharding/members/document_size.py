@@ -34,7 +34,7 @@ def check_document_size(series: SeriesSpec, updates: Bucket, model_bytes: int) -
     _, parts = part_layout(up_to)
     url_bytes = _url_bytes(series, updates, parts)
     round_bytes = (parts + _URLS_PER_UPLOAD) * url_bytes
-    open_rounds = len(series.earlier_rounds(series.last_round)) + 1
+    open_rounds = len(series.rounds_in_reach(series.last_round)) + 1
     size = open_rounds * round_bytes + _OTHER_URLS * url_bytes
     if size <= MAX_BODY:
         return

@@ -115,7 +115,8 @@ def _open(series: SeriesSpec, pointer: Pointer) -> list[int]:
     """List the rounds to upload for. A late upload must be able to continue while one aggregates."""
     is_late = series.late_updates is not None and not pointer.has_ended
     if is_late or pointer.state is SeriesState.COLLECTING:
-        return [*series.earlier_rounds(pointer.round), pointer.round]
+        # Sites of earlier releases expect a URL even for a round that precedes a restart.
+        return [*series.rounds_in_reach(pointer.round), pointer.round]
     return []
 
 
@@ -161,7 +162,9 @@ def _recent(series: SeriesSpec, output: Bucket, model: str) -> list[str]:
     reach = RECENT_ROUNDS + (series.late_updates.max_staleness if series.late_updates else 0)
     numbers = range(last, max(series.first_round - 1, last - reach), -1)
     ended = [key for key in map(series.output_key, numbers) if output.stat(key + MANIFEST_SUFFIX)]
+    dropped = set(map(series.output_key, filter(series.restarts.drops, numbers)))
+    counted = [key for key in ended if key not in dropped]
     # Retention is about to delete the older patches.
-    kept = ended[: min(RECENT_ROUNDS, series.retention.rounds if series.retention else reach)]
+    kept = counted[: min(RECENT_ROUNDS, series.retention.rounds if series.retention else reach)]
     patches = [key + PATCH_SUFFIX for key in kept] if series.compression else []
     return [*(key + MANIFEST_SUFFIX for key in ended), *filter(output.stat, patches)]

@@ -122,7 +122,8 @@ class MemberServices:
 
     def write_pointer(self, stored: Pointer | None, new: Pointer, put: Callable[[], bool]) -> bool:
         """Call ``put`` to replace ``stored``, once the members have the URLs that ``new`` needs."""
-        is_unmoved = stored is not None and (stored.round, stored.best) == (new.round, new.best)
+        position = (new.round, new.model, new.best)
+        is_unmoved = stored is not None and (stored.round, stored.model, stored.best) == position
         is_closing = new.state is SeriesState.AGGREGATING and is_unmoved
         # A runner that has fallen behind must not set the documents back. Its write will fail.
         if is_closing or self._reader.read() != stored:

@@ -50,10 +50,22 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
+class Abandon:
+    """Stop the running round, because the series has gone back and its model would not count."""
+
+    running: OwnedRound
+
+
+@dataclass(frozen=True, slots=True)
 class Hold:
-    """Do not start the round with this number, because the series is suspended."""
+    """Do not start the round with this number.
+
+    ``cause`` says that the model which the series went back to is missing. If it is None, the
+    series is suspended.
+    """
 
     number: int
+    cause: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +80,7 @@ class Finish:
     """End the series, because its last round is done."""
 
 
-Action = CreateRound | RetryRound | Wait | Hold | Fail | Finish
+Action = CreateRound | RetryRound | Wait | Abandon | Hold | Fail | Finish
 
 
 def next_action(
@@ -83,8 +95,13 @@ def next_action(
     number and its current or upcoming attempt.
     """
     running = [number for number, owned_round in sorted(owned.items()) if owned_round.end is None]
+    if running and running[0] in progress.dropped:
+        return Abandon(owned[running[0]])
     if running:  # includes a round whose status lags behind the store
         return Wait(owned[running[0]])
+    if progress.missing_model is not None:
+        number = series.last_round if progress.current is None else progress.current
+        return Hold(number, progress.missing_model)
     if progress.current is None:
         return Finish()
     tries = recorded[1] if recorded[0] == progress.current else 1

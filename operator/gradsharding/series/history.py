@@ -13,6 +13,7 @@ from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ResourceError
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.series.records import read_record, settings_of, with_settings
+from gradsharding.series.restart_record import with_restarts
 from gradsharding.store import Bucket
 
 
@@ -54,8 +55,9 @@ def round_spec(series: SeriesSpec, output: Bucket, number: int) -> RoundSpec:
     """Return the spec that a round ran with, or the one that it would start with.
 
     Its endpoint is part of its identity and may be out of date: connect with the series' own.
-    Raises StoreError.
+    Raises StoreError, and ResourceError if the record of restarts is damaged.
     """
+    series = with_restarts(series, output)
     key = series.output_key(number)
     record = read_record(output, key)
     manifest = committed_manifest(output, key)
@@ -68,7 +70,7 @@ def round_spec(series: SeriesSpec, output: Bucket, number: int) -> RoundSpec:
         earlier = [
             earlier_round
             for earlier_round in stored_rounds(series, output).committed
-            if earlier_round < number
+            if earlier_round < number and not series.restarts.drops(earlier_round)
         ]
         before = max(earlier, default=None)
     if manifest is None:
@@ -83,9 +85,14 @@ def next_spec(series: SeriesSpec, output: Bucket, number: int, before: int | Non
     """Return the spec for a round that starts from the round ``before``. Raises StoreError.
 
     If the initial model is an earlier round's output, that round's state is kept. An optimizer's
-    state is kept even if that round was not compressed and left no residual.
+    state is kept even if that round was not compressed and left no residual. After a restart, the
+    round starts from zeros if the remaining model's state is gone.
     """
     spec = series.round(number, before)
+    if has_lost_state(series, output, number, before):
+        settings = settings_of(spec)
+        del settings["aggregation"]["state"]
+        return with_settings(series, number, before, settings) or spec
     earlier = series.continued_round
     if before is not None or earlier is None or spec.output.state_prefix is None:
         return spec
@@ -97,6 +104,18 @@ def next_spec(series: SeriesSpec, output: Bucket, number: int, before: int | Non
     prefix = continued.aggregation.state.prefix
     keys = continued.aggregation.state_keys(prefix) or continued.state_keys(prefix)
     return continued if all(output.stat(key) is not None for key in keys.values()) else spec
+
+
+def has_lost_state(series: SeriesSpec, output: Bucket, number: int, before: int | None) -> bool:
+    """Return whether a round starts from a restart's model, whose state no longer exists."""
+    restart = series.restarts.before(number)
+    if restart is None or before is None or before >= restart.round:
+        return False
+    spec = series.round(number, before)
+    if spec.aggregation.state is None:
+        return False
+    keys = spec.state_keys(spec.aggregation.state.prefix)
+    return any(output.stat(key) is None for key in keys.values())
 
 
 def spec_like(

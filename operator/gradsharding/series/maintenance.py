@@ -48,7 +48,7 @@ class SeriesSummary:
 
 
 class Maintenance:
-    """Maintains one series. Create a new one when the spec changes. Not thread-safe."""
+    """Maintains one series. Create a new one when the spec or its restarts change. Not thread-safe."""
 
     def __init__(
         self,
@@ -135,7 +135,7 @@ class Maintenance:
             self._next_unread = max(self._next_unread, last)
         for number in range(self._next_unread, last + 1):
             manifest = committed_manifest(self._output, self._series.output_key(number))
-            if manifest is not None:
+            if manifest is not None and not self._series.restarts.drops(number):
                 self._ranker.add(number, manifest)
                 self._metrics = manifest.metric_means
                 self._coverage = manifest.partial_coverage

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
+from gradsharding.api.restarts import Restart
 from gradsharding.api.series import CANNOT_CHANGE, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
@@ -12,7 +13,7 @@ from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.rounds.results import committed_manifest, failed_digests, is_planned
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.output import read_output
-from gradsharding.series.history import stored_rounds
+from gradsharding.series.history import StoredRounds, stored_rounds
 from gradsharding.series.progress import RoundEnd, SeriesProgress, series_progress
 from gradsharding.series.records import RoundRecord, read_record
 from gradsharding.store import Bucket
@@ -23,7 +24,8 @@ _log = logging.getLogger(__name__)
 class RoundOutcomes:
     """Looks up the outcomes that any process has stored, under any version of the template.
 
-    Every method raises ResourceError if an output belongs to another series, and StoreError.
+    ``series`` must carry its restarts. Every method raises ResourceError if an output belongs to
+    another series, and StoreError.
     """
 
     def __init__(self, series: SeriesSpec, output: Bucket) -> None:
@@ -78,7 +80,7 @@ class RoundOutcomes:
     def progress(
         self, since: SeriesProgress | None, running: Collection[str] = ()
     ) -> SeriesProgress:
-        """Advance from ``since``, or else from the newest committed round.
+        """Advance from ``since``, or else from the newest committed round or restart.
 
         ``running`` names the rounds that are being run, whose earlier failures do not count.
         """
@@ -90,33 +92,69 @@ class RoundOutcomes:
         return series_progress(self._series, ended, since or self._after_newest())
 
     def _after_newest(self) -> SeriesProgress | None:
-        """Return the progress at the newest committed round, or None if there is none."""
+        """Return the progress at the newest committed round or restart, or None without either."""
         series = self._series
-        try:
-            stored = stored_rounds(series, self._output)
-        except StoreRefused as error:
-            _log.debug("series %s: cannot list the stored rounds: %s", series.name, error)
-            return None  # only the rounds' own folders may be listed, so visit them in order
-        for newest in reversed(stored.committed):
-            manifest = committed_manifest(self._output, series.output_key(newest))
-            if manifest is not None:
-                break
-        else:
+        stored = self._stored_rounds()
+        newest = self._newest_committed(stored)
+        restart = series.restarts.latest
+        if restart is not None and restart.round > series.first_round:
+            is_pending = newest is None or newest[0] < restart.round
+            if is_pending:
+                return self._at_restart(restart, stored)
+        if newest is None:
             return None
-        record = self._checked_record(newest, manifest)
-        if record is None and stored.committed[0] != newest:
+        number, manifest = newest
+        return self._position(number + 1, number, self._skipped_before(number, manifest, stored))
+
+    def _stored_rounds(self) -> StoredRounds:
+        try:
+            return stored_rounds(self._series, self._output)
+        except StoreRefused as error:
+            _log.debug("series %s: cannot list the stored rounds: %s", self._series.name, error)
+            # Only the rounds' own folders may be listed, so they are visited in order.
+            return StoredRounds([], [])
+
+    def _newest_committed(self, stored: StoredRounds) -> tuple[int, Manifest] | None:
+        for number in reversed(stored.committed):
+            if self._series.restarts.drops(number):
+                continue
+            manifest = committed_manifest(self._output, self._series.output_key(number))
+            if manifest is not None:
+                return number, manifest
+        return None
+
+    def _skipped_before(self, number: int, manifest: Manifest, stored: StoredRounds) -> list[int]:
+        """Check that a committed round belongs to the series, and list the failures before it."""
+        record = self._checked_record(number, manifest)
+        if record is None and stored.committed and stored.committed[0] != number:
             # Without a record, only the oldest manifest names the initial model.
-            oldest = committed_manifest(self._output, series.output_key(stored.committed[0]))
+            oldest = committed_manifest(self._output, self._series.output_key(stored.committed[0]))
             if oldest is not None:
                 self._checked_record(stored.committed[0], oldest)
         failed = stored.failed if record is None else record.skipped
-        skipped = tuple(number for number in failed if series.first_round <= number < newest)
-        return SeriesProgress(
-            newest + 1 if newest < series.last_round else None,
-            newest,
-            newest - series.first_round + 1 - len(skipped),
-            skipped,
+        return [earlier for earlier in failed if self._series.first_round <= earlier < number]
+
+    def _at_restart(self, restart: Restart, stored: StoredRounds) -> SeriesProgress:
+        """Return the progress of a series in which no round has succeeded since it went back."""
+        series = self._series
+        last = restart.model_round
+        if last is None or last < series.first_round:
+            return self._position(restart.round, None, range(series.first_round, restart.round))
+        manifest = committed_manifest(self._output, series.output_key(last))
+        skipped = [] if manifest is None else self._skipped_before(last, manifest, stored)
+        return self._position(restart.round, last, [*skipped, *range(last + 1, restart.round)])
+
+    def _position(self, current: int, last: int | None, unused: Iterable[int]) -> SeriesProgress:
+        """Build the progress before a round. ``unused`` were skipped, unless they were dropped."""
+        series = self._series
+        dropped = tuple(
+            number for number in series.restarts.dropped if number >= series.first_round
         )
+        skipped = tuple(number for number in unused if not series.restarts.drops(number))
+        ended = current - series.first_round
+        succeeded = ended - len(skipped) - sum(number < current for number in dropped)
+        to_run = current if current <= series.last_round else None
+        return SeriesProgress(to_run, last, succeeded, skipped, dropped)
 
     def _checked_record(self, number: int, manifest: Manifest) -> RoundRecord | None:
         """Check that a committed round belongs to the series, and return its record, if any."""

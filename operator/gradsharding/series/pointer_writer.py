@@ -23,7 +23,7 @@ documents before the pointer sends them to a new round.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -71,8 +71,8 @@ class PointerWriter:
         self.around_write: AroundWrite = lambda _stored, _new, put: put()
         self.best_round: int | None = None
         """The round whose model later writes publish as the best, if any."""
-        self.restart_round: int | None = None
-        """The first round after the series last went back, which later writes publish."""
+        self.obsolete: tuple[str, ...] = ()
+        """The ETags of updates from before a restart, which later writes list as unusable."""
         self._stored: Pointer | None = None
         self._etag: str | None = None
         """None if no pointer existed."""
@@ -91,7 +91,15 @@ class PointerWriter:
     @property
     def unusable(self) -> tuple[str, ...]:
         """The ETags of updates that their clients are asked to replace."""
-        return () if self._stored is None else self._stored.unusable
+        listed = () if self._stored is None else self._stored.unusable
+        # A site that trains the remaining model again may well send the same bytes.
+        return tuple(etag for etag in listed if etag not in self.obsolete)
+
+    @property
+    def restart_round(self) -> int | None:
+        """The first round after the series last went back."""
+        restart = self.series.restarts.latest
+        return None if restart is None else restart.round
 
     @property
     def _max_staleness(self) -> int | None:
@@ -214,6 +222,22 @@ class PointerWriter:
             return True
         return self._read_after_rejection() == pointer
 
+    def write_obsolete(self) -> None:
+        """Add ``obsolete`` to the stored pointer, unless another process has changed that.
+
+        It does not read the other's pointer, which would defeat the condition of the next write.
+        """
+        stored = self._stored
+        if stored is None or set(self.obsolete) <= set(stored.unusable):
+            return
+        pointer = _with_unusable(stored, self._and_obsolete(stored.unusable))
+        if pointer != stored:
+            self._put(pointer)
+
+    def _and_obsolete(self, etags: Iterable[str]) -> tuple[str, ...]:
+        unique = dict.fromkeys([*etags, *self.obsolete])
+        return tuple(sorted(list(unique)[:MAX_UNUSABLE]))
+
     def _last_round(self, state: SeriesState, number: int) -> int:
         """Return the pointer's ``rounds``, which a secure round keeps from the moment it opens.
 
@@ -333,8 +357,7 @@ class PointerWriter:
         # Keep the known ETags: the outcome that listed them may have been deleted.
         spec = running or self.series.round(pointer.round, before)
         skipped = self._refused_since(before, pointer.round)
-        etags = dict.fromkeys([*unusable_updates(self._output, spec), *known, *skipped])
-        return tuple(sorted(list(etags)[:MAX_UNUSABLE]))
+        return self._and_obsolete([*unusable_updates(self._output, spec), *known, *skipped])
 
     def _refused_since(self, before: int | None, number: int) -> Iterator[str]:
         """Yield the updates that skipped rounds refused, and that could otherwise count late.

@@ -30,13 +30,16 @@ class SeriesProgress:
 
     ``current`` is the number of the round to run, or None if all are done.
     ``last_successful_round`` is None until a round succeeds. ``skipped`` lists failed rounds that
-    were skipped.
+    were skipped, and ``dropped`` those that were discarded or abandoned, which count as neither.
+    ``missing_model`` explains why the series cannot continue from the model that it went back to.
     """
 
     current: int | None
     last_successful_round: int | None
     succeeded: int
     skipped: tuple[int, ...]
+    dropped: tuple[int, ...] = ()
+    missing_model: str | None = None
 
 
 def series_progress(
@@ -64,8 +67,8 @@ def series_progress(
         ):
             skipped.append(number)
         else:
-            return SeriesProgress(number, before, succeeded, tuple(skipped))
-    return SeriesProgress(None, before, succeeded, tuple(skipped))
+            return SeriesProgress(number, before, succeeded, tuple(skipped), start.dropped)
+    return SeriesProgress(None, before, succeeded, tuple(skipped), start.dropped)
 
 
 def _was_skipped(series: SeriesSpec, ended: Ended, number: int, before: int | None) -> bool:

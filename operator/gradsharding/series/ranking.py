@@ -22,7 +22,8 @@ RECHECKED_MISSING = 20
 class Ranker:
     """Feeds ``tracker`` with the manifests and frozen evaluations of a series. Not thread-safe.
 
-    ``home`` is the pointer's bucket, which holds the evaluations. Methods may raise StoreError.
+    ``home`` is the pointer's bucket, which holds the evaluations. Rounds that the series' restarts
+    drop are left out, so create a new ranker after a restart. Methods may raise StoreError.
     """
 
     def __init__(self, series: SeriesSpec, output: Bucket, home: Bucket | None) -> None:
@@ -71,7 +72,7 @@ class Ranker:
     def add(self, number: int, manifest: Manifest) -> None:
         """Rank a manifest that the caller has read anyway, which saves ``catch_up`` a request."""
         self._read_manifests(number - 1)
-        if number == self._next_unread:
+        if number == self._next_unread and not self._series.restarts.drops(number):
             self.tracker.add(number, manifest)
             self._next_unread = number + 1
 
@@ -95,6 +96,9 @@ class Ranker:
         if self._series.best is None:
             self._next_unread = max(self._next_unread, last + 1)
         for number in range(self._next_unread, last + 1):
+            if self._series.restarts.drops(number):
+                self._next_unread = number + 1
+                continue
             key = self._series.output_key(number)
             if manifest := committed_manifest(self._output, key):
                 self.tracker.add(number, manifest)

@@ -19,6 +19,7 @@ from gradsharding.series.records import (
     RoundRecord,
     immutable_fields,
     read_record,
+    settings_for_trainers,
     settings_of,
     with_settings,
     write_record,
@@ -66,6 +67,7 @@ def start_round(
         skipped=list(progress.skipped),
         initial_etag=etag or _current_etag(series, output),
         settings=settings_of(spec),
+        trainer_settings=settings_for_trainers(series, stored),
     )
     if record != stored:
         write_record(output, spec.output.key, record)
@@ -192,6 +194,29 @@ def initial_model_warnings(
     message = (
         f"spec.initialModel {output.name}/{series.initial_model} was replaced after "
         f"the series started (ETag {used}, now {current}). The rounds descend from the old "
-        "model and ignore the new one: to train it, start a series with other output keys"
+        "model and ignore the new one: to train it, list the first round in spec.discardedRounds, "
+        "or start a series with other output keys"
     )
     return (ModelWarning(WarningCode.INITIAL_MODEL_REPLACED, message),)
+
+
+def ignored_model_warnings(
+    series: SeriesSpec, output: Bucket, last: int | None
+) -> tuple[ModelWarning, ...]:
+    """Warn if ``initialModel`` was changed although the round ``last`` had already succeeded.
+
+    Makes at most one request. Raises StoreError.
+    """
+    if last is None or series.initial_model is None:
+        return ()
+    record = read_record(output, series.output_key(last))
+    if record is not None and record.immutable.get("initialModel.key") == series.initial_model:
+        return ()
+    if record is None and series.continued_round is None:
+        return ()  # an earlier release ran it, and nothing suggests a change
+    message = (
+        f"spec.initialModel {output.name}/{series.initial_model} is ignored, because later rounds "
+        f"exist: the series continues from the model of round {last}. To go back to an earlier "
+        "model, list the first round that must no longer count in spec.discardedRounds"
+    )
+    return (ModelWarning(WarningCode.INITIAL_MODEL_IGNORED, message),)

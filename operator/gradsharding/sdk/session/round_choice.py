@@ -14,6 +14,7 @@ from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.series.history import stored_rounds
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.progress import RoundEnd
+from gradsharding.series.restart_record import read_restarts, with_restarts
 from gradsharding.series.retention import is_pruned
 
 if TYPE_CHECKING:
@@ -67,16 +68,21 @@ def any_round(resource: RoundSpec | SeriesSpec) -> RoundSpec:
 
 
 def newest_committed(series: SeriesSpec, output: Bucket) -> int | None:
-    """Return the number of the last round that has a manifest. Raises StoreError."""
-    return max(stored_rounds(series, output).committed, default=None)
+    """Return the number of the last round that has a manifest and counts. Raises StoreError."""
+    restarts = read_restarts(series, output)
+    committed = stored_rounds(series, output).committed
+    return max((number for number in committed if not restarts.drops(number)), default=None)
 
 
 def current_round(series: SeriesSpec, output: Bucket, newest: int | None) -> int | None:
     """Return the round that runs after ``newest``, or None if none is left. Raises StoreError."""
+    series = with_restarts(series, output)
     ended = RoundOutcomes(series, output)
     for number in range(
         series.first_round if newest is None else newest + 1, series.last_round + 1
     ):
+        if series.restarts.drops(number):
+            continue
         if (
             series.on_round_failure != SKIP
             or ended(series.round(number, newest)) is not RoundEnd.FAILED
