@@ -36,6 +36,7 @@ spec:
   pointer: {{bucket: {bucket}, key: {pointer_key}}}
 {policy}\
 {compression}\
+{evaluation}\
   # Track the best model by a metric that the clients report.
   {best}
   # Delete the updates and models of older rounds. The initial and best models and all manifests remain.
@@ -95,6 +96,11 @@ _COMPRESSION = """\
   compression: {}
 """
 
+_EVALUATION = """\
+  # The members score every model, with join --evaluate.
+  evaluation: {}
+"""
+
 _OPTIONS = {
     "metadata.name": "--name",
     "spec.rounds": "--rounds",
@@ -120,7 +126,8 @@ class SeriesTemplate:
 
     ``init_series`` fills in what is None, and the fields that describe the initial model. It takes
     either ``clients`` or ``members``. ``public_keys``, one per member, turns secure aggregation on.
-    ``exclude`` has the patterns of the tensors that stay at the sites.
+    ``exclude`` has the patterns of the tensors that stay at the sites. ``has_evaluation`` asks
+    the members to score every model.
     """
 
     bucket: str
@@ -144,6 +151,7 @@ class SeriesTemplate:
     model_name: str = ""
     has_config: bool = False
     model_digest: str | None = None
+    has_evaluation: bool = False
 
     @property
     def initial_folder(self) -> str:
@@ -213,6 +221,7 @@ class SeriesTemplate:
             compression=""
             if self.compression is None
             else _COMPRESSION.format(_quoted(self.compression)),
+            evaluation=_EVALUATION if self.has_evaluation else "",
             initial_key=_quoted(self.model_key(0)),
             bucket=_quoted(self.bucket),
             pointer_key=_quoted(self.pointer_key),

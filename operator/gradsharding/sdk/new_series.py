@@ -12,6 +12,7 @@ from pathlib import Path
 from gradsharding.api.secure import SecureAggregation
 from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
+from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.store import open_store
 from gradsharding.client.initial_model import (
     InitialModel,
@@ -116,6 +117,17 @@ def init_series(
     return NewSeries(
         settings, tuple(found.config), stored.bytes, stored.bytes_sent, stored.warnings
     )
+
+
+def check_initial_model(model: Path, store: Access, folder: str) -> None:
+    """Check that ``init_series`` stored this model in ``folder``, by repeating its upload.
+
+    Raises:
+        StoreRefused: The folder holds another model (code ``KeyExists``).
+        UpdateError: The model is invalid.
+    """
+    found = find_initial_model(model, CONFIGS, MAX_BYTES)
+    upload_initial_model(found, store, folder, parallel=1, progress=lambda _done, _total: None)
 
 
 def _check_exclude(patterns: Sequence[str], tensors: Sequence[TensorEntry]) -> None:

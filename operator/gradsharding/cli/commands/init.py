@@ -2,10 +2,11 @@
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from gradsharding.cli import next_commands, series_options
 from gradsharding.cli.exits import DONE, usage_errors
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import (
@@ -16,14 +17,10 @@ from gradsharding.cli.options import (
     Region,
     StoreEndpoint,
     bucket_and_key,
-    existing_model,
 )
 from gradsharding.cli.results import print_result
 from gradsharding.cli.ui.terminal import format_bytes, print_message, printable
 from gradsharding.cli.ui.transfer import transfer_bar
-
-if TYPE_CHECKING:
-    from gradsharding.api.series_template import SeriesTemplate
 
 EPILOG = """[bold]Examples[/bold]
 
@@ -40,32 +37,9 @@ Rerun the command to resume an interrupted upload. It never overwrites a differe
 [bold]Exit status[/bold]  0 ready to run · 2 invalid model or option, or the file has different content · \
 4 store unreachable, request denied or the prefix has a different model · 130 interrupted"""
 
-_STEPS = {
-    "run": "Run the series:",
-    "join": "Start each client, with its own name and training command:",
-    "download": "Download the final model:",
-}
-_MEMBER_STEPS = {
-    "invite": "Invite the members, and send each file privately to its site:",
-    **_STEPS,
-    "join": "Each site joins with its file and its own training command:",
-}
-_SECURE_STEPS = {
-    "roster": "Set the members' weights in the file, then have all sites compare the fingerprint:",
-    **_MEMBER_STEPS,
-}
-
 
 def init(
-    model: Annotated[
-        Path,
-        typer.Argument(
-            metavar="MODEL",
-            callback=existing_model,
-            help="The initial model: any file or directory that upload accepts. "
-            "A directory's config and tokenizer files are uploaded too, and its shards are merged.",
-        ),
-    ],
+    model: series_options.InitialModel,
     target: Annotated[
         str,
         typer.Argument(
@@ -92,57 +66,16 @@ def init(
             "Needs --members NAME=KEY,... with the keys that keygen printed.",
         ),
     ] = False,
-    min_clients: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            metavar="N",
-            help="Number of updates that suffices at the deadline. "
-            "Default: all clients, or a majority of the members.",
-        ),
-    ] = None,
-    rounds: Annotated[int, typer.Option(min=1, metavar="N", help="Number of rounds.")] = 10,
-    method: Annotated[
-        str,
-        typer.Option(metavar="NAME", help="Aggregation method, such as FedAdam or FedMedian."),
-    ] = "FedAvg",
-    compression: Annotated[
-        str | None,
-        typer.Option(
-            metavar="Int8|Int4",
-            help="Quantize the clients' uploads and downloads to 8 or 4 bits. Default: none.",
-        ),
-    ] = None,
-    exclude: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="PATTERN",
-            help="Do not aggregate the tensors that match, such as 'head.*'. Repeatable. "
-            "Sites keep their own values with join --keep-local.",
-        ),
-    ] = None,
-    best: Annotated[
-        str | None,
-        typer.Option(
-            metavar="METRIC", help="Track the best model by a metric that clients report."
-        ),
-    ] = None,
-    best_mode: Annotated[
-        str | None,
-        typer.Option(
-            metavar="Min|Max",
-            help="Whether the lowest or highest value is best. Default: what its name suggests.",
-        ),
-    ] = None,
-    deadline: Annotated[
-        int, typer.Option(min=1, metavar="SECONDS", help="Time that a round waits for updates.")
-    ] = 3600,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            "--name", metavar="NAME", help="Name of the series. Default: the last folder of PREFIX."
-        ),
-    ] = None,
+    min_clients: series_options.MinClients = None,
+    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
+    method: series_options.Method = series_options.DEFAULT_METHOD,
+    compression: series_options.Compression = None,
+    exclude: series_options.Exclude = None,
+    evaluation: series_options.Evaluation = False,
+    best: series_options.Best = None,
+    best_mode: series_options.BestMode = None,
+    deadline: series_options.Deadline = series_options.DEFAULT_DEADLINE_SECONDS,
+    name: series_options.Name = None,
     output: Annotated[
         Path, typer.Option("--output", "-o", metavar="FILE", help="File to write the series to.")
     ] = Path("series.yaml"),
@@ -162,6 +95,8 @@ def init(
             bucket, prefix = bucket_and_key(target)
         except typer.BadParameter:
             raise typer.BadParameter(f"{target} is not of the form s3://BUCKET/PREFIX/.") from None
+        if evaluation and members is None:
+            raise typer.BadParameter("--evaluation needs --members, because only members score.")
         names, keys = _parse_members(members, secure)
         wanted = SeriesTemplate(
             bucket=bucket,
@@ -170,12 +105,13 @@ def init(
             members=names,
             public_keys=keys,
             best_metric=best,
-            best_mode=None if best_mode is None else best_mode.capitalize(),
+            best_mode=best_mode,
             min_clients=min_clients,
             rounds=rounds,
             method=method,
-            compression=None if compression is None else compression.capitalize(),
+            compression=compression,
             exclude=tuple(exclude or ()),
+            has_evaluation=evaluation,
             deadline_seconds=deadline,
             name=name,
             endpoint=endpoint,
@@ -187,9 +123,9 @@ def init(
                 model, output, wanted, parallel=parallel, profile=profile, progress=progress
             )
         settings = series.settings
-        commands = _next_commands(settings, output, profile)
+        commands = _command_lines(next_commands.series_commands(settings, output, profile))
         sites = {
-            member: _member_commands(settings, member, output, profile)
+            member: _command_lines(next_commands.member_commands(settings, member, output, profile))
             for member in settings.members or ()
         }
         commands |= next(iter(sites.values()), {})
@@ -214,11 +150,11 @@ def init(
             print_message(f"config files: {', '.join(series.config)}")
         print_message(f"series {settings.name} is defined in {output}")
         if secure:
-            steps = _SECURE_STEPS
+            steps = next_commands.SECURE_STEPS
         elif sites:
-            steps = _MEMBER_STEPS
+            steps = next_commands.MEMBER_STEPS
         else:
-            steps = _STEPS
+            steps = next_commands.STEPS
         for step, comment in steps.items():
             lines = [
                 site_commands[step] for site_commands in sites.values() if step in site_commands
@@ -246,52 +182,5 @@ def _parse_members(
     return names or None, keys if secure else None
 
 
-def _next_commands(series: "SeriesTemplate", file: Path, profile: str | None) -> dict[str, str]:
-    """Build the shell commands that run the series, join it and download its result."""
-    credentials = ["--profile", profile] if profile else []
-    # Clients do not have the series file, so their command must locate the store.
-    store = ["--endpoint", str(series.endpoint), *credentials]
-    if series.region and series.region != "us-east-1":
-        store += ["--region", series.region]
-    if series.addressing_style and series.addressing_style != "Path":
-        store += ["--addressing-style", series.addressing_style]
-    bucket = f"s3://{series.bucket}/"
-    trainer = ["--client", "client-1", *_trainer(series)]
-    arguments = {
-        "run": [_path(file), *credentials],
-        "join": [bucket + series.pointer_key, *trainer, *store],
-        "download": [bucket + series.model_key(series.rounds), "final/", *store],
-    }
-    return _command_lines(arguments | ({"roster": [_path(file)]} if series.public_keys else {}))
-
-
-def _member_commands(
-    series: "SeriesTemplate", member: str, file: Path, profile: str | None
-) -> dict[str, str]:
-    """Build the shell commands that invite a member, and that its site joins with."""
-    invitation = f"{member}.json"
-    credentials = ["--profile", profile] if profile else []
-    pin = ["--identity", f"{member}.key", "--roster", "FINGERPRINT"] if series.public_keys else []
-    return _command_lines(
-        {
-            "invite": [_path(file), member, "-o", invitation, *credentials],
-            "join": ["--urls", invitation, *pin, *_trainer(series)],
-        }
-    )
-
-
-def _trainer(series: "SeriesTemplate") -> list[str]:
-    arguments = ["--exec", "python train.py"]
-    if not series.is_weighted:
-        arguments.append("--uniform")
-    if series.exclude:
-        arguments.append("--keep-local")
-    return arguments
-
-
-def _path(file: Path) -> str:
-    return f"./{file}" if str(file).startswith("-") else str(file)
-
-
-def _command_lines(arguments: dict[str, list[str]]) -> dict[str, str]:
+def _command_lines(arguments: next_commands.Arguments) -> dict[str, str]:
     return {name: shlex.join(["gradsharding", name, *words]) for name, words in arguments.items()}

@@ -1,0 +1,102 @@
+"""Build the commands that run a new series, which ``init`` and ``simulate`` print.
+
+Each function returns the arguments of ``gradsharding``'s commands, by the command's name.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from gradsharding.api.series_template import SeriesTemplate
+
+Arguments = dict[str, list[str]]
+
+FINGERPRINT = "FINGERPRINT"
+"""Stands for the roster's fingerprint, which the sites must compare before they pin it."""
+
+STEPS = {
+    "run": "Run the series:",
+    "join": "Start each client, with its own name and training command:",
+    "download": "Download the final model:",
+}
+"""The order of the commands, and the comment that introduces each."""
+MEMBER_STEPS = {
+    "invite": "Invite the members, and send each file privately to its site:",
+    **STEPS,
+    "join": "Each site joins with its file and its own training command:",
+}
+SECURE_STEPS = {
+    "roster": "Set the members' weights in the file, then have all sites compare the fingerprint:",
+    **MEMBER_STEPS,
+}
+
+_TRAINER = ("--exec", "python train.py")
+_EVALUATOR = ("--evaluate", "python evaluate.py")
+
+
+def series_commands(series: SeriesTemplate, file: Path, profile: str | None) -> Arguments:
+    """Build the commands that run the series, join it and download its result."""
+    credentials = _credentials(profile)
+    # Clients do not have the series file, so their command must locate the store.
+    store = ["--endpoint", series.endpoint] if series.endpoint else []
+    store += credentials
+    if series.region and series.region != "us-east-1":
+        store += ["--region", series.region]
+    if series.addressing_style and series.addressing_style != "Path":
+        store += ["--addressing-style", series.addressing_style]
+    bucket = f"s3://{series.bucket}/"
+    trainer = ["--client", "client-1", *_TRAINER, *required_join_options(series)]
+    commands = {
+        "run": [path_argument(file), *credentials],
+        "join": [bucket + series.pointer_key, *trainer, *store],
+        "download": [bucket + series.model_key(series.rounds), "final/", *store],
+    }
+    if series.public_keys:
+        commands["roster"] = [path_argument(file)]
+    return commands
+
+
+def member_commands(
+    series: SeriesTemplate,
+    member: str,
+    file: Path,
+    profile: str | None,
+    programs: Sequence[str] | None = None,
+) -> Arguments:
+    """Build the commands that invite a member, and that its site joins with.
+
+    ``programs`` are the options of ``join`` that name the site's programs. The default is an example.
+    """
+    if programs is None:
+        programs = _TRAINER + _EVALUATOR if series.has_evaluation else _TRAINER
+    invitation = f"{member}.json"
+    pin = ["--identity", f"{member}.key", "--roster", FINGERPRINT] if series.public_keys else []
+    return {
+        "invite": [path_argument(file), member, "-o", invitation, *_credentials(profile)],
+        "join": ["--urls", invitation, *pin, *programs, *required_join_options(series)],
+    }
+
+
+def required_join_options(series: SeriesTemplate) -> list[str]:
+    """Return the options of ``join`` that follow from the series' settings."""
+    options = []
+    if not series.is_weighted:
+        options.append("--uniform")
+    if series.exclude:
+        options.append("--keep-local")
+    if series.public_keys and series.has_evaluation:
+        options.append("--share-metrics")
+    return options
+
+
+def path_argument(path: Path) -> str:
+    """Spell a path so that no command takes it for an option."""
+    return f"./{path}" if str(path).startswith("-") else str(path)
+
+
+def _credentials(profile: str | None) -> list[str]:
+    return ["--profile", profile] if profile else []

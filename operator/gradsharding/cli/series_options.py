@@ -1,0 +1,84 @@
+"""The options that define a new series, which ``init`` and ``simulate`` share."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from gradsharding.cli.options import existing_model
+
+DEFAULT_ROUNDS = 10
+DEFAULT_METHOD = "FedAvg"
+DEFAULT_DEADLINE_SECONDS = 3600
+
+
+def _capitalized(text: str | None) -> str | None:
+    return None if text is None else text.capitalize()
+
+
+InitialModel = Annotated[
+    Path,
+    typer.Argument(
+        metavar="MODEL",
+        callback=existing_model,
+        help="The initial model: any file or directory that upload accepts. "
+        "A directory's config and tokenizer files are uploaded too, and its shards are merged.",
+    ),
+]
+MinClients = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        metavar="N",
+        help="Number of updates that suffices at the deadline. "
+        "Default: all clients, or a majority of the members.",
+    ),
+]
+Rounds = Annotated[int, typer.Option(min=1, metavar="N", help="Number of rounds.")]
+Method = Annotated[
+    str, typer.Option(metavar="NAME", help="Aggregation method, such as FedAdam or FedMedian.")
+]
+Compression = Annotated[
+    str | None,
+    typer.Option(
+        metavar="Int8|Int4",
+        callback=_capitalized,
+        help="Quantize the clients' uploads and downloads to 8 or 4 bits. Default: none.",
+    ),
+]
+Exclude = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATTERN",
+        help="Do not aggregate the tensors that match, such as 'head.*'. Repeatable. "
+        "Sites keep their own values with join --keep-local.",
+    ),
+]
+Evaluation = Annotated[
+    bool,
+    typer.Option(
+        "--evaluation",
+        help="Ask the members to score every model, with --evaluate or in their own script.",
+    ),
+]
+Best = Annotated[
+    str | None,
+    typer.Option(metavar="METRIC", help="Track the best model by a metric that clients report."),
+]
+BestMode = Annotated[
+    str | None,
+    typer.Option(
+        metavar="Min|Max",
+        callback=_capitalized,
+        help="Whether the lowest or highest value is best. Default: what its name suggests.",
+    ),
+]
+Deadline = Annotated[
+    int, typer.Option(min=1, metavar="SECONDS", help="Time that a round waits for updates.")
+]
+Name = Annotated[
+    str | None,
+    typer.Option(
+        "--name", metavar="NAME", help="Name of the series. Default: the last folder of its prefix."
+    ),
+]
