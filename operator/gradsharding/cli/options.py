@@ -7,6 +7,10 @@ from typing import Annotated
 
 import typer
 
+from gradsharding.cli.systems import split_command
+
+_ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
+
 RoundFile = Annotated[
     Path,
     typer.Argument(
@@ -138,3 +142,21 @@ def existing_model(path: Path) -> Path:
     if not split_selection(path)[0].exists():
         raise typer.BadParameter(f"Path {str(path)!r} does not exist.")
     return path
+
+
+def command_arguments(command: str, option: str, purpose: str, parent: str = "join") -> list[str]:
+    """Split the value of an option that the command ``parent`` runs. Raises BadParameter."""
+    try:
+        arguments = split_command(command)
+    except ValueError as error:
+        raise typer.BadParameter(f"{option} cannot be parsed: {error}") from None
+    if not arguments:
+        raise typer.BadParameter(f"{option} is empty. Specify the {purpose} command.")
+    if _ASSIGNMENT.match(arguments[0]):
+        name = arguments[0].partition("=")[0]
+        raise typer.BadParameter(
+            f"{option} runs without a shell, so it cannot start with {name}=VALUE. Set {name} for "
+            f"gradsharding {parent} itself, whose environment the command inherits, or on Linux and "
+            f"macOS start the command with: env {name}=VALUE"
+        )
+    return arguments

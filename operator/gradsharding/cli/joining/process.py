@@ -19,7 +19,7 @@ from gradsharding.cli.joining.process_tree import RUN_VARIABLE, ProcessTree
 GRACE_SECONDS = 10.0
 """Time between SIGTERM and SIGKILL."""
 
-_GUARD = 'read line || exec "$PYTHON" -I -S "$SCRIPT" "$LEADER" "$RUN_ID"'
+_GUARD = 'read line || exec "$PYTHON" -I -S "$SCRIPT" "$LEADER" "$RUN_ID" "$VARIABLE"'
 """Takes its arguments from the environment, so that killing ``join`` by name spares it."""
 
 _SHELL_BUILTINS = ("cd", "source", ".", "export", "set")
@@ -62,7 +62,7 @@ def run_trainer(
     run_id = secrets.token_hex(16)
     deadline = time.monotonic() + timeout_seconds
     process = _start(command, {**environment, RUN_VARIABLE: run_id}, option)
-    with _guard(process.pid, run_id) as dismiss_guard:
+    with guarding(process.pid, run_id) as dismiss_guard:
         try:
             while True:
                 with suppress(subprocess.TimeoutExpired):
@@ -103,18 +103,22 @@ def _start(
 
 
 @contextmanager
-def _guard(leader: int, run_id: str) -> Iterator[Callable[[], None]]:
+def guarding(
+    leader: int | None, run_id: str, variable: str = RUN_VARIABLE
+) -> Iterator[Callable[[], None]]:
     """Kill a run's processes, even if this one is killed, unless the yielded function is called.
 
-    A shell waits for a line on a pipe that only this process holds open.
+    A shell waits for a line on a pipe that only this process holds open. The arguments are those
+    of ``ProcessTree``.
     """
     guard = None
     if sys.platform != "win32":
         arguments = {
             "PYTHON": sys.executable,
             "SCRIPT": process_tree.__file__,
-            "LEADER": str(leader),
+            "LEADER": "" if leader is None else str(leader),
             "RUN_ID": run_id,
+            "VARIABLE": variable,
         }
         with suppress(OSError):  # some container images have no shell
             guard = subprocess.Popen(  # noqa: S603

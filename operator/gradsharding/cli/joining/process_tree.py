@@ -32,11 +32,11 @@ class _Process(NamedTuple):
 
 
 class ProcessTree:
-    """A session leader, its session, the processes with the run's ID, and all their descendants."""
+    """The processes whose ``variable`` is the run's ID, any leader's session, and their descendants."""
 
-    def __init__(self, leader: int, run_id: str) -> None:
+    def __init__(self, leader: int | None, run_id: str, variable: str = RUN_VARIABLE) -> None:
         self._leader = leader
-        self._mark = f"{RUN_VARIABLE}={run_id}".encode()
+        self._mark = f"{variable}={run_id}".encode()
         self._known: set[int] = set()
         """The processes of the last search, which still belong to the run if their parent ends."""
 
@@ -60,18 +60,19 @@ class ProcessTree:
         pids = {
             process.pid
             for process in processes
-            if process.has_mark
-            or process.pid in self._known
-            or self._leader in (process.group, process.session)
+            if process.has_mark or process.pid in self._known or self._is_with_leader(process)
         }
         while children := {process.pid for process in processes if process.parent in pids} - pids:
             pids |= children
         self._known = pids
         return [process for process in processes if process.pid in pids]
 
+    def _is_with_leader(self, process: _Process) -> bool:
+        return self._leader is not None and self._leader in (process.group, process.session)
+
     def _signal(self, processes: list[_Process], number: int) -> bool:
         """Signal each process once, and return whether there were any."""
-        if sys.platform != "win32":
+        if sys.platform != "win32" and self._leader is not None:
             # This also works where processes cannot be listed.
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._leader, number)
@@ -129,4 +130,5 @@ def parse_ps(listing: bytes, mark: bytes) -> list[_Process]:
 
 
 if __name__ == "__main__":
-    ProcessTree(int(sys.argv[1]), sys.argv[2]).kill()
+    _leader, _run_id, _variable = sys.argv[1:]
+    ProcessTree(int(_leader) if _leader else None, _run_id, _variable).kill()

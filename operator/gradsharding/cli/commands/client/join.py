@@ -1,6 +1,5 @@
 """``gradsharding join``: take part in a series with any training program."""
 
-import re
 import warnings
 from functools import partial
 from math import isnan
@@ -22,16 +21,14 @@ from gradsharding.cli.options import (
     Uniform,
     Urls,
     bucket_and_key,
+    command_arguments,
     parse_num_examples,
 )
-from gradsharding.cli.systems import split_command
 from gradsharding.cli.ui.outages import showing_site_log
 from gradsharding.cli.ui.terminal import print_message
 from gradsharding.cli.ui.transfer import StepBars
 from gradsharding.errors import ModelWarning
 from gradsharding.sdk.session.store_options import StoreOptions
-
-_ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
 EPILOG = """[bold]Environment of the trainer[/bold]
 
@@ -217,8 +214,10 @@ def join(
         from gradsharding.client.transfer.file_names import file_name_problem
 
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
-        command = _arguments(trainer, "--exec", "training")
-        evaluator = [] if evaluate is None else _arguments(evaluate, "--evaluate", "evaluation")
+        command = command_arguments(trainer, "--exec", "training")
+        evaluator = (
+            [] if evaluate is None else command_arguments(evaluate, "--evaluate", "evaluation")
+        )
         if isnan(poll):
             raise typer.BadParameter("--poll must be a number of seconds, not nan.")
         if (origin := context.get_parameter_source("poll")) and origin.name == "DEFAULT":
@@ -296,20 +295,3 @@ def join(
             with workspace.claimed(federation.poll):
                 print_message(f"waiting for a round of {source}")
                 return JoinLoop(federation, workspace, options, preflight, bars).run()
-
-
-def _arguments(command: str, option: str, purpose: str) -> list[str]:
-    try:
-        arguments = split_command(command)
-    except ValueError as error:
-        raise typer.BadParameter(f"{option} cannot be parsed: {error}") from None
-    if not arguments:
-        raise typer.BadParameter(f"{option} is empty. Specify the {purpose} command.")
-    if _ASSIGNMENT.match(arguments[0]):
-        name = arguments[0].partition("=")[0]
-        raise typer.BadParameter(
-            f"{option} runs without a shell, so it cannot start with {name}=VALUE. Set {name} for "
-            "gradsharding join itself, whose environment the command inherits, or on Linux and "
-            f"macOS start the command with: env {name}=VALUE"
-        )
-    return arguments
