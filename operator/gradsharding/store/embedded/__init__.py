@@ -8,6 +8,7 @@ import secrets
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import BinaryIO, Self
 
@@ -21,7 +22,6 @@ from gradsharding.store.credentials import static
 from gradsharding.store.embedded import supervisor
 from gradsharding.store.embedded.seaweedfs import (
     HOST,
-    Ports,
     PortTaken,
     choose_ports,
     command,
@@ -99,9 +99,7 @@ class EmbeddedStore:
         deadline = time.monotonic() + wait_seconds
         for _ in range(5):
             try:
-                return cls._launch(
-                    weed, directory, choose_ports(port), access_key, secret_key, deadline
-                )
+                return cls._launch(weed, directory, port, access_key, secret_key, deadline)
             except PortTaken:
                 if port is not None and not is_free(port):
                     break
@@ -116,18 +114,22 @@ class EmbeddedStore:
         cls,
         weed: Path,
         directory: Path,
-        ports: Ports,
+        port: int | None,
         access_key: str,
         secret_key: str,
         deadline: float,
     ) -> Self:
         log = directory / "weed.log"
+        # SeaweedFS would make the user's AWS keys those of an administrator.
+        environment = without_aws_variables(os.environ)
         with _lock_directory(directory) as lock, log.open("wb") as output:
+            # Only now has a server that was exiting released its port.
+            ports = choose_ports(port)
             process = subprocess.Popen(  # noqa: S603
                 [sys.executable, "-I", supervisor.__file__, ":".join(ports.sockets()), *command(weed, directory, ports)],
                 stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
                 pass_fds=(lock.fileno(),),  # keeps the lock for as long as the server runs
-                env=os.environ | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "2"},
+                env=environment | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "2"},
             )  # fmt: skip
         store = cls(f"http://{HOST}:{ports.s3}", access_key, secret_key, process)
         try:
@@ -239,6 +241,11 @@ class EmbeddedStore:
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.stop()
+
+
+def without_aws_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Copy an environment without the user's AWS credentials and settings."""
+    return {name: value for name, value in environment.items() if not name.startswith("AWS_")}
 
 
 def _lock_directory(directory: Path) -> BinaryIO:
