@@ -21,6 +21,7 @@ from gradsharding.cli.commands import (
     report,
     roster,
     run,
+    simulate,
     upload_urls,
     verify,
     watch,
@@ -48,6 +49,7 @@ _needs_linux = unavailable_on("win32", "darwin")
 # The header parser of rounds calls select on a pipe, and reducers and the operator use POSIX signals.
 _needs_posix = unavailable_on("win32")
 # Commands import their dependencies lazily to keep --help fast.
+app.command(epilog=simulate.EPILOG)(_needs_linux(simulate.simulate))
 app.command(epilog=init.EPILOG)(init.init)
 app.command(epilog=average.EPILOG)(_needs_posix(average.average))
 app.command(epilog=run.EPILOG)(_needs_posix(run.run))
@@ -81,7 +83,7 @@ def _print_version(wanted: bool) -> None:
     epilog="[bold]Exit status[/bold]  0 success · 1 internal error · 2 invalid manifest or usage · "
     "3 round failed · 4 store unreachable or request denied · 5 member removed · "
     "130 interrupted (rerun to resume)\n\n"
-    "[bold]Get started[/bold]\n\n  gradsharding store --dir s3 --bucket federation",
+    "[bold]Get started[/bold]\n\n  gradsharding simulate model/ --sites 4 --exec 'python train.py'",
 )
 def _root(
     context: typer.Context,

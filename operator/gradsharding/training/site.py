@@ -67,6 +67,7 @@ class Site:
 
     With ``torch.distributed``, the site consists of all ranks of the default process group, and
     each must make the same calls. Only rank 0 talks to the store and reads the access arguments.
+    Under ``gradsharding simulate``, the trial's own take their place.
 
     Args:
         model: The module, with any of DistributedDataParallel, FSDP2, ``torch.compile`` and PEFT.
@@ -78,8 +79,8 @@ class Site:
         store: The bucket that holds the pointer, for a site with credentials.
         pointer: The key of the series' pointer, with ``store``.
         client: The site's name, with ``store``.
-        state_dir: The folder for rank 0's copies of the model and the update. Defaults to the
-            user's cache folder. Sites may share it.
+        state_dir: The folder for rank 0's copies of the model and the update. Defaults to
+            ``GRADSHARDING_STATE_DIR``, or else the user's cache folder. Sites may share it.
         identity: For secure aggregation, the key file. Defaults to ``GRADSHARDING_IDENTITY``.
         roster: For secure aggregation, the fingerprint. Defaults to ``GRADSHARDING_ROSTER``.
         share_metrics: With secure aggregation, send metrics and evaluations. They are not masked.
@@ -115,8 +116,12 @@ class Site:
         clock: Callable[[], float] = time.time,
     ) -> None:
         check_setup(model, optimizer)
+        if os.environ.get("GRADSHARDING_TRIAL"):
+            # Under `gradsharding simulate`, a script must not join the real series that it names.
+            urls = store = pointer = client = state_dir = identity = roster = None
         if urls is None and store is None:
             urls = os.environ.get("GRADSHARDING_INVITATION") or None
+        state_dir = state_dir or os.environ.get("GRADSHARDING_STATE_DIR") or None
         identity = identity or os.environ.get("GRADSHARDING_IDENTITY") or None
         roster = roster or os.environ.get("GRADSHARDING_ROSTER") or None
         self._overlaps = overlap

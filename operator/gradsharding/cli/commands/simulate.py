@@ -1,0 +1,250 @@
+"""``gradsharding simulate``: run a whole federation on this machine."""
+
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from gradsharding.cli import series_options
+from gradsharding.cli.commands.report import report
+from gradsharding.cli.exits import DONE
+from gradsharding.cli.lifecycle import handle_interrupts
+from gradsharding.cli.options import command_arguments, parse_num_examples
+from gradsharding.cli.ui.terminal import print_error, print_message, print_table
+from gradsharding.cli.wiring import Wiring
+from gradsharding.errors import StoreRefused
+
+if TYPE_CHECKING:
+    from gradsharding.cli.simulating.job import Job
+
+EPILOG = """[bold]Environment of each site's commands[/bold]
+
+  GRADSHARDING_SITE        name of the site, such as site-0
+  GRADSHARDING_SITE_INDEX  its position, from 0, by which to choose its data
+  GRADSHARDING_SITE_COUNT  number of sites
+
+A trainer also gets the variables that gradsharding join --help lists.
+
+[bold]Examples[/bold]
+
+  gradsharding simulate model/ --sites 4 --rounds 3 --exec "python train.py"
+
+  gradsharding simulate model/ --sites 20 --max-trainers 2 --exec "python train.py" --evaluate "python score.py"
+
+  gradsharding simulate model/ --members north,south,west --secure --script "python finetune.py"
+
+It leaves the final model, report.html, series.yaml and each site's log in DIR. Run the same command to \
+resume, or raise --rounds to continue. Your edits of DIR/series.yaml apply as they do for run.
+
+[bold]Exit status[/bold]  0 series finished · 2 invalid model or option · 3 series, trainer or evaluator failed · \
+4 the store cannot run · 130 interrupted"""
+
+_RESUME = "run the same command again to resume"
+
+
+def simulate(
+    context: typer.Context,
+    model: series_options.InitialModel,
+    sites: Annotated[
+        int | None,
+        typer.Option(min=1, max=1000, metavar="N", help="Number of sites, named from site-0."),
+    ] = None,
+    members: Annotated[
+        str | None, typer.Option(metavar="NAME,...", help="Names of the sites, instead of --sites.")
+    ] = None,
+    trainer: Annotated[
+        str | None,
+        typer.Option(
+            "--exec",
+            metavar="COMMAND",
+            help="Training command, run once per site and round without a shell, as by join.",
+        ),
+    ] = None,
+    script: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="Instead of --exec, a program that uses Site or federate, started once per site.",
+        ),
+    ] = None,
+    evaluate: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="Command with which each site scores every model. Implies --evaluation.",
+        ),
+    ] = None,
+    num_examples: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_num_examples,
+            metavar="N",
+            help="Number of training examples per update, if its file does not specify it.",
+        ),
+    ] = None,
+    max_trainers: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Number of trainers and evaluators that may run at once. Default: one per site.",
+        ),
+    ] = None,
+    directory: Annotated[
+        Path,
+        typer.Option(
+            "--dir", metavar="DIR", help="Folder for the store, the logs and the results."
+        ),
+    ] = Path("trial"),
+    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
+    secure: Annotated[
+        bool, typer.Option("--secure", help="Use secure aggregation, with a new key for each site.")
+    ] = False,
+    min_clients: series_options.MinClients = None,
+    method: series_options.Method = series_options.DEFAULT_METHOD,
+    compression: series_options.Compression = None,
+    exclude: series_options.Exclude = None,
+    evaluation: series_options.Evaluation = False,
+    best: series_options.Best = None,
+    best_mode: series_options.BestMode = None,
+    deadline: series_options.Deadline = series_options.DEFAULT_DEADLINE_SECONDS,
+    name: series_options.Name = None,
+) -> int:
+    """Try a federation on this machine: run a store, a series and its sites with your trainer."""
+    with handle_interrupts(_RESUME):
+        _require_store()
+        from gradsharding.api.series_template import SeriesTemplate
+        from gradsharding.cli.simulating.job import BUCKET, PREFIX, Job
+
+        series = SeriesTemplate(
+            bucket=BUCKET,
+            prefix=PREFIX,
+            members=_site_names(sites, members),
+            min_clients=min_clients,
+            rounds=rounds,
+            method=method,
+            compression=compression,
+            exclude=tuple(exclude or ()),
+            has_evaluation=evaluation or evaluate is not None,
+            best_metric=best,
+            best_mode=best_mode,
+            deadline_seconds=deadline,
+            name=name,
+        )
+        rounds_source = context.get_parameter_source("rounds")
+        job = Job(
+            model=model,
+            series=series,
+            sets_rounds=rounds_source is not None and rounds_source.name != "DEFAULT",
+            is_secure=secure,
+            trainer=trainer,
+            script=script,
+            evaluator=evaluate,
+            num_examples=num_examples,
+            max_trainers=max_trainers,
+        )
+        _check_commands(job)
+        _check_sites(job)
+        if model.is_dir() and directory.resolve().is_relative_to(model.resolve()):
+            raise typer.BadParameter(
+                f"{directory} is inside the model's folder {model}. Choose another with --dir."
+            )
+        return _run(context, job, directory)
+
+
+def _run(context: typer.Context, job: "Job", directory: Path) -> int:
+    from gradsharding.cli.simulating.folder import TrialFolder
+    from gradsharding.cli.simulating.following import TrialFailed
+    from gradsharding.cli.simulating.real_bucket import real_bucket_commands
+    from gradsharding.cli.simulating.trial import running_trial
+    from gradsharding.sdk.session.resources import read_series
+
+    wiring: Wiring = context.obj
+    folder = TrialFolder(directory)
+    try:
+        with wiring.runtime(None, None) as runtime, running_trial(job, folder, runtime) as model:
+            typer.echo()
+            report(context, folder.series, html=folder.report)
+            series = read_series(folder.series)
+    except TrialFailed as failure:
+        print_error("error", str(failure))
+        print_message(f"fix the cause, then {_RESUME}")
+        return failure.status
+    typer.echo()
+    typer.echo("\n".join(real_bucket_commands(job, folder, series)))
+    typer.echo()
+    print_table([("final model", str(model)), ("logs", str(folder.logs))])
+    return DONE
+
+
+def _require_store() -> None:
+    """Name the one extra that has everything, before a missing import names a smaller one."""
+    try:
+        from gradsharding.store.embedded.seaweedfs import find_weed
+
+        find_weed()
+    except (ModuleNotFoundError, StoreRefused):
+        raise typer.TyperException(
+            "simulate needs the embedded store: run pip install '.[demo]' in the checkout."
+        ) from None
+
+
+def _site_names(count: int | None, members: str | None) -> tuple[str, ...]:
+    if count is not None and members is None:
+        return tuple(f"site-{index}" for index in range(count))
+    if count is None and members is not None:
+        return tuple(name.strip() for name in members.split(","))
+    raise typer.BadParameter("Specify either --sites with a number, or --members with names.")
+
+
+def _check_commands(job: "Job") -> None:
+    if (job.trainer is None) == (job.script is None):
+        raise typer.BadParameter(
+            "Specify either --exec with a command that trains one round, or --script with a "
+            "program that uses Site or federate."
+        )
+    for option, value, why in (
+        ("--max-trainers", job.max_trainers, "every site's script runs until the series ends"),
+        ("--num-examples", job.num_examples, "a script reports its own number of examples"),
+        ("--evaluate", job.evaluator, "a script scores models itself if you pass --evaluation"),
+    ):
+        if job.script is not None and value is not None:
+            raise typer.BadParameter(f"{option} cannot be used with --script, because {why}.")
+    if job.trainer is not None and job.evaluator is None and job.series.has_evaluation:
+        raise typer.BadParameter(
+            "--evaluation needs --evaluate with a command that scores a model."
+        )
+    for option, command, purpose in (
+        ("--exec", job.trainer, "training"),
+        ("--script", job.script, "training"),
+        ("--evaluate", job.evaluator, "evaluation"),
+    ):
+        if command is None:
+            continue
+        program = command_arguments(command, option, purpose, "simulate")[0]
+        if shutil.which(program) is None:
+            raise typer.BadParameter(
+                f"{option}: {program} is not an executable program. The command runs without a "
+                'shell, like "python train.py".'
+            )
+
+
+def _check_sites(job: "Job") -> None:
+    """Check what ``init`` would blame on --members, and the names before they become paths."""
+    from gradsharding.api.fields import Fields
+    from gradsharding.api.members import read_members
+    from gradsharding.errors import ResourceError
+    from gradsharding.secure.roster import MAX_MEMBERS, MIN_MEMBERS
+
+    count = len(job.sites)
+    if job.is_secure and not MIN_MEMBERS <= count <= MAX_MEMBERS:
+        raise typer.BadParameter(
+            f"--secure needs {MIN_MEMBERS} to {MAX_MEMBERS} sites, not {count}."
+        )
+    if (needed := job.series.min_clients) is not None and needed > count:
+        raise typer.BadParameter(f"--min-clients is {needed}, but the number of sites is {count}.")
+    try:
+        read_members(Fields({"members": [{"name": name} for name in job.sites]}, "", None))
+    except ResourceError as error:
+        raise typer.BadParameter(f"{error}. Change --members.") from None

@@ -1,0 +1,39 @@
+"""Set up the series of a new trial, as ``keygen`` and ``init`` would."""
+
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+from gradsharding.cli.simulating.folder import SiteFiles, TrialFolder, TrialRecord
+from gradsharding.cli.simulating.job import BUCKET, Job
+from gradsharding.cli.ui.terminal import print_error
+from gradsharding.cli.ui.transfer import transfer_bar
+from gradsharding.client.secure.identity_file import create_identity, read_identity
+from gradsharding.sdk.new_series import init_series
+from gradsharding.store.embedded import EmbeddedStore
+
+
+def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore) -> None:
+    """Upload the model, and write the series file and the record. Raises as ``init_series``."""
+    # An attempt that ended before it wrote the record may have had another model and port.
+    store.remove_bucket(BUCKET)
+    store.create_bucket(BUCKET)
+    folder.series.unlink(missing_ok=True)
+    wanted = job.series
+    if job.is_secure:
+        keys = tuple(_public_key(folder.site(name)) for name in job.sites)
+        wanted = replace(wanted, public_keys=keys)
+    with transfer_bar(str(job.model)) as progress:
+        created = init_series(
+            job.model, folder.series, wanted, parallel=4, profile=None, progress=progress
+        )
+    for warning in created.warnings:
+        print_error("warning", warning.message)
+    port = urlsplit(store.endpoint).port
+    assert port is not None
+    folder.write_record(TrialRecord(port, list(job.sites), wanted.rounds, job.series_options))
+
+
+def _public_key(site: SiteFiles) -> str:
+    site.folder.mkdir(parents=True, exist_ok=True)
+    identity = read_identity(site.key) if site.key.exists() else create_identity(site.key)
+    return identity.public_key

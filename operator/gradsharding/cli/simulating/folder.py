@@ -1,0 +1,112 @@
+"""Lay out, lock and recognize the folder of a trial."""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+import typer
+
+from gradsharding.cli.simulating.job import OptionValue
+from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replacing
+
+_VERSION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class TrialRecord:
+    """What a trial was started with. Unlike the series file, the user does not edit it.
+
+    Attributes:
+        port: The store's port, which is part of the identity of every round.
+        rounds: The last value of ``--rounds``. Repeating it leaves an edit of the file alone.
+    """
+
+    port: int
+    sites: list[str]
+    rounds: int
+    options: dict[str, OptionValue]
+
+
+class SiteFiles:
+    """The files of one site. ``folder`` is also the working directory of its ``join``."""
+
+    def __init__(self, trial: Path, name: str) -> None:
+        # Absolute, because trainers such as Hydra's change their working directory.
+        self.folder = trial.absolute() / "sites" / name
+        self.invitation = self.folder / "invitation.json"
+        self.key = self.folder / "site.key"
+        self.state = self.folder / "state"
+        self.evaluator_failure = self.folder / "evaluator-failed"
+        self.log = trial / "logs" / f"{name}.log"
+
+
+class TrialFolder:
+    """The paths of a trial. The constructor creates nothing."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.series = path / "series.yaml"
+        self.report = path / "report.html"
+        self.model_file = path / "model.safetensors"
+        self.model_folder = path / "model"
+        self.logs = path / "logs"
+        self.runner_log = path / "run.log"
+        self.store = path / "store"
+        self._own = path / ".simulate"
+        """Marks the folder as a trial, whose files may be replaced."""
+        self.slots = self._own / "slots"
+        self._record = self._own / "trial.json"
+
+    def site(self, name: str) -> SiteFiles:
+        """Return the paths of a site."""
+        return SiteFiles(self.path, name)
+
+    @contextmanager
+    def claimed(self) -> Iterator[None]:
+        """Create and lock the folder. Raises BadParameter if it is in use or has other content."""
+        if self.path.exists() and not self._own.is_dir() and not self._is_empty():
+            raise typer.BadParameter(
+                f"{self.path} is neither a trial nor an empty folder. Choose another with --dir."
+            )
+        self.slots.mkdir(parents=True, exist_ok=True)
+        self.logs.mkdir(exist_ok=True)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(exclusive_lock(self._own / "lock"))
+            except LockHeld:
+                raise typer.BadParameter(
+                    f"another gradsharding simulate is using {self.path}. Stop it, or choose "
+                    "another folder with --dir."
+                ) from None
+            yield
+
+    def read_record(self) -> TrialRecord | None:
+        """Return the record, or None if no series was set up yet. Raises BadParameter."""
+        if not self._record.exists():
+            return None
+        try:
+            match json.loads(self._record.read_bytes()):
+                case {
+                    "version": version,
+                    "port": int(port),
+                    "sites": list(sites),
+                    "rounds": int(rounds),
+                    "options": dict(options),
+                } if version == _VERSION:
+                    return TrialRecord(port, sites, rounds, options)
+        except ValueError:
+            pass
+        raise typer.BadParameter(
+            f"{self._record} is damaged or from a later release, so this trial cannot resume. "
+            "Start another with --dir."
+        )
+
+    def write_record(self, record: TrialRecord) -> None:
+        """Replace the record atomically."""
+        with replacing(self._record) as file:
+            file.write(json.dumps({"version": _VERSION, **asdict(record)}).encode())
+
+    def _is_empty(self) -> bool:
+        return self.path.is_dir() and not any(self.path.iterdir())

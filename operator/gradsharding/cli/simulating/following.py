@@ -1,0 +1,125 @@
+"""Follow the runner and the sites of a trial until all have ended, or one has failed."""
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.cli import exits
+from gradsharding.cli.joining.process import describe_status
+from gradsharding.cli.simulating.folder import TrialFolder
+from gradsharding.cli.simulating.processes import Launch, LoggedProcess, Start
+from gradsharding.cli.ui.terminal import print_error
+from gradsharding.errors import ResourceError, StoreUnreachable
+from gradsharding.rounds.participation import ABSENT
+from gradsharding.sdk.session.resources import read_series
+from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.watching.watcher import Snapshot, Watcher
+
+_POLL_SECONDS = 0.5
+_RUNNER = "the runner"
+
+
+class TrialFailed(Exception):
+    """A process of the trial has failed. The message ends with the last lines of its log."""
+
+    def __init__(self, what: str, process: LoggedProcess, status: int = exits.FAILED) -> None:
+        tail = process.tail()
+        log = (
+            f"The end of {process.log}:\n{tail}" if tail else f"It wrote nothing to {process.log}."
+        )
+        super().__init__(f"{what}. {log}")
+        self.status = status
+
+
+class Follower:
+    """Starts the runner and then the sites, shows the series, and notices the first failure."""
+
+    def __init__(
+        self,
+        folder: TrialFolder,
+        store: EmbeddedStore,
+        watcher: Watcher,
+        start: Start,
+        show: Callable[[Snapshot], None],
+    ) -> None:
+        self._folder = folder
+        self._store = store
+        self._watcher = watcher
+        self._start = start
+        self._show = show
+        self._sites: dict[str, LoggedProcess] = {}
+        self._warnings: set[str] = set()
+
+    def run(self, runner_launch: Launch, site_launches: Mapping[str, Launch]) -> Snapshot:
+        """Return the last snapshot of a series that has finished. Raises TrialFailed, StoreError."""
+        runner = self._start(runner_launch)
+        while True:
+            # Read before the store, so that the snapshot has all that an ended process wrote.
+            runner_status = runner.status
+            statuses = {name: site.status for name, site in self._sites.items()}
+            snapshot = self._poll()
+            self._show(snapshot)
+            self._print_warnings({_RUNNER: runner, **self._sites})
+            if runner_status:
+                raise _runner_failure(runner, runner_status)
+            # The sites of a failed series exit with an error too, but only the runner says why.
+            if snapshot.pointer is None or snapshot.pointer.state is not SeriesState.FAILED:
+                for name, status in statuses.items():
+                    self._check_site(name, status, snapshot)
+            if not self._sites and (runner_status == 0 or _admits_sites(snapshot)):
+                self._sites = {name: self._start(launch) for name, launch in site_launches.items()}
+            elif runner_status == 0 and None not in statuses.values():
+                return snapshot
+            time.sleep(_POLL_SECONDS)
+
+    def _poll(self) -> Snapshot:
+        while self._store.running:
+            with suppress(StoreUnreachable):  # The store's client reports an outage and its end.
+                return self._watcher.poll()
+        log = self._folder.store / "weed.log"
+        raise StoreUnreachable(f"The trial's store exited unexpectedly. See {log}.")
+
+    def _print_warnings(self, processes: Mapping[str, LoggedProcess]) -> None:
+        """Print each warning once, although all sites may log it."""
+        for name, process in processes.items():
+            for warning in process.new_warnings():
+                if warning not in self._warnings:
+                    self._warnings.add(warning)
+                    print_error("warning", f"{name}: {warning}")
+
+    def _check_site(self, name: str, status: int | None, snapshot: Snapshot) -> None:
+        site = self._sites[name]
+        failure = self._folder.site(name).evaluator_failure
+        if failure.exists() and (cause := failure.read_text()):
+            raise TrialFailed(f"the evaluator of {name} {cause}", site)
+        if status is None or not self._is_member(name):
+            return
+        if status != 0:
+            raise TrialFailed(f"{name} failed with {describe_status(status)}", site)
+        current = snapshot.report.rounds[-1]
+        is_collecting = snapshot.pointer is not None and snapshot.pointer.collects(current.round)
+        if is_collecting and current.state == "Open" and current.clients.get(name) == ABSENT:
+            raise TrialFailed(f"{name} has exited, but round {current.round} needs it", site)
+
+    def _is_member(self, name: str) -> bool:
+        """Read the file, because the runner may have applied a removal before the watcher."""
+        try:
+            members = read_series(self._folder.series).members
+        except ResourceError:
+            return False  # The user is editing it. The next poll decides.
+        return any(member.name == name for member in members or ())
+
+
+def _admits_sites(snapshot: Snapshot) -> bool:
+    """Return False while the pointer of an earlier run would send the sites home too soon."""
+    pointer = snapshot.pointer
+    if pointer is None or not pointer.has_ended:
+        return True
+    return pointer.state is SeriesState.FINISHED and snapshot.report.state == "Finished"
+
+
+def _runner_failure(runner: LoggedProcess, status: int) -> TrialFailed:
+    is_explained = status in (exits.INVALID, exits.FAILED, exits.STORE)
+    what = f"{_RUNNER} failed with {describe_status(status)}"
+    return TrialFailed(what, runner, status if is_explained else exits.FAILED)

@@ -1,0 +1,114 @@
+"""Start the processes of a trial with their logs, and stop them together with all their workers."""
+
+import os
+import secrets
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import typer
+
+from gradsharding.cli.joining.process import guarding
+from gradsharding.cli.joining.process_tree import ProcessTree
+
+GRADSHARDING = (sys.executable, "-P", "-m", "gradsharding")
+"""With ``-P``, the user's files in the working directory cannot shadow our modules."""
+
+_TRIAL_VARIABLE = "GRADSHARDING_TRIAL"
+"""Marks every process of a trial. ``join`` overwrites its own variable for each trainer.
+
+It also makes ``Site`` prefer the trial's invitation to the one in its arguments.
+"""
+
+_GRACE_SECONDS = 3.0
+_TAIL_BYTES = 8 << 10
+_TAIL_LINES = 20
+_WARNING = b"warning: "
+
+
+class Launch(NamedTuple):
+    """How to start a process."""
+
+    command: Sequence[str]
+    environment: Mapping[str, str]
+    log: Path
+
+
+class LoggedProcess:
+    """A process whose output is appended to a log. Raises BadParameter if it cannot start."""
+
+    def __init__(self, launch: Launch) -> None:
+        self.log = launch.log
+        with self.log.open("ab") as output:
+            self._start = output.tell()
+            """Where this process's part of the log begins."""
+            try:
+                # In a new session, Ctrl-C reaches only simulate, which then stops things in order.
+                self._process = subprocess.Popen(  # noqa: S603
+                    launch.command,
+                    env=launch.environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    start_new_session=True,
+                )
+            except OSError as error:
+                raise typer.BadParameter(f"{launch.command[0]}: {error.strerror}") from None
+        self._scanned = self._start
+
+    @property
+    def status(self) -> int | None:
+        """The exit status, or None while it runs."""
+        return self._process.poll()
+
+    def reap(self) -> None:
+        """Kill it unless it has ended, and wait for it."""
+        self._process.kill()
+        self._process.wait()
+
+    def new_warnings(self) -> list[str]:
+        """Return the warnings that were logged since the last call."""
+        warnings = []
+        with self.log.open("rb") as file:
+            file.seek(self._scanned)
+            while (line := file.readline()).endswith(b"\n"):
+                self._scanned += len(line)
+                if line.startswith(_WARNING):
+                    warnings.append(line.removeprefix(_WARNING).decode(errors="replace").strip())
+        return warnings
+
+    def tail(self) -> str:
+        """Return the last lines that it has written."""
+        with self.log.open("rb") as file:
+            end = file.seek(0, os.SEEK_END)
+            file.seek(max(self._start, end - _TAIL_BYTES))
+            text = file.read().decode(errors="replace")
+        # A progress bar redraws its line after a carriage return. Only its last state matters.
+        lines = [line.rstrip().rpartition("\r")[2] for line in text.split("\n") if line.strip()]
+        return "\n".join(lines[-_TAIL_LINES:])
+
+
+Start = Callable[[Launch], LoggedProcess]
+
+
+@contextmanager
+def supervising() -> Iterator[Start]:
+    """Yield a function that starts a process. None outlives the block, even if this one is killed."""
+    trial_id = secrets.token_hex(16)
+    started: list[LoggedProcess] = []
+
+    def start(launch: Launch) -> LoggedProcess:
+        environment = {**launch.environment, _TRIAL_VARIABLE: trial_id}
+        started.append(LoggedProcess(launch._replace(environment=environment)))
+        return started[-1]
+
+    with guarding(None, trial_id, _TRIAL_VARIABLE):
+        try:
+            yield start
+        finally:
+            ProcessTree(None, trial_id, _TRIAL_VARIABLE).stop(_GRACE_SECONDS)
+            for process in started:
+                process.reap()

@@ -1,0 +1,113 @@
+"""Write the shell commands that run a trial's job on a real bucket."""
+
+import os
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path, PurePosixPath
+
+from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.cli import next_commands, series_options
+from gradsharding.cli.simulating.folder import TrialFolder
+from gradsharding.cli.simulating.job import Job, option_arguments
+from gradsharding.cli.ui.terminal import printable
+
+_FILE = Path("series.yaml")
+_DEFAULTS = {
+    "--method": series_options.DEFAULT_METHOD,
+    "--deadline": series_options.DEFAULT_DEADLINE_SECONDS,
+}
+
+
+def real_bucket_commands(job: Job, folder: TrialFolder, series: SeriesSpec) -> Iterator[str]:
+    """Yield comments and commands. ``series`` is the trial's, with the user's edits."""
+    sites = tuple(member.name for member in series.members or ())
+    real = replace(
+        job.series,
+        bucket="BUCKET",
+        prefix="PREFIX/",
+        rounds=series.rounds,
+        members=sites,
+        public_keys=("KEY",) * len(sites) if job.is_secure else None,
+        model_name=PurePosixPath(series.initial_model or "").name,
+        has_evaluation=series.evaluation is not None,
+    )
+    yield "# To run the same job on a real bucket, set your AWS credentials and fill in the capitals."
+    if job.is_secure:
+        yield "# Each site creates its key, and sends you the public KEY that it prints:"
+        for site in sites:
+            yield _line(["gradsharding", "keygen", "-o", f"{site}.key"])
+    yield f"# Set up the series, then repeat any edits of {printable(folder.series)} in its file:"
+    yield _line(["gradsharding", "init", *_init_arguments(job, real)])
+    steps = next_commands.SECURE_STEPS if job.is_secure else next_commands.MEMBER_STEPS
+    commands = next_commands.series_commands(real, _FILE, None)
+    for step, comment in steps.items():
+        if step == "join":
+            yield "# Meanwhile, each site joins with its file:"
+            yield from (_site_line(job, real, site) for site in sites)
+            continue
+        yield f"# {comment}"
+        if step == "invite":
+            for site in sites:
+                invite = next_commands.member_commands(real, site, _FILE, None)[step]
+                yield _line(["gradsharding", step, *invite])
+        else:
+            yield _line(["gradsharding", step, *commands[step]])
+
+
+def _init_arguments(job: Job, real: SeriesTemplate) -> list[str]:
+    suffix = "=KEY" if job.is_secure else ""
+    chosen = {
+        option: value
+        for option, value in job.series_options.items()
+        if value != _DEFAULTS.get(option)
+    }
+    options = {
+        "--members": ",".join(site + suffix for site in real.members or ()),
+        "--rounds": real.rounds,
+        **chosen,
+        "--evaluation": real.has_evaluation,
+    }
+    target = f"s3://{real.bucket}/{real.prefix}"
+    return [next_commands.path_argument(job.model), target, *option_arguments(options)]
+
+
+def _site_line(job: Job, real: SeriesTemplate, site: str) -> str:
+    variables = job.site_variables(site)
+    if job.script is not None:
+        variables["GRADSHARDING_INVITATION"] = f"{site}.json"
+        if job.is_secure:
+            variables["GRADSHARDING_IDENTITY"] = f"{site}.key"
+            variables["GRADSHARDING_ROSTER"] = next_commands.FINGERPRINT
+        return _line(shlex.split(job.script), variables)
+    ranks_by_metrics = real.best_metric is not None and not real.has_evaluation
+    programs = option_arguments(
+        {
+            "--exec": job.trainer,
+            "--evaluate": job.evaluator,
+            "--num-examples": job.num_examples,
+            "--share-metrics": job.is_secure and ranks_by_metrics,
+        }
+    )
+    join = next_commands.member_commands(real, site, _FILE, None, programs)["join"]
+    return _line(["gradsharding", "join", *join], variables)
+
+
+def _line(words: Sequence[str], variables: Mapping[str, str] | None = None) -> str:
+    assignments = [f"{name}={_quoted(value)}" for name, value in (variables or {}).items()]
+    return " ".join([*assignments, *map(_quoted, words)])
+
+
+def _quoted(word: str) -> str:
+    """Quote a word for the shell. A line break or control character must not reach the terminal."""
+    if word.isprintable():
+        return shlex.quote(word)
+    escaped = "".join(map(_escaped, word))
+    return f"$'{escaped}'"
+
+
+def _escaped(character: str) -> str:
+    if character.isprintable() and character not in "\\'":
+        return character
+    return "".join(f"\\x{byte:02x}" for byte in os.fsencode(character))

@@ -1,0 +1,145 @@
+"""Check a command against the trial that it resumes, and prepare the trial to continue."""
+
+import re
+import shlex
+from contextlib import suppress
+from dataclasses import replace
+
+import typer
+
+from gradsharding.abbreviation import abbreviate
+from gradsharding.api.series import SeriesSpec, load_series
+from gradsharding.cli.simulating.folder import TrialFolder, TrialRecord
+from gradsharding.cli.simulating.job import BUCKET, Job, OptionValue, option_arguments
+from gradsharding.client.connection.store import open_store
+from gradsharding.client.secure.ledger import Ledger
+from gradsharding.errors import ResourceError, StoreRefused
+from gradsharding.model_files.filesystem import remove_path, replacing
+from gradsharding.sdk.inspection.report import execute_report
+from gradsharding.sdk.new_series import check_initial_model
+from gradsharding.sdk.session.resources import read_series, read_text
+from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.store.embedded.seaweedfs import HOST
+
+_ROUNDS = re.compile(r"""\brounds["']?\s*:\s*([0-9]+)""")
+_START_ANOTHER = "start another trial with --dir"
+
+
+def check_options(job: Job, folder: TrialFolder, record: TrialRecord) -> None:
+    """Raise BadParameter or ResourceError unless the job can continue the trial. Needs no store."""
+    if list(job.sites) != record.sites:
+        raise typer.BadParameter(
+            f"{folder.path} is a trial of the sites {abbreviate(record.sites, 4)}. Repeat its "
+            f"--sites or --members, or {_START_ANOTHER}."
+        )
+    for option, value in job.series_options.items():
+        recorded = record.options.get(option)
+        if value != recorded:
+            raise typer.BadParameter(
+                f"{folder.path} was started {_describe(option, recorded)}, so it cannot resume "
+                f"{_describe(option, value)}. Repeat its options, or {_START_ANOTHER}."
+            )
+    if not folder.series.exists():
+        raise ResourceError(f"{folder.series} is missing: restore it, or {_START_ANOTHER}")
+    series = read_series(folder.series)
+    _check_file(job, folder, record, series)
+    _check_evaluation(job, folder, series)
+    if _changes_rounds(job, record) and job.series.rounds < series.rounds:
+        raise typer.BadParameter(
+            f"--rounds {job.series.rounds} is less than the {series.rounds} rounds of this trial. "
+            f"To end it earlier, lower spec.rounds in {folder.series}."
+        )
+
+
+def resume_series(job: Job, folder: TrialFolder, record: TrialRecord, runtime: Runtime) -> None:
+    """Check the model, apply ``--rounds``, and reopen an interrupted secure round."""
+    store = open_store(BUCKET, endpoint=None, region=None, profile=None)
+    try:
+        check_initial_model(job.model, store, job.series.initial_folder)
+    except StoreRefused as error:
+        if error.code != "KeyExists":
+            raise
+        raise typer.BadParameter(
+            f"{folder.path} was started from another model than {job.model}. Give that model, "
+            f"or {_START_ANOTHER}."
+        ) from None
+    if _changes_rounds(job, record):
+        _write_rounds(folder, job.series.rounds)
+        folder.write_record(replace(record, rounds=job.series.rounds))
+    if job.is_secure:
+        _reopen_secure_round(job, folder, runtime)
+
+
+def _describe(option: str, value: OptionValue) -> str:
+    arguments = option_arguments({option: value})
+    return f"with {shlex.join(arguments)}" if arguments else f"without {option}"
+
+
+def _changes_rounds(job: Job, record: TrialRecord) -> bool:
+    return job.sets_rounds and job.series.rounds != record.rounds
+
+
+def _check_file(job: Job, folder: TrialFolder, record: TrialRecord, series: SeriesSpec) -> None:
+    """Reject the edits that would leave the trial's store, or wait for a site that never comes."""
+    endpoint = f"http://{HOST}:{record.port}"
+    store = series.round(series.first_round, None).store
+    if store.endpoint != endpoint or store.public_endpoint not in (None, endpoint):
+        raise ResourceError(
+            f"{folder.series}: spec.template.store must have the endpoint {endpoint} and no other, "
+            "because a trial uses only its own store"
+        )
+    if not series.members or series.pointer is None:
+        raise ResourceError(f"{folder.series}: a trial needs spec.members and spec.pointer")
+    unknown = [member.name for member in series.members if member.name not in job.sites]
+    if unknown:
+        raise ResourceError(
+            f"{folder.series}: spec.members lists {abbreviate(unknown, 4)}, but a trial cannot gain "
+            f"sites: remove them, or {_START_ANOTHER}"
+        )
+
+
+def _check_evaluation(job: Job, folder: TrialFolder, series: SeriesSpec) -> None:
+    if job.series.has_evaluation and series.evaluation is None:
+        raise typer.BadParameter(
+            f"{folder.path} collects no evaluations. To score its models from now on, add "
+            f"'evaluation: {{}}' to the spec in {folder.series}."
+        )
+    if job.trainer is not None and job.evaluator is None and series.evaluation is not None:
+        raise typer.BadParameter(
+            "the series would wait for evaluations. Add --evaluate, or remove spec.evaluation "
+            f"from {folder.series}."
+        )
+
+
+def _write_rounds(folder: TrialFolder, rounds: int) -> None:
+    """Change ``spec.rounds`` in the text, so that the user's comments and edits stay."""
+    text = read_text(folder.series)
+    where = str(folder.series)
+    wanted = replace(load_series(text, where), rounds=rounds)
+    # A comment, the retention or a setting for trainers may have the same name.
+    for match in _ROUNDS.finditer(text):
+        edited = f"{text[: match.start(1)]}{rounds}{text[match.end(1) :]}"
+        with suppress(ResourceError):
+            if load_series(edited, where) == wanted:
+                with replacing(folder.series) as file:
+                    file.write(edited.encode())
+                return
+    raise ResourceError(f"{where}: cannot apply --rounds {rounds}: edit spec.rounds instead")
+
+
+def _reopen_secure_round(job: Job, folder: TrialFolder, runtime: Runtime) -> None:
+    """Make both sides forget a secure round whose phases were interrupted.
+
+    The sites' secrets ended with their processes, so the round could only wait for its deadline and
+    fail. A real site must never enter a round twice. Here that exposes nothing, because one person
+    holds every site's data and key, and the keys serve no other series.
+    """
+    series = read_series(folder.series)
+    current = execute_report(series, runtime).rounds[-1]
+    if current.state != "Open" or current.secure is None or current.secure.phase is None:
+        return
+    updates, _ = runtime.buckets(series.round(current.round, None))
+    _, prefix = series.updates_location(current.round)
+    updates.delete([info.key for info in updates.list(prefix)])
+    for name in job.sites:
+        remove_path(Ledger(folder.site(name).key).folder())
