@@ -93,12 +93,13 @@ class World:
         else:
             assert session.publish(COLLECTING, number, 9.0, 1, session.start_round(resume=True))
 
-    def commit(self, session, loss=1.0):
+    def commit(self, session, loss=1.0, has_update=True):
         number, spec = session.progress.current, session.start_round(resume=True)
         marks = {"num_examples": "1", METRICS: json.dumps({"loss": loss})}
         marks |= {"gradsharding.content": "Deltas"} if session.series.takes_marked_deltas else {}
         body = safetensors.numpy.save(initial_tensors(number), marks)
-        self.bucket.put(update_key(number, "north"), body)
+        if has_update:
+            self.bucket.put(update_key(number, "north"), body)
         assert session.publish(AGGREGATING, number)
         clock = Clock()
         round_ = make_round(self.bucket, f"uid-{number}", clock, spec=spec, started=clock.now - 61)
