@@ -65,6 +65,7 @@ class SteppedSeries:
         bucket.put(f"0/{CONFIG}", b'{"vocabulary": "large"}')
         self.round, self.before, self.requests, self.messages = 1, None, [], []
         self._seed, self._attempts = seed, 0
+        self._restart_round = None
         bucket.store.before = lambda op, key: op == "http GET" and self.requests.append(key)
         self.publish()
 
@@ -75,6 +76,7 @@ class SteppedSeries:
         is_open = state is SeriesState.COLLECTING
         collecting = self.spec.round(self.round, self.before) if is_open else None
         writer.write(state, self.round, self.before, float(self._attempts), None, collecting)
+        changes = {"restart_round": self._restart_round} | changes
         self.bucket.put(POINTER, replace(writer.stored, **changes).to_json())
 
     def aggregate(self, others=1):
@@ -96,6 +98,13 @@ class SteppedSeries:
 
     def advance(self):
         self.before, self.round = self.round, self.round + 1
+        self.publish()
+
+    def go_back(self, before):
+        """Abandon the round, and open the next one with the model of an earlier round."""
+        self.before = before
+        self.round += 1
+        self._restart_round = self.round
         self.publish()
 
     def close(self, others=1):

@@ -15,6 +15,7 @@ from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, POINTER, series_spec
 from support.secure_kit import SERIES_ID, identity_of
 
+from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import parse_series
 from gradsharding.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
 from gradsharding.rounds.state.timing import Timing
@@ -150,13 +151,21 @@ class LiveSeries:
 
         The runner restarts with a deadline of a second, which an edit restores for later rounds.
         """
-        self._stopping.set()
-        self._runner.exception(PATIENCE)
-        self._stopping.clear()
+        self._stop_runner()
         hurried = copy.deepcopy(self._resource)
         hurried["spec"]["template"]["updates"]["deadlineSeconds"] = 1
         edit = SimpleNamespace(series=self.spec, is_settled=True, reread=lambda _round: None)
         self._runner = in_thread(self._run, parse_series(hurried), edit)
+
+    def change(self, **changes):
+        """Restart the runner with other fields of the spec."""
+        self._stop_runner()
+        self._resource["spec"] |= changes
+        self.spec = parse_series(self._resource)
+        self._runner = in_thread(self._run, self.spec)
+
+    def is_collecting(self, number):
+        return Pointer.from_json(self.bucket.get(POINTER), POINTER).collects(number)
 
     def run_sites(self, take_part):
         """Call ``take_part(name)`` for each member in a thread, and return the results by name."""
@@ -184,6 +193,11 @@ class LiveSeries:
         """Return a site's evaluation of a round's output, or None."""
         body = self.bucket.get(evaluation_key(evaluation_prefix(POINTER, number), name))
         return body and Evaluation.from_json(body)
+
+    def _stop_runner(self):
+        self._stopping.set()
+        self._runner.exception(PATIENCE)
+        self._stopping.clear()
 
     def _services(self):
         return MemberServices(self.spec, self.bucket, self.bucket, self.bucket)

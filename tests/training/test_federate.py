@@ -2,7 +2,9 @@
 
 import json
 import math
+import re
 import threading
+from pathlib import Path
 from statistics import mean
 from types import SimpleNamespace
 
@@ -205,6 +207,23 @@ def test_default_step_limit_is_announced_and_the_site_leaves(start_series, tmp_p
     assert trainer.train().global_step == 18
     assert_holds(trainer.model, series.update(2, "north"))
     assert reports(caplog, "round 2 of 3")
+
+
+def test_documented_on_round_sets_the_learning_rate(start_series, tmp_path, caplog):
+    series = start_series(tiny_gpt2(), ["north"], 1, trainerSettings={"lr": 0.004})
+    rates = []
+    record_rate = BeforeStep(lambda _step: rates.append(trainer.optimizer.param_groups[0]["lr"]))
+    trainer = make_trainer(tmp_path, max_steps=2, callbacks=[record_rate])
+    page = (Path(__file__).parents[2] / "docs/reference/training.md").read_text("utf-8")
+    example = re.search("def apply_settings.*?\n\n\n", page, re.DOTALL)[0]
+    names = {"trainer": trainer}
+    exec(example, names)
+
+    federate(trainer, steps=2, on_round=names["apply_settings"], **series.arguments("north"))
+    trainer.train()
+
+    assert rates == pytest.approx([0.004, 0.002])
+    assert not reports(caplog, "trainerSettings")
 
 
 def test_deadline_shortens_each_round(start_series, tmp_path):

@@ -1,16 +1,20 @@
 """What a site does when a round does not go as usual: deadlines, missed rounds and restarts."""
 
 import time
+from dataclasses import replace
 from itertools import islice
 
 import pytest
 import torch
 from support.e2e.waiting import wait_for
+from support.member_scenario import POINTER
 from training.live_series import PATIENCE, in_thread
 from training.regression import Counter, count, distance
 
+from gradsharding.api.pointer import Pointer, Validation
 from gradsharding.errors import SettingsError, UpdateError
 from gradsharding.training import Site
+from gradsharding.training.files import SiteFiles
 
 SITES = ("north", "south")
 
@@ -121,6 +125,41 @@ def test_overlap_assigns_buffers_and_reports_metrics_as_of_submit(start_series):
     assert distance(model.state_dict(), series.model(2)) == 0
     series.wait()
     assert [result.metrics["loss"] for result in series.results] == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_site_follows_a_series_that_goes_back_with_other_settings(start_series, overlap):
+    series = start_series(Counter(), ["north"], 5, trainerSettings={"step": 1})
+    model = Counter()
+    optimizer = torch.optim.SGD(model.parameters())
+    resets = []
+
+    with Site(model, optimizer=optimizer, overlap=overlap, **series.arguments("north")) as site:
+        for current in site.rounds():
+            if current.reset_state:
+                resets.append((current.number, model.value[0].item(), len(optimizer.state)))
+            optimizer.state[model.value] = {"momentum_buffer": torch.ones(1)}
+            count(model, 100 if current.number in (2, 3) else current.settings["step"])
+            if current.number == 3:
+                wait_for("round 3", lambda: series.is_collecting(3), PATIENCE)
+                series.change(discardedRounds=[2], trainerSettings={"step": 2})
+                wait_for("the restart", current.should_stop, PATIENCE)
+            site.submit(num_examples=1)
+        assert site.settings == {"step": 2}
+
+    assert resets == [(4, 1, 0)]
+    assert not series.has_update(3, "north")
+    assert [series.model(number)["value"][0] for number in (4, 5)] == [3, 5]
+
+
+def test_site_warns_of_a_dropped_pattern(start_series, caplog, tmp_path):
+    series = start_series(Counter(), ["north"], 1)
+    pointer = Pointer.from_json(series.bucket.get(POINTER), POINTER)
+    files = SiteFiles(tmp_path / "state")
+    for patterns in (("head",), ("head",), (), ()):
+        files.selection(replace(pointer, validation=Validation(exclude=patterns)))
+    files.close(has_finished=True)
+    assert ["'head'" in text for text in caplog.messages if "updates.tensors" in text] == [True]
 
 
 def test_overlap_is_rejected_if_the_series_evaluates(start_series):

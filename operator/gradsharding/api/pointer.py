@@ -16,7 +16,6 @@ from enum import StrEnum
 from typing import Any
 
 from gradsharding.api.sections import COMPRESSIONS
-from gradsharding.api.trainer_settings import validated_settings
 from gradsharding.documents.keys import MODELS
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
@@ -370,7 +369,12 @@ def _pointer(document: dict[str, Any]) -> Pointer:
 
 
 def _trainer_settings(document: dict[str, Any]) -> dict[str, Any] | None:
-    settings = validated_settings(document.get("trainer_settings"), "trainer_settings")
+    if document.get("trainer_settings") is None:
+        return None
+    # Imported here, so that a program that only uploads or downloads starts quickly.
+    from gradsharding.api.trainer_settings import validated_settings
+
+    settings = validated_settings(document["trainer_settings"], "trainer_settings")
     # The masks of that version do not cover them, so each site could be told something else.
     if settings is not None and document["version"] == SECURE_VERSION:
         raise ValueError("trainer_settings needs a roster with a modelDigest")

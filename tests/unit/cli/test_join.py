@@ -676,7 +676,8 @@ def test_second_join_is_refused_while_the_folder_is_in_use(series):
     assert series.bucket.get(update_key(1)) == weights(9)
     assert series.join("") == 0
     assert {one.name for one in (series.folder / "a").iterdir()} == {
-        ".gradsharding-state", "model", "model.safetensors", "update.safetensors",
+        ".gradsharding-settings.json", ".gradsharding-state", "model", "model.safetensors",
+        "update.safetensors",
     }  # fmt: skip
 
 

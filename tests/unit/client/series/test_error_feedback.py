@@ -46,6 +46,18 @@ def test_residual_outlasts_rounds_without_an_update(compressed):
     assert is_close(series.train(client, 0).sent, residual)
 
 
+@pytest.mark.parametrize("remaining", [None, 1])
+def test_going_back_drops_the_residual_once(compressed, remaining):
+    series, client, _ = started(compressed)
+    series.download(client)
+    series.go_back(remaining)
+    assert not series.train(series.client(), 0).sent.any()
+    series.close()
+    residual = series.train(series.client(), noise(3, 0.0002)).error
+    series.close()
+    assert is_close(series.train(series.client(), 0).sent, residual)
+
+
 def test_late_update_keeps_the_earlier_residual(compressed):
     series, client, residual = started(compressed)
     series.aggregate()
