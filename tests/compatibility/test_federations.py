@@ -125,6 +125,23 @@ def test_finished_secure_round_verifies(release, store, cli, tmp_path):
     assert status == 0, answer
 
 
+@pytest.mark.parametrize(("name", "weighting"), [(LATE, "NumExamples"), (SECURE, "Roster")])
+def test_report_traces_the_final_model(release, name, weighting, store, cli, tmp_path):
+    saved = load(release, name)
+    store.restore(saved["final"])
+    (tmp_path / "series.yaml").write_text(saved["resource"])
+    status, answer = cli(["report", tmp_path / "series.yaml", "--endpoint", store.endpoint])
+    assert status == 0, answer
+    first, final = answer["ancestry"]["rounds"]
+    assert (first["parent"], final["parent"], answer["ancestry"]["gap"]) == (None, 1, None)
+    assert final["sha256"] == json.loads(store.get(POINTER))["model"]["sha256"]
+    assert (final["weighting"], final["trainer_settings"]) == (weighting, {})
+    assert set(answer["ancestry"]["totals"]) == set(MEMBERS)
+    for member in final["members"].values():
+        assert 0 < member["share"] < 1
+        assert (member["examples"] is None) == (name == SECURE)
+
+
 @pytest.mark.parametrize(("name", "state"), [(LATE, "second-round-open"), (SECURE, "revealed")])
 def test_series_continues_to_the_same_model(release, name, state, restore, store, tmp_path):
     """In ``revealed``, the runner first has to unmask the round that the release's sites masked."""

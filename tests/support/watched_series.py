@@ -31,12 +31,18 @@ class WatchedSeries:
         }
         template["output"] = {"bucket": bucket.name, "key": "digits/{round}/model.safetensors"}
         self._spec = {"members": members(SITES), "template": template, **spec}
+        self._rounds = rounds
         self.file = self._write("series.yaml", rounds=rounds)
         bucket.put("digits/0.safetensors", safetensors.numpy.save(tensors(0, 400)))
 
     def _write(self, name, **changes):
         (self._folder / name).write_text(json.dumps(series(**self._spec | changes)))
         return str(self._folder / name)
+
+    def discard(self, *numbers):
+        """Edit the file, as a user does. The next ``run`` goes back."""
+        self._spec["discardedRounds"] = numbers
+        self._write("series.yaml", rounds=self._rounds)
 
     def upload(self, number, *sites, **metrics):
         marks = {"num_examples": "10", METRICS: json.dumps(metrics or {"loss": 1 / number})}

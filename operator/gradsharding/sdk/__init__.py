@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from gradsharding.planning.estimates.traffic import ClientBytes
     from gradsharding.sdk.averaging import AverageResult, average
     from gradsharding.sdk.checks import CheckResult, StoreReport, check_store
+    from gradsharding.sdk.inspection.ancestry import Ancestry, AncestryRound
     from gradsharding.sdk.inspection.evaluations import EvaluationSummary, SiteMetric
     from gradsharding.sdk.inspection.plan import CostEstimate, PlanResult, plan_round
     from gradsharding.sdk.inspection.report import (
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
         SeriesReport,
         report_series,
     )
+    from gradsharding.sdk.inspection.shares import MemberShare, MemberTotal
     from gradsharding.sdk.inspection.verify import VerifyResult, verify_round
     from gradsharding.sdk.invitations import InviteResult, invite
     from gradsharding.sdk.rounds import run_round
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
     from gradsharding.sdk.urls import IssuedUrls, issue_urls
 
 __all__ = [
+    "Ancestry",
+    "AncestryRound",
     "AverageResult",
     "CheckResult",
     "ClientBytes",
@@ -47,6 +51,8 @@ __all__ = [
     "InviteResult",
     "IssuedUrls",
     "LateUpdate",
+    "MemberShare",
+    "MemberTotal",
     "Participation",
     "PlanResult",
     "RoundProgress",
@@ -81,7 +87,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
 
             return getattr(averaging, name)
         from gradsharding.sdk import checks, invitations, rounds, series, urls
-        from gradsharding.sdk.inspection import evaluations, plan, report, verify
+        from gradsharding.sdk.inspection import ancestry, evaluations, plan, report, shares, verify
         from gradsharding.sdk.session import progress, results
 
         modules = (
@@ -93,6 +99,8 @@ if not TYPE_CHECKING:  # a type checker would accept any name
             plan,
             report,
             evaluations,
+            ancestry,
+            shares,
             verify,
             progress,
             results,

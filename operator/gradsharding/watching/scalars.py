@@ -60,6 +60,9 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
                 f"training/{name.translate(_ESCAPES)}": x for name, x in summary.metrics.items()
             }
             values["round/updates"] = summary.used
+            if summary.discarded:
+                # Trackers cannot take back the round's other values, so this one marks them.
+                values["round/discarded"] = 1
             if summary.seconds is not None:
                 values["round/seconds"] = summary.seconds
             ended = round((summary.ended or 0) * 1000)

@@ -46,7 +46,7 @@ class Watcher:
                 series = replace(series, rounds=pointer.rounds - first + 1)
             report = self._reader.update(series, pointer)
             if not _has_ended(report, pointer, publishes_evaluations(series)):
-                rejections = self._rejections.read(series, report, pointer)
+                rejections = self._rejections.read(self._reader.series, report, pointer)
                 return Snapshot(report, pointer, False, self._reader.expired, rejections)
             # An update revisits only the recent rounds, but the last report should be exact.
             return Snapshot(self._reader.read(), pointer, True)
@@ -57,5 +57,6 @@ def _has_ended(report: SeriesReport, pointer: Pointer | None, evaluates: bool) -
         return report.state != "Unfinished"
     # The last manifest precedes both the final pointer and the final model's record.
     is_offered = any(evaluation.model == report.model for evaluation in report.evaluations)
-    is_frozen = all(evaluation.frozen_at is not None for evaluation in report.evaluations)
+    # No runner waits for the evaluations of a discarded model.
+    is_frozen = all(model.frozen_at is not None or model.discarded for model in report.evaluations)
     return pointer.has_ended and is_frozen and (is_offered or pointer.evaluation is None)

@@ -133,6 +133,7 @@ def report(
 
 
 def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> None:
+    from gradsharding.cli.ui import ancestry
     from gradsharding.cli.ui.evaluations import LAGGING, model_table, site_table
     from gradsharding.cli.ui.series_page import series_page
     from gradsharding.cli.ui.series_table import (
@@ -153,6 +154,7 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
     _print_columns(member_table(history))
     _print_columns(model_table(history))
     _print_columns(sites := site_table(history))
+    _print_lines(list(ancestry.terminal_lines(history)))
     rows = list(overview(history))
     if any(cell.endswith(" !") for row in sites for cell in row):
         rows.append(("sites", LAGGING))
@@ -165,7 +167,12 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
 
 def _print_columns(table: list[list[str]]) -> None:
     from gradsharding.cli.ui.series_table import aligned
+
+    _print_lines(list(aligned(table)))
+
+
+def _print_lines(lines: list[str]) -> None:
     from gradsharding.cli.ui.terminal import console
 
-    if table:
-        console(stderr=False).print("\n".join(aligned(table)) + "\n", soft_wrap=True)
+    if lines:
+        console(stderr=False).print("\n".join(lines) + "\n", soft_wrap=True)

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 LEFT, RIGHT, TOP, BOTTOM = 66, 470, 12, 170
 """The edges of the plot area."""
+
+LINE_HEIGHT = 12
+CHARACTER_WIDTH = 7
+LABEL_LEFT = RIGHT + 18
+MAX_LABEL = 20
+"""The curves' labels stand to the right of the plot area. Longer names are shortened."""
 
 
 class Point(NamedTuple):
@@ -29,6 +35,7 @@ class Chart:
     x_ticks: list[tuple[float, int]]
     y_ticks: list[tuple[float, str]]
     slot: float
+    rounds: range
 
     @property
     def line(self) -> str:
@@ -43,6 +50,57 @@ class Chart:
     def joined(self) -> str:
         """The SVG path through the points without gaps, for sites that score only some models."""
         return "M" + "L".join(f"{point.x} {point.y}" for point in self.points)
+
+    def bands(self, runs: Sequence[tuple[int, int]]) -> list[tuple[float, float]]:
+        """Return the left edge and the width of each inclusive range of rounds that is in view."""
+        bands = []
+        for first, last in runs:
+            start = max(first, self.rounds.start)
+            stop = min(last + 1, self.rounds.stop)
+            if start < stop:
+                left = LEFT + (start - self.rounds.start) * self.slot
+                bands.append((round(left, 2), round((stop - start) * self.slot, 2)))
+        return bands
+
+
+class Label(NamedTuple):
+    """The name of a curve at the height ``y``, and the last point of that curve."""
+
+    text: str
+    y: float
+    end: Point
+
+
+def labels(curves: Sequence[tuple[str, Chart]]) -> list[Label]:
+    """Label each (name, chart) near its end. Labels that would overlap move apart."""
+    ends = [curve.points[-1] for _, curve in curves]
+    order = sorted(range(len(ends)), key=lambda index: ends[index].y)
+    heights = {}
+    highest = float(TOP)
+    for rank, index in enumerate(order):
+        # Leave room for the labels below. If they cannot all fit, the last ones extend the chart.
+        lowest = BOTTOM - (len(order) - 1 - rank) * LINE_HEIGHT
+        heights[index] = round(max(highest, min(ends[index].y, lowest)), 1)
+        highest = heights[index] + LINE_HEIGHT
+    return [
+        Label(_shortened(name), heights[index], ends[index])
+        for index, (name, _) in enumerate(curves)
+    ]
+
+
+def labelled_view(placed: Sequence[Label]) -> str:
+    """Return the SVG view box of a chart with labels."""
+    width = LABEL_LEFT + CHARACTER_WIDTH * max(len(label.text) for label in placed)
+    height = max(BOTTOM + 24, *(label.y + LINE_HEIGHT for label in placed))
+    return f"0 0 {width} {height}"
+
+
+def _shortened(name: str) -> str:
+    """Cut out the middle, because names often differ only in a number at the end."""
+    if len(name) <= MAX_LABEL:
+        return name
+    kept = (MAX_LABEL - 1) // 2
+    return f"{name[:kept]}\N{HORIZONTAL ELLIPSIS}{name[-kept:]}"
 
 
 def round_ticks(rounds: range, limit: int) -> list[int]:
@@ -94,7 +152,8 @@ def chart(
         for number, value in values.items()
     ]
     x_ticks = [(x(number), number) for number in round_ticks(rounds, 10)]
-    return Chart(title, points, x_ticks, [(y(tick), label(tick)) for tick in ticks], slot)
+    y_ticks = [(y(tick), label(tick)) for tick in ticks]
+    return Chart(title, points, x_ticks, y_ticks, slot, rounds)
 
 
 def _tick_step(minimum: float) -> float:

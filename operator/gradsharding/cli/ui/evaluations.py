@@ -37,7 +37,7 @@ def evaluation_names(report: SeriesReport) -> list[str]:
 
 def latest(models: Sequence[EvaluationSummary]) -> EvaluationSummary | None:
     """Return the newest results, preferring frozen ones, to which slow sites can no longer add."""
-    scored = [evaluation for evaluation in models if evaluation.metrics]
+    scored = [model for model in models if model.metrics and not model.discarded]
     return max(
         scored,
         key=lambda evaluation: (evaluation.frozen_at is not None, evaluation.round),
@@ -137,7 +137,9 @@ def model_table(report: SeriesReport) -> list[list[str]]:
         notes = []
         if report.best is not None and report.best.model == evaluation.model:
             notes.append("best")
-        if evaluation.frozen_at is None:
+        if evaluation.discarded:
+            notes.append("discarded")
+        elif evaluation.frozen_at is None:
             notes.append("open")
         if evaluation.missing:
             notes.append(f"{len(evaluation.missing)} missing")

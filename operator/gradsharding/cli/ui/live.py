@@ -12,7 +12,13 @@ from rich.text import Text
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.ui import evaluations
-from gradsharding.cli.ui.series_table import aligned, best_rows, display_status, phase_notes
+from gradsharding.cli.ui.series_table import (
+    aligned,
+    best_rows,
+    display_status,
+    phase_notes,
+    restart_rows,
+)
 from gradsharding.cli.ui.summary import named
 from gradsharding.cli.ui.terminal import console, format_count, printable
 from gradsharding.planning.inputs.metrics import format_metrics
@@ -82,7 +88,11 @@ def facts(snapshot: Snapshot) -> Iterator[tuple[str, str]]:
             notes += [f"none from {named(model.missing)}"] if model.missing else []
             notes += [f"invalid at {site}: {why}" for site, why in model.invalid.items()]
             yield f"evaluation of {evaluations.model_name(report, model)}", "; ".join(notes)
-    yield from best_rows(report) if report.best is not None else ()
+    restarts = list(restart_rows(report))
+    yield from restarts
+    # Going back may have left no best model, and the last line must not name a discarded one.
+    if report.best is not None or restarts:
+        yield from best_rows(report)
     for index, warning in enumerate(report.warnings, 1):
         yield f"warning {index}", warning
     if report.state != "Unfinished":
@@ -105,7 +115,7 @@ def view(snapshot: Snapshot, now: float) -> Text:
             title += f"  {left} left" if pointer.deadline > now else "  deadline passed"
     ended = next((summary for summary in reversed(report.rounds) if summary.state != "Open"), None)
     rows = [] if ended is None else [(f"round {ended.round}", _outcome(ended))]
-    rows += [*evaluations.evaluation_rows(report), *best_rows(report)]
+    rows += [*restart_rows(report), *evaluations.evaluation_rows(report), *best_rows(report)]
     rows += [("rejected", f"{name}: {cause}") for name, cause in snapshot.rejections.items()]
     rows += [("warning", warning) for warning in report.warnings]
     text = Text.assemble((printable(title), "bold"), "\n")
@@ -170,6 +180,8 @@ def _state(summary: RoundSummary, name: str) -> str:
 
 
 def _outcome(summary: RoundSummary) -> str:
+    if summary.discarded:
+        return "discarded"
     if summary.state != "Succeeded":
         return ": ".join(filter(None, (summary.state.lower(), summary.message)))
     used = (

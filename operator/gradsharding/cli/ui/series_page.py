@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.cli.ui import charts, evaluations
+from gradsharding.cli.ui import ancestry, charts, evaluations
+from gradsharding.cli.ui.ranges import format_ranges, runs_of
 from gradsharding.cli.ui.report_page import TEMPLATES
 from gradsharding.cli.ui.series_table import (
     WHICH_MEMBERS,
@@ -22,7 +24,7 @@ from gradsharding.cli.ui.series_table import (
 from gradsharding.cli.ui.terminal import format_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
 
@@ -30,9 +32,10 @@ MAX_CHARTS = 32
 MAX_CLIENTS = 1000
 MAX_REASON_ROWS = 500
 MAX_REASONS_PER_CLIENT = 20
-MAX_RANGES = 12
 MAX_SITES = 20
 """Only the worst sites get a curve and a bar. The table lists all."""
+COLORS = 6
+"""The template defines the classes ``c0`` to ``c5`` for the sites' curves."""
 GRID_WIDTH = 720
 MIN_CELL = 2
 MAX_CELL = 26
@@ -65,14 +68,25 @@ class Cells(NamedTuple):
     path: str
 
 
+class SiteCurve(NamedTuple):
+    """One site's values of a metric. ``color`` is a class of the template."""
+
+    site: str
+    chart: charts.Chart
+    label: charts.Label
+    color: str
+
+
 class Scores(NamedTuple):
     """An evaluated metric: its mean by model, a curve per site, and the latest value of each site.
 
-    ``sites`` has (name, chart, is lagging), and ``bars`` (name, text, width in percent, is lagging).
+    ``bars`` has (name, text, width in percent, is lagging), and ``view`` is the chart's view box.
     """
 
     mean: charts.Chart
-    sites: list[tuple[str, charts.Chart, bool]]
+    mean_label: charts.Label
+    sites: list[SiteCurve]
+    view: str
     bars: list[tuple[str, str, float, bool]]
     caption: str
     best: int | None
@@ -81,8 +95,12 @@ class Scores(NamedTuple):
 def series_page(report: SeriesReport, reloads: bool = False) -> str:
     """Render a report. With ``reloads``, a browser loads the page again at intervals."""
     rounds = range(report.first_round, report.first_round + len(report.rounds))
-    names = metric_names(report)
-    evaluated = evaluations.evaluation_names(report)
+    # A ruined model's values would flatten every curve, so only the tables have them.
+    plotted = _without_discarded(report)
+    names = metric_names(plotted)
+    evaluated = evaluations.evaluation_names(plotted)
+    set_aside = [one.round for one in report.rounds if one.discarded or one.state == "Abandoned"]
+    shares = ancestry.share_tables(report, ancestry.PAGE)
     members = set(report.members)
     # Members come first, so that other uploads cannot push one out of the grid.
     clients = sorted(
@@ -104,7 +122,7 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
     return TEMPLATES.get_template("series_page.html.j2").render(
         report=report,
         reloads=reloads,
-        scores=[_scores(report, name) for name in evaluated[:MAX_CHARTS]],
+        scores=[_scores(plotted, name) for name in evaluated[:MAX_CHARTS]],
         more_scores=len(evaluated[MAX_CHARTS:]),
         sites=evaluations.site_table(report),
         models=evaluations.model_table(report),
@@ -112,7 +130,7 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         written=datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         overview=list(overview(report))[1:],
         which_model=WHICH_MODEL,
-        curves=[_curve(report, rounds, name) for name in names[:MAX_CHARTS]],
+        curves=[_curve(plotted, rounds, name) for name in names[:MAX_CHARTS]],
         more_metrics=len(names[MAX_CHARTS:]),
         bars=list(_bars(report, rounds)),
         plot=charts,
@@ -126,7 +144,21 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         table=round_table(report),
         members=member_table(report),
         which_members=WHICH_MEMBERS,
-        coverage={name: _covered_members(report, name) for name in names[:MAX_CHARTS]},
+        set_aside=runs_of(set_aside),
+        lineage=ancestry.round_rows(report, ancestry.PAGE),
+        shares=shares,
+        omitted_shares=ancestry.omitted_note(report, len(shares)),
+        totals=ancestry.total_table(report, ancestry.PAGE),
+        ancestry_notes=list(ancestry.notes(report)),
+        coverage={name: _covered_members(plotted, name) for name in names[:MAX_CHARTS]},
+    )
+
+
+def _without_discarded(report: SeriesReport) -> SeriesReport:
+    return replace(
+        report,
+        rounds=tuple(summary for summary in report.rounds if not summary.discarded),
+        evaluations=tuple(model for model in report.evaluations if not model.discarded),
     )
 
 
@@ -158,15 +190,25 @@ def _scores(report: SeriesReport, name: str) -> Scores:
     texts = evaluations.site_values(last, name)
     full = max(map(abs, metric.sites.values())) or 1
     best = report.best if name == report.best_metric else None
+    mean = chart(
+        {number: site_metric.mean for number, site_metric in metrics.items()},
+        {
+            number: f", the mean of {len(site_metric.sites)} sites"
+            for number, site_metric in metrics.items()
+        },
+    )
+    placed = charts.labels([("(mean)", mean), *curves.items()])
+    # By name, so that a site has the same color in each chart.
+    colors = {site: f"c{index % COLORS}" for index, site in enumerate(sorted(metric.sites))}
+    colors |= dict.fromkeys(lagging, "lagging")
     return Scores(
-        chart(
-            {number: site_metric.mean for number, site_metric in metrics.items()},
-            {
-                number: f", the mean of {len(site_metric.sites)} sites"
-                for number, site_metric in metrics.items()
-            },
-        ),
-        [(site, curve, site in lagging) for site, curve in curves.items()],
+        mean,
+        placed[0],
+        [
+            SiteCurve(site, curve, label, colors[site])
+            for (site, curve), label in zip(curves.items(), placed[1:], strict=True)
+        ],
+        charts.labelled_view(placed),
         [
             (site, texts[site], round(abs(metric.sites[site]) / full * 100, 1), site in lagging)
             for site in order
@@ -242,24 +284,8 @@ def _cells(report: SeriesReport, client: str) -> Iterator[Cells]:
             group = (group[0], "other reasons, which --json lists")
         groups[group].append(summary.round)
     for (status, reason), numbers in groups.items():
-        runs = _runs(numbers)
-        labels = [
-            f"{first}" if first == last else f"{first}-{last}" for first, last in runs[:MAX_RANGES]
-        ]
-        if len(runs) > MAX_RANGES:
-            labels.append(f"... ({len(numbers)} in total)")
         path = "".join(
-            f"M{first - report.first_round} 1h{last - first + 1}" for first, last in runs
+            f"M{first - report.first_round} 1h{last - first + 1}"
+            for first, last in runs_of(numbers)
         )
-        yield Cells(client, status, reason, len(numbers), ", ".join(labels), path)
-
-
-def _runs(numbers: Sequence[int]) -> list[tuple[int, int]]:
-    """Merge ascending numbers into inclusive ranges."""
-    runs: list[tuple[int, int]] = []
-    for number in numbers:
-        if runs and runs[-1][1] == number - 1:
-            runs[-1] = (runs[-1][0], number)
-        else:
-            runs.append((number, number))
-    return runs
+        yield Cells(client, status, reason, len(numbers), format_ranges(numbers), path)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from gradsharding.api.series import ALL_DISCARDED
 from gradsharding.cli.ui.evaluations import evaluation_rows
+from gradsharding.cli.ui.ranges import format_rounds
 from gradsharding.cli.ui.terminal import format_bytes, printable
 from gradsharding.planning.inputs.metrics import format_share
 from gradsharding.rounds.collection.membership import describe_members
@@ -37,11 +39,14 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
     states = Counter(summary.state for summary in report.rounds)
     total = report.last_round - report.first_round + 1
     counts = [f"{states.pop('Succeeded', 0)} of {total} succeeded"]
+    if discarded := len(report.ancestry.discarded):
+        counts[0] += f" ({discarded} of them discarded)"
     counts += [f"{count} {state.lower()}" for state, count in states.items()]
     yield "series", f"{report.name}: {report.state}"
     yield "rounds", ", ".join(counts)
+    yield from restart_rows(report)
     if report.state == "Failed":
-        yield "failure", f"round {report.rounds[-1].round}: {report.rounds[-1].message}"
+        yield "failure", _failure(report)
     if secure := next(
         (summary.secure for summary in reversed(report.rounds) if summary.secure), None
     ):
@@ -59,6 +64,19 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
         yield "per client", f"{format_bytes(up)} up, {format_bytes(down)} down in total ({what})"
     for warning in report.warnings:
         yield "warning", warning
+
+
+def restart_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Yield a row that names the rounds that no longer count, if the series went back."""
+    discarded = [summary.round for summary in report.rounds if summary.discarded]
+    abandoned = [summary.round for summary in report.rounds if summary.state == "Abandoned"]
+    parts = []
+    if discarded:
+        parts.append(f"discarded {format_rounds(discarded)}")
+    if abandoned:
+        parts.append(f"abandoned {format_rounds(abandoned)}")
+    if parts:
+        yield "went back", "; ".join(parts)
 
 
 def best_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
@@ -149,6 +167,13 @@ def phase_notes(summary: RoundSummary) -> Iterator[str]:
         )
 
 
+def _failure(report: SeriesReport) -> str:
+    last = report.rounds[-1]
+    if last.discarded or last.state == "Abandoned":
+        return ALL_DISCARDED
+    return f"round {last.round}: {last.message}"
+
+
 def _count_unused(statuses: Iterable[str]) -> list[str]:
     unused = Counter(status for status in statuses if status not in _USED)
     return [f"{count} {status.lower()}" for status, count in sorted(unused.items())]
@@ -172,6 +197,7 @@ def _mean(summary: RoundSummary, name: str) -> str:
 def _row(summary: RoundSummary, names: list[str], is_best: bool) -> list[str]:
     notes = [
         "best" if is_best else "",
+        "discarded" if summary.discarded else "",
         *(f"{name} {coverage_note(summary, name)}" for name in names if name in summary.coverage),
         {"Pruned": "pruned", "Deleted": "model deleted"}.get(summary.files or "", ""),
         "its records were deleted" if summary.state == "Missing" else "",

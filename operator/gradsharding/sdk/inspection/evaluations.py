@@ -45,6 +45,7 @@ class EvaluationSummary:
         members: The members that were asked to evaluate the model.
         missing: The members that have sent no evaluation.
         invalid: What is wrong with each unusable evaluation, by member.
+        discarded: Whether the model no longer counts because of `spec.discardedRounds`.
     """
 
     round: int
@@ -54,6 +55,7 @@ class EvaluationSummary:
     members: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
     invalid: Mapping[str, str] = field(default_factory=dict)
+    discarded: bool = False
 
 
 class StoredEvaluations:
@@ -90,7 +92,8 @@ class StoredEvaluations:
             self._read(number)
             if number in self._open:
                 break
-        self._due = self._due[-2:]
+        remaining = [number for number in self._due if not self._series.restarts.drops(number)]
+        self._due = remaining[-2:]
 
     def _read(self, number: int) -> None:
         series = self._series
@@ -128,9 +131,15 @@ def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
         mode = goal.mode if goal is not None and goal.metric == name else usual_mode(name)
         sites = dict(sorted(summary.values.items()))
         metrics[name] = SiteMetric(summary.mean, _worst(sites, summary.mean, mode), sites, mode)
-    invalid = found.faults
     return EvaluationSummary(
-        found.number, found.model.key, found.frozen, metrics, found.members, found.missing, invalid
+        round=found.number,
+        model=found.model.key,
+        frozen_at=found.frozen,
+        metrics=metrics,
+        members=found.members,
+        missing=found.missing,
+        invalid=found.faults,
+        discarded=series.restarts.drops(found.number),
     )
 
 

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
+from gradsharding.abbreviation import abbreviate
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX
@@ -19,6 +20,7 @@ from gradsharding.rounds.participation import Participation as Participation
 from gradsharding.rounds.results import committed_manifest, ended_manifest, manifest_damage
 from gradsharding.rounds.secure import progress
 from gradsharding.rounds.state.outcome import stored_attempts
+from gradsharding.sdk.inspection.ancestry import Ancestry, AncestryReader
 from gradsharding.sdk.inspection.evaluations import EvaluationSummary, StoredEvaluations
 from gradsharding.sdk.series import pointer_bucket
 from gradsharding.sdk.session.resources import Resource, read_series
@@ -29,9 +31,10 @@ from gradsharding.series.history import committed
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.progress import RoundEnd
 from gradsharding.series.ranking import Ranker
+from gradsharding.series.restart_record import with_restarts
 from gradsharding.series.retention import is_pruned
 
-RoundState = Literal["Succeeded", "Failed", "Skipped", "Open", "Missing"]
+RoundState = Literal["Succeeded", "Failed", "Skipped", "Open", "Missing", "Abandoned"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +77,8 @@ class RoundSummary:
 
     Attributes:
         round: The round's number.
-        state: `Succeeded`, `Failed`, `Skipped`, `Open` (it has not ended) or `Missing` (its
-            records were deleted).
+        state: `Succeeded`, `Failed`, `Skipped`, `Open` (it has not ended), `Missing` (its
+            records were deleted) or `Abandoned` (the series went back while it was open).
         key: The key of the round's output.
         message: The reason and message of the latest failure, unless the round succeeded.
         files: For a successful round, `Kept`, `Pruned` (by retention) or `Deleted` (its model is
@@ -97,6 +100,8 @@ class RoundSummary:
             number of `members`. Empty without members.
         late_updates: The used updates that were trained for an earlier round, by member.
         secure: The roster and phases of secure aggregation, if the round uses it.
+        discarded: Whether the round succeeded, but its model no longer counts because of
+            `spec.discardedRounds`.
     """
 
     round: int
@@ -118,6 +123,7 @@ class RoundSummary:
     member_coverage: Mapping[str, MemberCoverage] = field(default_factory=dict)
     late_updates: Mapping[str, LateUpdate] = field(default_factory=dict)
     secure: SecureSummary | None = None
+    discarded: bool = False
 
     @property
     def used(self) -> int:
@@ -136,13 +142,14 @@ class SeriesReport:
         first_round: The number of the first round.
         last_round: The number of the last round, which may not have started.
         rounds: One summary per round, in order and without gaps.
-        model: The key of the newest model, or None if no round has succeeded.
+        model: The key of the newest model that is not discarded, or None if there is none.
         best_metric: The metric in `spec.best`, or None.
         best: The best `value` of that metric, the `round` that reported it, and the key of the
             `model` that it describes. None if no round has reported it.
         warnings: Limitations of this report, such as updates that could not be listed.
         members: The names in `spec.members`. Each round has its own list.
         evaluations: The sites' evaluations of each model, in order. Empty without `spec.evaluation`.
+        ancestry: The rounds that `model` descends from, and each member's share of them.
     """
 
     name: str
@@ -157,10 +164,12 @@ class SeriesReport:
     warnings: tuple[str, ...] = ()
     members: tuple[str, ...] = ()
     evaluations: tuple[EvaluationSummary, ...] = ()
+    ancestry: Ancestry = field(default_factory=Ancestry)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding report --json` prints for a series."""
         document = asdict(self)
+        ancestry = document["ancestry"]
         return document | {
             "rounds": [
                 summary | {"members": list(summary["members"])} for summary in document["rounds"]
@@ -172,12 +181,15 @@ class SeriesReport:
                 evaluation | {name: list(evaluation[name]) for name in ("members", "missing")}
                 for evaluation in document["evaluations"]
             ],
+            "ancestry": ancestry | {name: list(ancestry[name]) for name in ("rounds", "discarded")},
         }
 
 
 _THREADS = 8
+_MAX_NAMED = 5
 _LATE = Participation("Late", "it arrived after the round closed")
 COUNTED_LATER = Participation("Late", "a later round used it")
+_ABANDONED = Participation("Unused", "the round was abandoned")
 _WAITING = Participation("Waiting", "the round has not ended")
 
 
@@ -192,10 +204,12 @@ def report_series(
         profile: The AWS profile to use. Defaults to the standard credential lookup.
 
     Returns:
-        The metrics, participation, time and traffic of each round, and the best round.
+        The metrics, participation, time and traffic of each round, the best round, and the
+        ancestry of the final model.
 
     Raises:
-        ResourceError: The resource is unreadable or invalid.
+        ResourceError: The resource or the series' record of discarded rounds is unreadable or
+            invalid.
         StoreError: The store is unreachable or denies access.
         UsageError: An argument is invalid.
     """
@@ -226,33 +240,45 @@ class SeriesReader:
         series = self._series
         self._rounds: dict[int, RoundSummary] = {}
         self._newest: int | None = None
+        """The last successful round that is not discarded."""
+        self._discarded = {number for back in series.restarts.history for number in back.discarded}
+        self._abandoned = {number for back in series.restarts.history for number in back.abandoned}
         self._model = series.initial_model
         """The model that the next round starts from, or None if that is unknown."""
         self._warnings: dict[str, str] = {}
         self._members = tuple(member.name for member in series.members or ())
         self._ranker = Ranker(series, self._output, self._pointer_bucket)
         self._evaluations = StoredEvaluations(series, self._pointer_bucket)
+        self._ancestry = AncestryReader(series, self._output)
         self._current: int | None = None
         """The first round that had not succeeded or been skipped in the last complete report."""
 
+    @property
+    def series(self) -> SeriesSpec:
+        """The spec of the last report, with its restarts."""
+        return self._series
+
     def read(self) -> SeriesReport:
-        """Read the whole history. Raises StoreError."""
+        """Read the whole history. Raises StoreError, and ResourceError as ``with_restarts``."""
+        self._series = with_restarts(self._series, self._output)
         self._reset()
         for number, manifest in committed(self._series, self._output):
-            self._add_skipped(before=number)
-            self._add(number, "Succeeded", manifest)
+            if number not in self._abandoned:
+                self._add_skipped(before=number)
+                self._add(number, "Succeeded", manifest)
         return self._report(since=self._series.first_round)
 
     def update(self, series: SeriesSpec, pointer: Pointer | None) -> SeriesReport:
         """Read what may have changed, with requests that do not grow with the history.
 
-        ``pointer`` must have been read before the call. Raises StoreError.
+        ``pointer`` must have been read before the call. Raises as ``read``.
         """
-        current = self._current
-        newest = self._newest
-        is_edited = series != self._series
+        series = with_restarts(series, self._output)
+        if series != self._series or series.restarts != self._series.restarts:
+            self._current = None  # until a whole read has succeeded
         self._series = series
-        if current is None or is_edited or not self._has_manifest(newest):
+        current = self._current
+        if current is None or not self._has_manifest(self._newest):
             return self.read()
         # An update can still arrive for a round that has just closed, or that may count late.
         report = self._report(since=current - 1 - self._max_staleness)
@@ -301,6 +327,7 @@ class SeriesReader:
                 summary.round: summary for summary in pool.map(self._with_stored_objects, recent)
             }
             self._read_evaluations(pool)
+            ancestry = self._ancestry.read(pool.map, self._newest, self._discarded)
         finally:
             pool.shutdown(cancel_futures=True)
         self._mark_pruned(before=since)
@@ -313,6 +340,7 @@ class SeriesReader:
         if best is not None and self._output.stat(best.model) is None:
             warnings["best"] = f"the best model {best.model} no longer exists"
         warnings |= {warning.code: warning.message for warning in self._ranker.tracker.warnings()}
+        warnings |= self._restart_warnings()
         self.expired = self._read_expired()
         if self.expired:
             warnings["expired"] = expiry_warning(self.expired).message
@@ -330,7 +358,24 @@ class SeriesReader:
             warnings=tuple(warnings.values()),
             members=self._members,
             evaluations=self._evaluations.summaries,
+            ancestry=ancestry,
         )
+
+    def _restart_warnings(self) -> dict[str, str]:
+        """Warn if the final model is not what ``spec.discardedRounds`` asks for."""
+        series = self._series
+        warnings = {}
+        if pending := sorted(set(series.discarded_rounds) - set(series.restarts.entries)):
+            warnings["discard"] = (
+                f"spec.discardedRounds lists {abbreviate(pending, _MAX_NAMED)}, but no runner has "
+                "gone back yet, so this report still counts those rounds"
+            )
+        latest = series.restarts.latest
+        if latest is not None and self._newest is not None and self._newest < latest.round:
+            key = series.output_key(self._newest)
+            if self._output.stat(key) is None:
+                warnings["remaining"] = f"the series went back to {key}, which no longer exists"
+        return warnings
 
     def _read_expired(self) -> tuple[str, ...]:
         """Return the members that a runner has marked as expired."""
@@ -351,15 +396,19 @@ class SeriesReader:
             self._warnings["evaluations"] = f"evaluations may be missing: {error}"
 
     def _add_ended(self) -> int:
-        """Add the next rounds that succeeded or were skipped, and return the number after them."""
+        """Add the next rounds that the series has passed, and return the number after them."""
         series = self._series
         ended = RoundOutcomes(self._series, self._output)
+        latest = series.restarts.latest
+        restart_round = series.first_round if latest is None else latest.round
         if self._rounds and self._rounds[last := max(self._rounds)].state in ("Open", "Failed"):
             del self._rounds[last]
         for number in range(series.first_round + len(self._rounds), series.last_round + 1):
-            if manifest := committed_manifest(self._output, series.output_key(number)):
+            if number in self._abandoned:
+                self._add_skipped(before=number + 1)
+            elif manifest := committed_manifest(self._output, series.output_key(number)):
                 self._add(number, "Succeeded", manifest)
-            elif (
+            elif number < restart_round or (
                 series.on_round_failure == SKIP
                 and ended(series.round(number, self._newest)) is RoundEnd.FAILED
             ):
@@ -379,13 +428,18 @@ class SeriesReader:
         return pointer is not None and pointer.round == number and not pointer.has_ended
 
     def _add_skipped(self, before: int) -> None:
-        """Add the rounds without a manifest that precede a round."""
+        """Add the rounds before a round that have no manifest, or one that came too late."""
         for number in range(self._series.first_round + len(self._rounds), before):
             failure = self._failure(number)
-            self._add(number, "Missing" if failure is None else "Skipped", failure)
+            if number in self._abandoned:
+                self._add(number, "Abandoned", failure)
+            else:
+                self._add(number, "Missing" if failure is None else "Skipped", failure)
 
     def _add(self, number: int, state: RoundState, manifest: Manifest | None) -> None:
-        summary = RoundSummary(number, state, self._series.output_key(number))
+        key = self._series.output_key(number)
+        summary = RoundSummary(number, state, key, discarded=number in self._discarded)
+        self._follow_restart(number)
         self._warnings.pop(summary.key, None)
         if state != "Succeeded" and (damage := manifest_damage(self._output, summary.key)):
             self._warnings[summary.key] = str(damage)
@@ -424,10 +478,23 @@ class SeriesReader:
         if state in ("Succeeded", "Missing"):
             self._model = summary.key if state == "Succeeded" else None
         if state == "Succeeded" and manifest is not None:
-            self._newest = number
-            self._ranker.add(number, manifest)
+            if not summary.discarded:
+                self._newest = number
+                self._ranker.add(number, manifest)
             self._evaluations.add(number, manifest.output.etag)
+            self._ancestry.add(number, manifest, summary.started_from)
             self._add_late_updates(number, manifest)
+
+    def _follow_restart(self, number: int) -> None:
+        """Return to the remaining model if the series restarted at this round."""
+        series = self._series
+        restart = series.restarts.before(number)
+        if restart is None or restart.round != number or number == series.first_round:
+            return
+        if restart.model_round is None:
+            self._model = series.initial_model
+        else:
+            self._model = series.output_key(restart.model_round)
 
     def _open_phase(self, number: int) -> SecureSummary | None:
         """Find how far the protocol of a secure round has come."""
@@ -467,7 +534,7 @@ class SeriesReader:
         if summary.state != "Open":
             return summary
         waiting: dict[str, Participation] = {}
-        for number in range(summary.round - self._max_staleness, summary.round):
+        for number in self._series.earlier_rounds(summary.round):
             for name, outcome in (
                 self._rounds[number].clients.items() if number in self._rounds else ()
             ):
@@ -511,6 +578,9 @@ class SeriesReader:
             return summary
         outcome = _WAITING if summary.state == "Open" else _LATE
         members = set(summary.members)
+        if summary.state == "Abandoned":
+            outcome = _ABANDONED
+            members.update(self._members)
         clients = dict(summary.clients)
         for key in keys:
             if is_candidate(key) and key != summary.key:

@@ -1,0 +1,231 @@
+"""Lay out the ancestry of a series' final model, for the terminal and the HTML report."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from typing import TYPE_CHECKING, NamedTuple
+
+from gradsharding.cli.ui.ranges import format_rounds
+from gradsharding.cli.ui.series_table import aligned
+from gradsharding.cli.ui.terminal import format_count, printable
+from gradsharding.sdk.inspection.ancestry import BY_EXAMPLES, BY_ROSTER
+from gradsharding.sdk.inspection.shares import has_shares
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from gradsharding.sdk.inspection.ancestry import AncestryRound
+    from gradsharding.sdk.inspection.report import SeriesReport
+    from gradsharding.sdk.inspection.shares import MemberShare
+
+SHORT_HASH = 12
+WIDTH = 80
+"""The terminal's notes are wrapped to this many columns."""
+
+
+class Limits(NamedTuple):
+    """The most that a view shows: ``rows`` of a table of members, and characters of ``settings``."""
+
+    rows: int
+    settings: int
+
+
+TERMINAL = Limits(rows=100, settings=200)
+PAGE = Limits(rows=10_000, settings=2_000)
+
+
+class RoundRow(NamedTuple):
+    """One round as text. ``mark`` is "discarded", "abandoned" or empty."""
+
+    round: int
+    mark: str
+    parent: str = "-"
+    sha256: str = "-"
+    settings: str = "-"
+
+
+def round_rows(report: SeriesReport, limits: Limits) -> list[RoundRow]:
+    """Describe the ancestors and the rounds that were set aside, oldest first."""
+    discarded = {made.round for made in report.ancestry.discarded}
+    rows = []
+    previous = None
+    for made in _successful_rounds(report):
+        settings = _settings(made, limits.settings)
+        if previous and previous.trainer_settings and _has_same_settings(made, previous):
+            settings = f"as in round {previous.round}"
+        else:
+            previous = made
+        mark = "discarded" if made.round in discarded else ""
+        rows.append(RoundRow(made.round, mark, _parent(made), made.sha256, settings))
+    rows += [RoundRow(one.round, "abandoned") for one in report.rounds if one.state == "Abandoned"]
+    return sorted(rows)
+
+
+def share_tables(report: SeriesReport, limits: Limits) -> dict[int, list[list[str]]]:
+    """Return a header and a row per member for the newest rounds that fit, oldest first."""
+    tables: dict[int, list[list[str]]] = {}
+    room = limits.rows
+    for made in reversed(_successful_rounds(report)):
+        room -= len(made.members)
+        if tables and room < 0:
+            break
+        rows = [_share_row(name, member) for name, member in made.members.items()]
+        header = [_noun(report), "examples", "weight", "share", "notes"]
+        tables[made.round] = [header, *_first_rows(rows, limits.rows)]
+    return dict(reversed(tables.items()))
+
+
+def total_table(report: SeriesReport, limits: Limits) -> list[list[str]]:
+    """Return a header and a row per member, or nothing if no round remains."""
+    ancestry = report.ancestry
+    count = len(ancestry.rounds)
+    if not count:
+        return []
+    rows = [
+        [printable(name), f"{total.rounds}/{count}", _number(total.examples), _percent(total.share)]
+        for name, total in ancestry.totals.items()
+    ]
+    idle = [name for name in report.members if name not in ancestry.totals]
+    rows += [[printable(name), f"0/{count}", "0", "0%"] for name in idle]
+    header = [_noun(report), "rounds", "total examples", "mean share"]
+    return [header, *_first_rows(rows, limits.rows)]
+
+
+def notes(report: SeriesReport) -> Iterator[str]:
+    """Say what the totals mean, and why figures are missing."""
+    ancestry = report.ancestry
+    rounds = _successful_rounds(report)
+    if ancestry.rounds:
+        yield (
+            f"The totals cover the {format_count(len(ancestry.rounds), 'round')} that this model "
+            "descends from. Examples are added up, so the same data counts again in each round. "
+            "Shares are averaged, and a missed round counts as 0."
+        )
+    if ancestry.gap is not None:
+        yield f"Earlier rounds are unknown, because {ancestry.gap}."
+    for method in dict.fromkeys(made.method for made in rounds if not has_shares(made.members)):
+        affected = [made for made in rounds if made.method == method]
+        yield (
+            f"No shares for {_numbers(affected)}: {method or 'the method'} does not compute a "
+            "weighted mean."
+        )
+    for weighting in dict.fromkeys(made.weighting for made in rounds):
+        if weighting != BY_EXAMPLES:
+            affected = [made for made in rounds if made.weighting == weighting]
+            yield f"No examples for {_numbers(affected)}: {_why_no_examples(weighting)}."
+    if any(member.discount != 1 for made in rounds for member in made.members.values()):
+        yield "A late update is discounted, so the shares of its round add up to less than 100%."
+
+
+def omitted_note(report: SeriesReport, shown: int) -> str:
+    """Say how many rounds are missing from the tables of shares, or return ""."""
+    omitted = len(_successful_rounds(report)) - shown
+    if not omitted:
+        return ""
+    return f"The shares of {format_count(omitted, 'earlier round')} are omitted; --json lists all."
+
+
+def terminal_lines(report: SeriesReport) -> Iterator[str]:
+    """Yield the escaped lines of the ancestry, or nothing if no round has succeeded."""
+    rows = round_rows(report, TERMINAL)
+    shares = share_tables(report, TERMINAL)
+    if not shares:
+        return
+    labels = {row.round: f"{row.round} {row.mark}".strip() for row in rows}
+    if ancestors := report.ancestry.rounds:
+        yield printable(f"ancestry of {report.bucket}/{ancestors[-1].model}")
+        yield printable(f"hash {ancestors[-1].sha256}")
+    else:
+        yield "ancestry: no round's model remains"
+    yield ""
+    table = [["round", "from", "model hash", "trainer settings"]]
+    table += [
+        [labels[row.round], row.parent, row.sha256[:SHORT_HASH], row.settings] for row in rows
+    ]
+    yield from aligned(table)
+    yield ""
+    yield from aligned(_joined(shares, labels))
+    if totals := total_table(report, TERMINAL):
+        yield ""
+        yield from aligned(totals)
+    yield ""
+    for note in (*notes(report), omitted_note(report, len(shares))):
+        yield from textwrap.wrap(printable(note), WIDTH, break_on_hyphens=False)
+
+
+def _joined(shares: dict[int, list[list[str]]], labels: dict[int, str]) -> list[list[str]]:
+    """Join the rounds' tables, with the round in a first column."""
+    header = next(iter(shares.values()))[0]
+    table = [["round", *header]]
+    for number, (_, *rows) in shares.items():
+        table += [["" if index else labels[number], *row] for index, row in enumerate(rows)]
+    return table
+
+
+def _successful_rounds(report: SeriesReport) -> list[AncestryRound]:
+    ancestry = report.ancestry
+    return sorted((*ancestry.rounds, *ancestry.discarded), key=lambda made: made.round)
+
+
+def _parent(made: AncestryRound) -> str:
+    if made.parent is not None:
+        return str(made.parent)
+    return "-" if made.started_from is None else "initial"
+
+
+def _has_same_settings(made: AncestryRound, other: AncestryRound) -> bool:
+    # As text, because 1, 1.0 and true are equal in Python.
+    return json.dumps(made.trainer_settings) == json.dumps(other.trainer_settings)
+
+
+def _settings(made: AncestryRound, limit: int) -> str:
+    if made.trainer_settings is None:
+        return "unknown"
+    if not made.trainer_settings:
+        return "none"
+    text = printable(json.dumps(made.trainer_settings, ensure_ascii=False))
+    return text if len(text) <= limit else f"{text[:limit]}... (--json has the rest)"
+
+
+def _share_row(name: str, member: MemberShare) -> list[str]:
+    remarks = []
+    if member.capped:
+        remarks.append("capped")
+    if member.discount != 1:
+        remarks.append(f"late, discount {member.discount:.3g}")
+    figures = [_number(member.examples), _number(member.weight), _percent(member.share)]
+    return [printable(name), *figures, ", ".join(remarks)]
+
+
+def _first_rows(rows: list[list[str]], limit: int) -> list[list[str]]:
+    if len(rows) <= limit:
+        return rows
+    padding = [""] * (len(rows[0]) - 1)
+    return [*rows[:limit], [f"({len(rows) - limit} more)", *padding]]
+
+
+def _why_no_examples(weighting: str | None) -> str:
+    if weighting is None:
+        return "the weighting is not on record, so the weights may not be examples"
+    if weighting == BY_ROSTER:
+        return "a secure round takes its weights from the roster"
+    return f"with {weighting} weighting, a round records only the weights"
+
+
+def _numbers(rounds: Iterable[AncestryRound]) -> str:
+    return format_rounds([made.round for made in rounds])
+
+
+def _noun(report: SeriesReport) -> str:
+    return "member" if report.members else "client"
+
+
+def _number(value: int | None) -> str:
+    return "-" if value is None else f"{value:,}"
+
+
+def _percent(share: float | None) -> str:
+    if share is None:
+        return "-"
+    return "<0.1%" if 0 < share < 0.001 else f"{share:.1%}"

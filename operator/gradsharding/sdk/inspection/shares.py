@@ -1,0 +1,103 @@
+"""Work out each member's share of a round's weight, and its total over several rounds. No I/O."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import fsum
+
+from gradsharding.documents.manifest import Manifest
+from gradsharding.formats.names import client_of
+from gradsharding_reducer.methods import METHODS
+
+
+@dataclass(frozen=True, slots=True)
+class MemberShare:
+    """One update that a round aggregated.
+
+    Attributes:
+        examples: The number of examples that the site declared. None unless the round weighted by
+            it, because the manifest records only weights.
+        weight: The weight that the round used, after `maxWeightShare`.
+        share: `weight * discount`, divided by the sum of the round's weights. None if the method
+            does not compute a weighted mean.
+        discount: The factor for the staleness of a late update. Otherwise 1.
+        capped: Whether `maxWeightShare` reduced the weight.
+    """
+
+    examples: int | None
+    weight: int
+    share: float | None
+    discount: float = 1.0
+    capped: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MemberTotal:
+    """What one member contributed to the rounds that a model descends from.
+
+    Attributes:
+        rounds: The number of those rounds that aggregated its update.
+        examples: The sum of its examples in those rounds. None if any of them is unknown.
+        share: The mean of its shares, with 0 for each round that it missed. Rounds without shares
+            do not count. None if the member took part only in such rounds.
+    """
+
+    rounds: int
+    examples: int | None
+    share: float | None
+
+
+def round_shares(manifest: Manifest, prefix: str) -> dict[str, MemberShare]:
+    """Describe the updates that a round aggregated, by member or client, heaviest first.
+
+    ``examples`` is the weight before any cap. The caller must remove it unless the round was
+    weighted by examples, which the manifest does not say.
+    """
+    rows = manifest.document.get("participants", ())
+    total = sum(row.get("weight", 0) for row in rows)
+    method = METHODS.get(manifest.method or "")
+    has_shares = method is not None and method.takes_weights and total > 0
+    members = set(manifest.members)
+    shares: dict[str, MemberShare] = {}
+    for row in sorted(rows, key=lambda row: -row.get("weight", 0)):
+        key = row["key"]
+        name = client_of(key, manifest.prefix_of(key, prefix), members)
+        if name in shares:
+            name = key.removeprefix(prefix)  # a client's second update, as in ``client_outcomes``
+        weight = row.get("weight", 0)
+        discount = row.get("discount", 1.0)
+        shares[name] = MemberShare(
+            examples=row.get("own_weight", weight),
+            weight=weight,
+            share=weight / total * discount if has_shares else None,
+            discount=discount,
+            capped="own_weight" in row,
+        )
+    return shares
+
+
+def has_shares(members: Mapping[str, MemberShare]) -> bool:
+    """Return whether a round's method gave its updates shares."""
+    return any(member.share is not None for member in members.values())
+
+
+def member_totals(rounds: Sequence[Mapping[str, MemberShare]]) -> dict[str, MemberTotal]:
+    """Add up the shares of several rounds, with the largest total first."""
+    by_member: dict[str, list[MemberShare]] = defaultdict(list)
+    for members in rounds:
+        for name, member in members.items():
+            by_member[name].append(member)
+    shared_rounds = sum(map(has_shares, rounds))
+    totals = {name: _total(updates, shared_rounds) for name, updates in by_member.items()}
+    order = sorted(totals, key=lambda name: (-(totals[name].share or 0), name))
+    return {name: totals[name] for name in order}
+
+
+def _total(updates: Sequence[MemberShare], shared_rounds: int) -> MemberTotal:
+    examples = [update.examples for update in updates if update.examples is not None]
+    shares = [update.share / shared_rounds for update in updates if update.share is not None]
+    return MemberTotal(
+        rounds=len(updates),
+        examples=sum(examples) if len(examples) == len(updates) else None,
+        share=fsum(shares) if shares else None,
+    )

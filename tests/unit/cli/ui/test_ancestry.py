@@ -1,0 +1,89 @@
+"""The layout of a large ancestry, and the labels of the sites' curves."""
+
+from itertools import pairwise
+
+import pytest
+from support.html_page import Page
+
+from gradsharding.cli.ui import ancestry, charts
+from gradsharding.cli.ui.series_page import series_page
+from gradsharding.sdk import (
+    Ancestry,
+    AncestryRound,
+    EvaluationSummary,
+    MemberShare,
+    RoundSummary,
+    SeriesReport,
+    SiteMetric,
+)
+from gradsharding.sdk.inspection.shares import member_totals
+
+
+def report(rounds, names, **fields):
+    shares = dict.fromkeys(names, MemberShare(50_000, 50_000, 1 / len(names)))
+    numbers = range(1, rounds + 1)
+    made = tuple(
+        AncestryRound(
+            n,
+            f"{n}/model",
+            "f" * 64,
+            "x",
+            n - 1 or None,
+            "FedAvg",
+            "NumExamples",
+            {"lr": n},
+            shares,
+        )
+        for n in numbers
+    )
+    return SeriesReport(
+        "digits",
+        "Finished",
+        "bucket",
+        1,
+        rounds,
+        tuple(RoundSummary(n, "Succeeded", f"{n}/model") for n in numbers),
+        members=tuple(names),
+        ancestry=Ancestry(made, totals=member_totals([shares] * rounds)),
+        **fields,
+    )
+
+
+def test_large_ancestry_shows_the_newest_shares_and_counts_the_rest():
+    large = report(1000, [f"hospital-{index}" for index in range(100)])
+    lines = list(ancestry.terminal_lines(large))
+    assert max(map(len, lines)) <= 80
+    assert len(lines) < 1250
+    assert "The shares of 999 earlier rounds are omitted" in " ".join(lines)
+    page = series_page(large)
+    assert "The shares of 900 earlier rounds are omitted" in page
+    assert len(page) < 2_000_000
+
+
+def test_names_stay_text():
+    name = "<img src=x>\x1b[2J"
+    small = report(1, [name])
+    assert "\x1b" not in "".join(ancestry.terminal_lines(small))
+    assert "img" not in Page(series_page(small)).tags
+
+
+def test_each_curve_is_labelled():
+    sites = {"east": 0.5, "a-very-long-name-of-a-hospital-17": 0.7}
+    metrics = {"accuracy": SiteMetric(0.6, "east", sites, "Max")}
+    evaluations = (EvaluationSummary(1, "1/model", 1.0, metrics, tuple(sites)),)
+    page = series_page(report(1, list(sites), evaluations=evaluations))
+    for label in ("east", "a-very-lo\N{HORIZONTAL ELLIPSIS}spital-17", "(mean)"):
+        assert f">{label}</text>" in page
+
+
+@pytest.mark.parametrize("values", [[0.0] * 5, [1.0] * 5, [0.5] * 21, [0.9, 0.1, 0.11, 0.5]])
+def test_labels_keep_their_order_and_do_not_overlap(values):
+    curves = [
+        ("site", charts.chart("m", range(1), {0: value}, str, extent=(0, 1))) for value in values
+    ]
+    labels = sorted(charts.labels(curves), key=lambda label: label.y)
+    for upper, lower in pairwise(labels):
+        assert round(lower.y - upper.y, 1) >= charts.LINE_HEIGHT
+        assert lower.end.y >= upper.end.y
+    assert labels[0].y >= charts.TOP
+    assert labels[-1].y < float(charts.labelled_view(labels).split()[-1])
