@@ -53,6 +53,7 @@ nav:
       - guides/compression.md
       - guides/large-model.md
       - guides/long-series.md
+      - guides/steering.md
       - guides/reports.md
       - guides/python.md
       - guides/kubernetes.md
