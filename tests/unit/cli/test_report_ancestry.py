@@ -2,6 +2,9 @@
 
 import hashlib
 import json
+import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,6 +16,7 @@ from support.series_kit import pointer, series
 
 from gradsharding.errors import StoreRefused
 
+REFERENCE = Path(__file__).parents[3] / "docs/reference/reports.md"
 EXAMPLES = {"east": 600, "north": 300, "west": 100}
 SITES = tuple(EXAMPLES)
 
@@ -166,6 +170,21 @@ def test_hash_is_that_of_the_file_and_the_pointer(federation, bucket):
     assert digest in federation.report()
 
 
+def test_documented_check_gives_the_hash_of_several_parts(federation, bucket, tmp_path):
+    federation.play(1)
+    body = bucket.get("digits/1/model.safetensors")
+    key = "digits/1/model.safetensors.manifest.json"
+    pieces = (body[:50], body[50:])
+    parts = [{"bytes": len(piece), "sha256": hashlib.sha256(piece).hexdigest()} for piece in pieces]
+    bucket.put(key, json.dumps(json.loads(bucket.get(key)) | {"parts": parts}).encode())
+    (tmp_path / "model.safetensors").write_bytes(body)
+    (tmp_path / "manifest.json").write_text(federation.report("--round", "1", "--json"))
+    program = REFERENCE.read_text().partition("```python")[2].partition("```")[0]
+    printed = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
+    assert printed.strip() == federation.ancestry()["rounds"][0]["sha256"]
+    assert printed.endswith("-2\n")
+
+
 def test_series_without_members_names_its_clients(federation):
     federation.has_members = False
     federation.play(1)
@@ -245,7 +264,7 @@ def test_rounds_without_a_record_claim_only_what_the_resource_proves(federation,
 
 
 def test_each_round_shows_its_settings_as_text(federation, tmp_path):
-    hostile = {"name": "<script>\x1b[2J\u202e"}
+    hostile = {"name": "<script>\x1b[2J\u202e", "rate": 0.5}
     federation.play(1)
     for number in (2, 3):
         federation.spec["trainerSettings"] = hostile
@@ -254,7 +273,7 @@ def test_each_round_shows_its_settings_as_text(federation, tmp_path):
     assert settings == [{}, hostile, hostile]
     out = federation.report("--html", str(tmp_path / "report.html"))
     page = Page((tmp_path / "report.html").read_text())
-    shown = r'{"name": "<script>\u001b[2J\u202e"}'
+    shown = r'{"name": "<script>\u001b[2J\u202e", "rate": 0.5}'
     for text in ("none", shown, "as in round 2"):
         assert f"  {text}\n" in out
         assert text in page.text

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from gradsharding.sdk.inspection.shares import MemberShare
 
 SHORT_HASH = 12
+REPEATED_SETTINGS = 40
+"""Settings with more characters are written once, and the next rounds refer to them."""
 WIDTH = 80
 """The terminal's notes are wrapped to this many columns."""
 
@@ -52,7 +54,8 @@ def round_rows(report: SeriesReport, limits: Limits) -> list[RoundRow]:
     previous = None
     for made in _successful_rounds(report):
         settings = _settings(made, limits.settings)
-        if previous and previous.trainer_settings and _has_same_settings(made, previous):
+        is_long = len(settings) > REPEATED_SETTINGS
+        if is_long and previous is not None and _has_same_settings(made, previous):
             settings = f"as in round {previous.round}"
         else:
             previous = made
@@ -104,6 +107,8 @@ def notes(report: SeriesReport) -> Iterator[str]:
         )
     if ancestry.gap is not None:
         yield f"Earlier rounds are unknown, because {ancestry.gap}."
+    elif ancestry.rounds and (initial := ancestry.rounds[0].started_from) is not None:
+        yield f"The initial model is {report.bucket}/{initial}."
     for method in dict.fromkeys(made.method for made in rounds if not has_shares(made.members)):
         affected = [made for made in rounds if made.method == method]
         yield (
@@ -151,7 +156,9 @@ def terminal_lines(report: SeriesReport) -> Iterator[str]:
         yield from aligned(totals)
     yield ""
     for note in (*notes(report), omitted_note(report, len(shares))):
-        yield from textwrap.wrap(printable(note), WIDTH, break_on_hyphens=False)
+        yield from textwrap.wrap(
+            printable(note), WIDTH, break_long_words=False, break_on_hyphens=False
+        )
 
 
 def _joined(shares: dict[int, list[list[str]]], labels: dict[int, str]) -> list[list[str]]:

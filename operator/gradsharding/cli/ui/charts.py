@@ -11,7 +11,7 @@ LEFT, RIGHT, TOP, BOTTOM = 66, 470, 12, 170
 """The edges of the plot area."""
 
 LINE_HEIGHT = 12
-CHARACTER_WIDTH = 7
+CHARACTER_WIDTH = 8
 LABEL_LEFT = RIGHT + 18
 MAX_LABEL = 20
 """The curves' labels stand to the right of the plot area. Longer names are shortened."""
