@@ -47,7 +47,7 @@ class EvaluationKeeper:
     ) -> None:
         assert series.pointer is not None
         self.series = series
-        """The spec. Its members and restarts may be replaced at any time."""
+        """The spec. Its members may be replaced at any time."""
         self.failure: StoreError | None = None
         self._home = home
         self._pointer_key = series.pointer.key
@@ -187,8 +187,7 @@ class EvaluationKeeper:
 
     def _read_before(self, number: int) -> None:
         for earlier in range(self._next_unread, number):
-            found = read_record(self._home, self._pointer_key, earlier)
-            if found is not None and not self.series.restarts.drops(earlier):
+            if (found := read_record(self._home, self._pointer_key, earlier)) is not None:
                 self._remember(found)
             self._next_unread = earlier + 1
 

@@ -98,6 +98,7 @@ class RoundOutcomes:
         newest = self._newest_committed(stored)
         restart = series.restarts.latest
         if restart is not None and restart.round > series.first_round:
+            # Every dropped round precedes the restart, so a later manifest counts.
             is_pending = newest is None or newest[0] < restart.round
             if is_pending:
                 return self._at_restart(restart, stored)
@@ -116,8 +117,6 @@ class RoundOutcomes:
 
     def _newest_committed(self, stored: StoredRounds) -> tuple[int, Manifest] | None:
         for number in reversed(stored.committed):
-            if self._series.restarts.drops(number):
-                continue
             manifest = committed_manifest(self._output, self._series.output_key(number))
             if manifest is not None:
                 return number, manifest

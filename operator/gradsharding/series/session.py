@@ -156,7 +156,7 @@ class SeriesSession:
         with self._lock, _blocked_as(Reason.POINTER_TAKEN):
             if self._access is None:
                 return math.inf
-            if not self._has_read_restarts:  # evaluations of discarded models must not reopen
+            if not self._has_read_restarts:  # they decide which patches and updates count
                 with suppress(SeriesBlocked, StoreRefused):  # ``refresh`` reports it
                     self._read_restarts()
             self._access.pass_on(self.rejections)
