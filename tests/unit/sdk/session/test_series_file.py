@@ -9,6 +9,7 @@ from support.member_series import UPDATES, members, with_members
 from support.series_kit import series
 
 from gradsharding.api.series import parse_series
+from gradsharding.errors import ResourceError, StoreUnreachable
 from gradsharding.sdk.session.series_file import SETTLE_SECONDS, SeriesFile
 
 
@@ -98,9 +99,56 @@ def test_dropping_the_list_needs_restart(editor):
     assert "restart" in editor.warnings[0]
 
 
-def test_series_without_members_ignores_edits(tmp_path):
-    editor = Editor(tmp_path / "series.yaml", series())
-    assert (editor.save(series(rounds=9)), editor.warnings) == (editor.first, [])
+def test_unedited_file_needs_no_time_to_settle(editor):
+    editor.file.reread(1)
+    assert editor.file.is_settled
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("rounds", 9),
+        ("suspend", True),
+        ("trainerSettings", {"lr": 1e-4}),
+        ("discardedRounds", [1]),
+        ("best", {"metric": "loss", "patience": 3}),
+    ],
+)
+def test_series_without_members_is_steered(tmp_path, name, value):
+    fields = {"best": {"metric": "loss"}}
+    editor = Editor(tmp_path / "series.yaml", series(**fields))
+    edited = series(**fields | {name: value})
+    assert editor.save(edited) == parse_series(edited)
+    (note,) = editor.notes
+    assert name in note
+    assert editor.warnings == []
+
+
+@pytest.mark.parametrize(
+    "edited",
+    [
+        series(best={"metric": "accuracy", "patience": 1}),
+        series(best={"metric": "loss"}, members=members(["north"]), template={"updates": UPDATES}),
+    ],
+    ids=["patience of another metric", "first members"],
+)
+def test_edit_that_depends_on_a_restart_is_not_applied(tmp_path, edited):
+    editor = Editor(tmp_path / "series.yaml", series(best={"metric": "loss"}))
+    assert editor.save(edited) == editor.first
+    (warning,) = editor.warnings
+    assert "restart" in warning
+
+
+def test_discards_are_checked_once_the_store_responds(editor):
+    errors = [StoreUnreachable("no connection"), ResourceError("round 9 has not started")]
+
+    def check(_series):
+        raise errors.pop(0)
+
+    editor.file.check_discards = check
+    assert editor.save(with_members(["north"], discardedRounds=[9])) == editor.first
+    (warning,) = editor.warnings
+    assert "round 9" in warning
 
 
 def test_pipe_and_mapping_are_not_reread(tmp_path):
