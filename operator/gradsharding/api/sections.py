@@ -66,8 +66,7 @@ DEFAULT_DEADLINE_SECONDS = 600
 def collection_deadline(started: float, seconds: float, outage_seconds: float = 0.0) -> float:
     """Return when a round that began collecting at ``started`` stops waiting, in Unix seconds.
 
-    No site can upload while the store is unreachable, so outages extend the round. Only the round
-    itself counts them. The deadline that a series announces is therefore the earliest possible one.
+    No site can upload while the store is unreachable, so outages extend the round.
     """
     return started + outage_seconds + seconds
 

@@ -29,7 +29,6 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from gradsharding.api.members import Member
-from gradsharding.api.sections import collection_deadline
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import GradsShardingError, RoundFailed, StoreUnreachable
@@ -77,6 +76,7 @@ from gradsharding.rounds.rules.manifest import Commit, Price, manifest, no_parti
 from gradsharding.rounds.rules.revise import discover_updates_region, put_plan, reduce, revise
 from gradsharding.rounds.secure.board import mark_failed
 from gradsharding.rounds.secure.exchange import Poll, SecureCollection
+from gradsharding.rounds.state.deadline import Deadline
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.output import Output
@@ -106,6 +106,8 @@ class RoundOptions:
 
     Attributes:
         started: Start of the active and collection deadlines, in Unix seconds.
+        keeps_deadline: Store the collection deadline, and prefer a stored one to ``started``. A
+            round that this process finds overdue without a quorum gets a new one.
         wait: If False, treat the collection deadline as reached.
         rerun: The round may already have run under this UID. If the first reconciliation finds it
             committed, it succeeds only if no update is new or changed.
@@ -117,6 +119,7 @@ class RoundOptions:
     """
 
     started: float
+    keeps_deadline: bool = False
     wait: bool = True
     rerun: bool = False
     unusable: Callable[[], Collection[str]] = tuple
@@ -172,11 +175,11 @@ class Round:
         self._missing_record_polls = 0
         self._response_polls = 0
         self._unreachable_since: float | None = None
-        self._outage_seconds = 0.0
-        """Seconds of collection during which the store was unreachable, so that no client could
-        upload."""
+        self._deadline = Deadline(output, keys, spec.updates.deadline_seconds, self.started)
         self._collection_start = self.started
-        """The start time of the collection that ``_outage_seconds`` belongs to."""
+        """The value of ``started`` that ``_deadline`` was last set from."""
+        self._is_taking_over = options.keeps_deadline
+        """Whether the round may have been without a runner until now."""
 
     @property
     def has_new_members(self) -> bool:
@@ -295,9 +298,15 @@ class Round:
         if intent is Intent.SUSPEND:
             if self._exchange is not None:
                 self._exchange.restart()
+            self._deadline.discard(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
-        return self._collect(observation)
+        step = self._collect(observation)
+        if step.until is None:
+            return step
+        if self._options.keeps_deadline:
+            self._deadline.save()
+        return replace(step, deadline=self._deadline.until)
 
     # Rules 0 and 1: the round has ended
 
@@ -456,14 +465,7 @@ class Round:
     def _collect(self, observation: Observation) -> Step:
         context = self.context
         begun = context.clock()
-        if self.started != self._collection_start:  # resuming restarted the collection
-            self._collection_start = self.started
-            self._outage_seconds = 0.0
-        if self._unreachable_since is not None:  # the store has responded again
-            self._outage_seconds += begun - self._unreachable_since
-            if self._exchange is not None:
-                self._exchange.postpone(begun - self._unreachable_since)
-            self._unreachable_since = None
+        self._update_deadline(observation, begun)
         try:
             base = read_base_inputs(context.output, context.spec, self._base_inputs)
             self._base_inputs = base
@@ -476,9 +478,10 @@ class Round:
         except RoundFailed as error:
             return fail(context, observation, error, collected=self._collected)
         self._listed_members = members = self._current_members()
-        until = collection_deadline(
-            self.started, context.spec.updates.deadline_seconds, self._outage_seconds
-        )
+        if self._is_taking_over and self._needs_new_deadline(begun):
+            self._deadline.restart(begun)
+        self._is_taking_over = False
+        until = self._deadline.until
         if self._exchange is not None and base is not None:
             deadline = until if self._options.wait else begun
             poll = Poll(base.layout, members or (), begun, deadline, lambda: self.has_new_members)
@@ -509,6 +512,34 @@ class Round:
             case Quorum.START:
                 self._options.check_store(context.output, context.keys.folder)
                 return self._plan(collected, observation)
+
+    def _update_deadline(self, observation: Observation, now: float) -> None:
+        """Apply a resumption, a stored deadline, and an outage that has ended."""
+        if self.started != self._collection_start:  # resuming restarted the collection
+            self._collection_start = self.started
+            self._deadline.restart(self.started)
+        if self._is_taking_over:
+            self._deadline.load(observation.listing)
+        if self._unreachable_since is not None:  # the store has responded again
+            self._deadline.extend(now - self._unreachable_since)
+            if self._exchange is not None:
+                self._exchange.postpone(now - self._unreachable_since)
+            self._unreachable_since = None
+
+    def _needs_new_deadline(self, now: float) -> bool:
+        """Return whether the round would fail for the time that it has spent without a runner."""
+        spec = self.context.spec
+        left = self._deadline.until - now
+        # The sites of a secure round are promised half of the time for training.
+        is_short = left < spec.updates.deadline_seconds / 2
+        if self._exchange is not None and is_short and self._exchange.is_before_training():
+            return True
+        if left > 0:
+            return False
+        base = self._base_inputs
+        collected = self._collector.collect(base.layout if base else None, self._listed_members)
+        threshold = spec.secure.roster.threshold if spec.secure else 0
+        return len(collected.accepted) < max(spec.updates.min_count, threshold)
 
     def _exchange_masks(
         self, exchange: SecureCollection, poll: Poll, observation: Observation

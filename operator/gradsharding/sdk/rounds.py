@@ -130,6 +130,7 @@ async def run_on_platform(
     *,
     noise_secret: str | None = None,
     members: CurrentMembers | None = None,
+    opened: float | None = None,
 ) -> Finished:
     """Start or resume a round on open buckets. Cancellation leaves it resumable.
 
@@ -148,6 +149,8 @@ async def run_on_platform(
         noise_secret: Defaults to the environment variable `GRADSHARDING_NOISE_SECRET`.
         members: Returns the current members, if they can change while the round collects. It is
             called often and from any thread, so it must not block. Defaults to `spec.members`.
+        opened: For a round of a series, the Unix time at which this run announced it. Such a
+            round stores its deadline, and keeps one that an earlier run has stored.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -160,9 +163,17 @@ async def run_on_platform(
     if spec.suspend:
         raise ResourceError("spec.suspend is true: set it to false to start the round")
     options = RoundOptions(
-        started=time.time(), wait=wait, rerun=True, check_store=preflight, price=measured_cost,
-        tuning=tuning, timing=timing, unusable=lambda: unusable, members=members,
-    )  # fmt: skip
+        started=time.time() if opened is None else opened,
+        keeps_deadline=opened is not None,
+        wait=wait,
+        rerun=True,
+        check_store=preflight,
+        price=measured_cost,
+        tuning=tuning,
+        timing=timing,
+        unusable=lambda: unusable,
+        members=members,
+    )
     round_ = Round(spec, cli_uid(spec), updates, output, options)
     runner = Runner(round_, platform, ca_pem, noise_secret=secret_for(spec, noise_secret))
     await asyncio.to_thread(round_.prepare_rerun)

@@ -54,7 +54,8 @@ def run_series(
 
     KeyboardInterrupt stops the reducers and is re-raised; call again to resume. Callbacks run on
     the calling thread while the series continues. If one raises, the series stops in the same way.
-    If the series has members, edits of `members` and `rounds` in its file apply while it runs.
+    If `resource` is a path, edits of `members`, `rounds`, `suspend`, `trainerSettings`,
+    `discardedRounds` and `best.patience` in that file apply while the series runs.
 
     Args:
         resource: The path of an AggregationSeries file, or the same document as a mapping.
@@ -140,6 +141,7 @@ def execute_series(
                 unusable,
                 noise_secret=noise_secret,
                 members=lambda: series_run.series.members,
+                opened=series_run.opened,
             )
 
     pointer = pointer_bucket(series, first, runtime, updates, output)

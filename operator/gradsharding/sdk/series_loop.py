@@ -5,8 +5,9 @@ threads. This module adds what the operator gets from Kubernetes: it runs the ro
 attempts, and follows edits of the spec. The attempts are kept in memory and the progress in the
 store, so a new run resumes the series, and gives a failed round all its attempts again.
 
-Two tasks accompany a round. One publishes Aggregating as soon as the round stops collecting. The
-other applies edits and renews the members' access; a store error there does not fail the round.
+Two tasks accompany a round. One publishes a changed deadline, and Aggregating as soon as the round
+stops collecting. The other applies edits and renews the members' access; a store error there does
+not fail the round.
 The invariants are:
 
 - The tasks end before the next round starts. After a round, the renewing task is awaited and not
@@ -14,6 +15,7 @@ The invariants are:
 - An edit is applied before the pointer names a new model, so a removed member gets no URL for it.
 - A round that has a plan is not published as collecting again, because it accepts no more updates.
 - A round that waits for expired members is published without a deadline, and is not run yet.
+- A suspension lets the running round end, and holds the next one.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from functools import partial
 from typing import TypeVar
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.api.sections import collection_deadline
+from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ResourceError, StoreError, StoreUnreachable
@@ -35,6 +37,7 @@ from gradsharding.execution.store_retries import Sleep, retry_until_reachable
 from gradsharding.planning.inputs.metrics import format_metrics
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.results import is_planned
+from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
@@ -61,12 +64,15 @@ RunRound = Callable[[RoundSpec, Collection[str], Callable[[Step], None]], Awaita
 """Runs one round, given the ETags of unusable updates and a callback for each reconciliation."""
 
 POLL_SECONDS = 0.5
-"""Interval at which a series with members rereads its file. It costs no request."""
+"""Interval at which a series rereads its file. It costs no request."""
 
 _SETTLE_POLLS = 10
 """Limits the wait for an edit, so that a file that keeps changing cannot stall the series."""
 
 _ACCESS_RETRY_SECONDS = 5.0
+
+_UPKEEP_POLLS = 60
+"""A paused series updates its best model after this many polls, because that costs requests."""
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
 
@@ -98,7 +104,9 @@ class SeriesRun:
         file: SeriesFile | None = None,
     ) -> None:
         self.round_number = session.series.first_round
-        """The number of the round that is running."""
+        """The number of the round that is running, or else of the latest one."""
+        self.opened = 0.0
+        """The Unix time at which this run opened its attempt at that round."""
         self.series = session.series
         """The spec, with the edits so far."""
         self._session = session
@@ -107,6 +115,7 @@ class SeriesRun:
         self._notify = notify
         self._on_round = on_round
         self._sleep = sleep
+        self._hold_message = ""
 
     async def run(self) -> SeriesEnd:
         """Run until the series ends or a round stops it. Cancellation leaves it resumable.
@@ -114,31 +123,37 @@ class SeriesRun:
         Once the store has responded, outages are retried as they are within a round. Raises
         StoreError, ResourceError, and RoundFailed if the platform is unusable.
         """
+        if self.series.suspend:
+            raise ResourceError(_SUSPENDED)
         with closing(ResultLog()) as results:
             while True:
                 await self._run(results)
                 await self._publish(*self._session.final_state())
-                last = self.series.last_round
+                ended = self.series
                 await self._await_evaluations()
-                if self.series.last_round > last and self._session.progress.current is None:
+                if self._is_reopened(ended):
                     continue
                 summary = await self._maintain()
                 await self._await_edit()  # the final pruning can take long
                 await self._call_store(self._session.renew_access)
-                if self.series.last_round <= last or self._session.progress.current is not None:
+                if not self._is_reopened(ended):
                     break
             rounds = results.read()
         progress = self._session.progress
         failure = None if progress.current is None else rounds[-1]
         return SeriesEnd(progress, rounds, failure, summary)
 
+    def _is_reopened(self, ended: SeriesSpec) -> bool:
+        """Return whether an edit since the series ended may have given it more to do."""
+        has_failed = self._session.progress.current is not None
+        return not has_failed and self.series.last_round > ended.last_round
+
     async def _run(self, results: ResultLog) -> None:
         """Run rounds until none is left, or a failed one stops the series."""
         session = self._session
-        if self.series.suspend:
-            raise ResourceError(_SUSPENDED)
         await asyncio.to_thread(session.read_pointer)
         progress = await asyncio.to_thread(session.refresh)
+        _, self.round_number = session.final_state()
         # The operator keeps these two in Kubernetes. Here they last for one run, so running the
         # series again gives a failed round a full set of attempts.
         owned: dict[int, OwnedRound] = {}
@@ -167,10 +182,31 @@ class SeriesRun:
                 case RetryRound(failed, tries):
                     owned = {}
                     recorded = (failed.number, tries)
-                case Hold():
-                    raise ResourceError(_SUSPENDED)
+                case Hold(number):
+                    await self._pause(number)
+                    progress = await self._call_store(session.refresh)
                 case Fail() | Finish():
                     return
+
+    async def _pause(self, number: int) -> None:
+        """Serve the members until the file changes, after which the series may still be paused."""
+        session = self._session
+        paused = self.series
+        self._announce_hold(f"paused: round {number} will not start while spec.suspend is true")
+        polls = 0
+        while self.series is paused:
+            await self._call_store(session.renew_access)
+            if polls % _UPKEEP_POLLS == 0:
+                await self._call_store(session.publish_best)  # evaluations are still being frozen
+                await self._maintain()
+            polls += 1
+            await self._sleep(POLL_SECONDS)
+            await self._apply_edit()
+
+    def _announce_hold(self, message: str) -> None:
+        if message != self._hold_message:
+            self._notify(message)
+        self._hold_message = message
 
     async def _await_members(self, number: int, tries: int, spec: RoundSpec) -> bool:
         """Wait while too many invitations have expired for a round. Returns whether it waited."""
@@ -185,7 +221,8 @@ class SeriesRun:
         await self._publish(SeriesState.COLLECTING, number, None, tries, spec)
         await self._maintain()
         announced = None
-        while (shortage := session.shortage(number, spec)) is not None:
+        waiting = self.series
+        while self.series is waiting and (shortage := session.shortage(number, spec)) is not None:
             if shortage != announced:
                 self._notify(shortage)
                 announced = shortage
@@ -195,9 +232,9 @@ class SeriesRun:
         return True
 
     async def _await_evaluations(self) -> None:
-        """Wait until the last evaluations are frozen or rounds are added, then publish the best."""
+        """Wait until the last evaluations are frozen and publish the best, unless reopened."""
         session = self._session
-        last = self.series.last_round
+        ended = self.series
         goal = self.series.evaluation
         state, number = session.final_state()
         if goal is None or state is not SeriesState.FINISHED:
@@ -214,7 +251,7 @@ class SeriesRun:
                 self._notify(f"waiting for the evaluation of {names}, for at most {limit} in all")
             await self._sleep(POLL_SECONDS)
             await self._apply_edit()
-            if self.series.last_round > last:
+            if self._is_reopened(ended):
                 return
         await self._publish(state, number)
 
@@ -244,14 +281,19 @@ class SeriesRun:
         )
         self._notify(f"round {number} of {last}{estimate}")
         keys = Keys(spec.output.key, running.uid)
+        output = self._session.output
+        self.opened = time.time()
+        deadline = None
         # A round that already has a plan accepts no more updates.
-        if not await self._call_store(partial(is_planned, self._session.output, keys)):
-            deadline = collection_deadline(time.time(), spec.updates.deadline_seconds)
+        if not await self._call_store(partial(is_planned, output, keys)):
+            stored = await self._call_store(partial(read_collection_time, output, keys))
+            collection = stored or CollectionTime(self.opened)
+            deadline = collection.deadline(spec.updates.deadline_seconds)
             await self._publish(SeriesState.COLLECTING, number, deadline, running.tries, spec)
         await self._maintain()
         started = time.time()
         async with self._serving_members():
-            finished = await self._run_and_publish(spec, number)
+            finished = await self._run_and_publish(running, spec, deadline)
         result = round_result(spec, finished, time.time() - started, number)
         results.add(result)
         if result.succeeded and result.metrics:
@@ -266,26 +308,36 @@ class SeriesRun:
         self._on_round(result)
         return result
 
-    async def _run_and_publish(self, spec: RoundSpec, number: int) -> Finished:
-        """Run the round, and update the pointer as soon as it stops accepting updates."""
-        closed = asyncio.Event()
+    async def _run_and_publish(
+        self, running: OwnedRound, spec: RoundSpec, announced: float | None
+    ) -> Finished:
+        """Run the round, and update the pointer when its deadline moves and when it closes."""
+        number = running.number
+        is_closed = False
+        deadlines: asyncio.Queue[float | None] = asyncio.Queue()  # None ends the collection
 
-        async def publish_closed() -> None:
-            await closed.wait()
+        async def publish_changes() -> None:
+            while (deadline := await deadlines.get()) is not None:
+                await self._publish(SeriesState.COLLECTING, number, deadline, running.tries, spec)
             await self._publish(SeriesState.AGGREGATING, number)
 
         def watch(step: Step) -> None:
+            nonlocal announced, is_closed
             if step.rejections is not None:
                 self._report_rejections(RoundRejections(number, step.rejections))
-            if step.phase is not RoundPhase.COLLECTING:
-                closed.set()
+            if step.deadline is not None and step.deadline != announced:
+                announced = step.deadline
+                deadlines.put_nowait(announced)
+            if step.phase is not RoundPhase.COLLECTING and not is_closed:
+                is_closed = True
+                deadlines.put_nowait(None)
 
-        publishing = asyncio.ensure_future(publish_closed())
+        publishing = asyncio.ensure_future(publish_changes())
         try:
             finished = await self._retry(
                 lambda: self._run_round(spec, self._session.pointer.unusable, watch)
             )
-            if closed.is_set():
+            if is_closed:
                 await publishing
             return finished
         finally:
@@ -303,9 +355,6 @@ class SeriesRun:
     @asynccontextmanager
     async def _serving_members(self) -> AsyncIterator[None]:
         """Apply edits and keep the members' access current while a round runs."""
-        if self.series.members is None:
-            yield
-            return
         ended = asyncio.Event()
         serving = asyncio.ensure_future(self._serve_members(ended))
         try:

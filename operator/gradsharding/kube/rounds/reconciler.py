@@ -84,7 +84,7 @@ class RoundReconciler:
         """The aggregation method; empty until the spec has been parsed."""
         self.writer: asyncio.Task[Any] | None = None
         """The Kopf task with a pending status write, if any."""
-        if owner_of(body) is not None:
+        if self.identity.is_in_series:
             factory = replace(factory, timing=factory.timing.in_series())
         self._factory = factory
         self._metrics = metrics
@@ -429,7 +429,10 @@ def identity_of(body: Mapping[str, Any]) -> RoundIdentity:
     }
     created = parse_time(meta["creationTimestamp"])
     has_pointer = POINTER in meta.get("annotations", {})
-    return RoundIdentity(meta["namespace"], meta["name"], meta["uid"], created, owner, has_pointer)
+    is_in_series = owner_of(body) is not None
+    return RoundIdentity(
+        meta["namespace"], meta["name"], meta["uid"], created, owner, has_pointer, is_in_series
+    )
 
 
 def _parse(body: Mapping[str, Any]) -> RoundSpec:

@@ -52,6 +52,7 @@ class RoundIdentity:
     """An owner reference to the round."""
     has_pointer: bool
     """Whether clients follow a pointer, and so replace updates that an earlier run rejected."""
+    is_in_series: bool = False
 
     @property
     def log_fields(self) -> dict[str, str]:
@@ -179,6 +180,7 @@ class RunnerFactory:
         output = buckets[spec.output.bucket]
         options = RoundOptions(
             started=identity.created,
+            keeps_deadline=identity.is_in_series,
             check_store=self.check_store,
             clock=self.clock,
             price=measured_cost,

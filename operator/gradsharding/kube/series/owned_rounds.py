@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gradsharding.api.sections import DEFAULT_DEADLINE_SECONDS, collection_deadline
+from gradsharding.api.sections import DEFAULT_DEADLINE_SECONDS
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import BEST_METRIC, RoundSpec, parse_round
@@ -19,6 +19,7 @@ from gradsharding.kube.rounds.status import (
     parse_time,
 )
 from gradsharding.reason import Reason
+from gradsharding.rounds.state.deadline import CollectionTime
 from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
 from gradsharding.series.actions import OwnedRound
 from gradsharding.series.progress import RoundEnd
@@ -103,14 +104,17 @@ class RoundObject(OwnedRound):
         rejected = tuple(RejectedUpdate(row["key"], row["etag"], row["cause"]) for row in rows)
         return RoundRejections(self.number, rejected)
 
-    def deadline(self, now: float) -> float | None:
-        """Return the collection deadline in Unix seconds, or None while suspended."""
+    def deadline(self, now: float, stored: CollectionTime | None = None) -> float | None:
+        """Return the collection deadline in Unix seconds, or None while suspended.
+
+        ``stored`` is the round's record, which it writes once it waits for updates.
+        """
         if self.body["spec"].get("suspend"):
             return None
         created = parse_time(self.body["metadata"]["creationTimestamp"])
         since = collecting_since(self.body.get("status", {}), created, now)
         seconds = self.body["spec"]["updates"].get("deadlineSeconds", DEFAULT_DEADLINE_SECONDS)
-        return collection_deadline(since, float(seconds))
+        return (stored or CollectionTime(since)).deadline(float(seconds))
 
 
 def owned_rounds(bodies: Sequence[Mapping[str, Any]], owner: str) -> dict[int, RoundObject]:

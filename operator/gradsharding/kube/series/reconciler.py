@@ -43,6 +43,8 @@ from gradsharding.kube.series.owned_rounds import (
 from gradsharding.kube.series.status import SeriesEvents, SeriesPosition
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
+from gradsharding.rounds.state.deadline import read_collection_time
+from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.rounds.state.warnings import warnings_in
 from gradsharding.series.actions import (
@@ -315,7 +317,8 @@ class SeriesReconciler:
         uid = running.uid
         if not running.is_collecting:
             return session.publish(SeriesState.AGGREGATING, number, attempt=uid)
-        deadline = running.deadline(self._factory.clock())
+        stored = read_collection_time(session.output, Keys(session.series.output_key(number), uid))
+        deadline = running.deadline(self._factory.clock(), stored)
         return session.publish(SeriesState.COLLECTING, number, deadline, uid, running.spec)
 
     async def _create_round(self, body: Json, number: int, round_: Json) -> None:

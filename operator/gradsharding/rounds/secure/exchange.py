@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -82,6 +83,12 @@ class SecureCollection:
     def restart(self) -> None:
         """Give the open phase its full time again, after a suspension."""
         self._opened.clear()
+
+    def is_before_training(self) -> bool:
+        """Return whether the sites still need the runner before they can train. One listing."""
+        with suppress(ObjectGone, RoundFailed):  # ``advance`` meets and handles the same error
+            self.board.adopt({info.key: info for info in self._list()})
+        return self.board.transcript.phase in (Phase.KEYS, Phase.SHARES)
 
     def peek(self, begun: float) -> bool:
         """Return whether every awaited site has written, with one request. Raises StoreError."""

@@ -52,6 +52,11 @@ class Keys:
         """Prefix of this round's store."""
         return f"{self.all_rounds}{self.uid}/"
 
+    @property
+    def deadline(self) -> str:
+        """Key of the collection deadline, which only a round of a series stores."""
+        return f"{self.folder}deadline.json"
+
     def plan(self, revision: int) -> str:
         """Return the key of a revision's plan."""
         return f"{self.folder}{revision}/plan.json"

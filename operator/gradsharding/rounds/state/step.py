@@ -100,7 +100,9 @@ class Step:
     message: str = ""
     counts: Counts = field(default_factory=Counts)
     until: float | None = field(default=None, kw_only=True)
-    """The collection deadline, in Unix seconds."""
+    """The end of the wait, in Unix seconds: ``deadline``, or that of a secure round's phase."""
+    deadline: float | None = field(default=None, kw_only=True)
+    """While the round waits for sites, its collection deadline in Unix seconds."""
     rejection: str = field(default="", kw_only=True)
     """During collection, the first rejected update with its cause and fix. It ends ``message``."""
     awaited: tuple[str, ...] = field(default=(), kw_only=True)

@@ -1,0 +1,91 @@
+"""The collection deadline of a round, which a round of a series stores to survive restarts.
+
+The record holds the start and the extension, not the resulting time, so that a changed
+``deadlineSeconds`` applies after a restart. It is in the round store, which is cleared when the
+round ends, so a retried round starts without one.
+"""
+
+from dataclasses import asdict, dataclass, replace
+
+from gradsharding.api.sections import collection_deadline
+from gradsharding.documents.shapes import DocumentError, count, load, record, scalar
+from gradsharding.rounds.state.keys import Keys
+from gradsharding.rounds.state.round_store import Listing
+from gradsharding.store import Bucket
+from gradsharding_reducer.task import canonical_json
+
+VERSION = 1
+
+_MAX_SECONDS = 2**35
+"""Keeps the deadline of a damaged record within the dates that can be shown."""
+
+_SECONDS = scalar(
+    "a number of seconds", lambda value: type(value) in (int, float) and 0 <= value < _MAX_SECONDS
+)
+_SHAPE = record({"version": count, "started": _SECONDS, "outage_seconds": _SECONDS})
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionTime:
+    """When a round began collecting, in Unix seconds, and how long the store was down since."""
+
+    started: float
+    outage_seconds: float = 0.0
+
+    def deadline(self, seconds: float) -> float:
+        """Return the Unix time at which a round with this ``deadlineSeconds`` stops waiting."""
+        return collection_deadline(self.started, seconds, self.outage_seconds)
+
+
+def read_collection_time(output: Bucket, keys: Keys) -> CollectionTime | None:
+    """Return a round's record, or None if it is missing or damaged. Raises StoreError."""
+    try:
+        document = load(output.get(keys.deadline) or b"", _SHAPE)
+    except DocumentError:
+        return None
+    if document["version"] != VERSION:
+        return None
+    return CollectionTime(document["started"], document["outage_seconds"])
+
+
+class Deadline:
+    """One process's view of a round's deadline. Methods with a listing may raise StoreError."""
+
+    def __init__(self, output: Bucket, keys: Keys, seconds: float, started: float) -> None:
+        self._output = output
+        self._keys = keys
+        self._seconds = seconds
+        self._time = CollectionTime(started)
+        self._stored: CollectionTime | None = None
+
+    @property
+    def until(self) -> float:
+        """The deadline, in Unix seconds."""
+        return self._time.deadline(self._seconds)
+
+    def restart(self, started: float) -> None:
+        """Give the round its full time again."""
+        self._time = CollectionTime(started)
+
+    def extend(self, seconds: float) -> None:
+        """Add a time in which no site could upload."""
+        self._time = replace(self._time, outage_seconds=self._time.outage_seconds + seconds)
+
+    def load(self, listing: Listing) -> None:
+        """Adopt the deadline that an earlier process has stored, if any."""
+        if self._stored is None and self._keys.deadline in listing.objects:
+            self._stored = read_collection_time(self._output, self._keys)
+            self._time = self._stored or self._time
+
+    def save(self) -> None:
+        """Store the deadline if it has changed. Raises StoreError."""
+        if self._time != self._stored:
+            body = canonical_json({"version": VERSION, **asdict(self._time)})
+            self._output.put(self._keys.deadline, body)
+            self._stored = self._time
+
+    def discard(self, listing: Listing) -> None:
+        """Delete the record of a suspended round, whose deadline begins again when it resumes."""
+        if self._keys.deadline in listing.objects:
+            self._output.delete([self._keys.deadline])
+        self._stored = None
