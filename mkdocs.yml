@@ -35,6 +35,7 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
+      - guides/simulate.md
       - quickstart.md
   - Guides:
       - guides/average.md

@@ -14,7 +14,7 @@ WAITS = [
 
 
 def test_pages_wait_for_a_store():
-    assert "README.md" in [wait.id for wait in WAITS]
+    assert "docs/quickstart.md" in [wait.id for wait in WAITS]
 
 
 @pytest.mark.parametrize("wait", WAITS)

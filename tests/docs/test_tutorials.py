@@ -16,7 +16,12 @@ pytestmark = [pytest.mark.server, pytest.mark.slow]
 
 def test_readme_series(tmp_path):
     assert "[7. 7. 7. 7.]" in run_page("README.md", tmp_path)
-    assert load(tmp_path / "try/model.safetensors")["w"].tolist() == [7.0] * 4
+    assert load(tmp_path / "try/trial/model.safetensors")["w"].tolist() == [7.0] * 4
+
+
+@pytest.mark.soak
+def test_simulation_continues_with_more_rounds(tmp_path):
+    assert "[7.]" in run_page("docs/guides/simulate.md", tmp_path)
 
 
 def test_quickstart_improves_accuracy(tmp_path):
