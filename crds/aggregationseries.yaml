@@ -1470,6 +1470,11 @@ spec:
                   format: int32
                   description: skipped counts the failed rounds that were skipped.
                   minimum: 0
+                discarded:
+                  type: integer
+                  format: int32
+                  description: discarded counts the rounds that spec.discardedRounds has discarded or abandoned.
+                  minimum: 0
                 metrics:
                   type: object
                   description: >-

@@ -69,3 +69,11 @@ def fill_with_partial_loss(bucket):
             marks = {"num_examples": str(examples), METRICS: json.dumps({"loss": loss})}
             body = safetensors.numpy.save(tensors(number, 400), marks)
             bucket.put(f"digits/{number}/updates/{examples}.safetensors", body)
+
+
+def send_loss(bucket, number, loss, names="012"):
+    """Upload a round's updates, which report this loss for the model that it starts from."""
+    marks = {"num_examples": "10", METRICS: json.dumps({"loss": loss})}
+    for name in names:
+        body = safetensors.numpy.save(tensors(number), marks)
+        bucket.put(f"digits/{number}/updates/{name}.safetensors", body)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.cli.ui.display import display
+from gradsharding.cli.ui.ranges import format_rounds
 from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
 from gradsharding.errors import ModelWarning
 from gradsharding.planning.inputs.metrics import format_metrics
@@ -46,6 +47,10 @@ def _rows(series: SeriesSpec, result: SeriesResult) -> Iterator[tuple[str, str]]
     in_this_run = sum(attempt.succeeded for attempt in result.rounds)
     done = f"{result.completed} of {series.rounds} rounds are done"
     yield "series", f"{series.name}: {done}, {in_this_run} in this run"
+    if result.finished_early:
+        yield "finished early", "spec.best.patience has run out"
+    if result.discarded:
+        yield "discarded", format_rounds(result.discarded)
     if result.skipped:
         yield "skipped", ", ".join(map(str, result.skipped))
     if result.key is not None:

@@ -103,7 +103,8 @@ class Reason(StrEnum):
     NAME_TAKEN = "NameTaken", series(
         "Unknown", "An AggregationRound that this series does not own has the next round's name.",
         "Delete that round, or rename the series.")
-    FINISHED = "Finished", series("True", "The final round is done.")
+    FINISHED = "Finished", series(
+        "True", "The final round is done, or `spec.best.patience` has run out.")
     ROUND_FAILED = "RoundFailed", series(
         "False", "A round failed and will not be retried or skipped.",
         "Fix the cause and delete that AggregationRound, or change `spec.onRoundFailure`.")
@@ -153,6 +154,8 @@ class Reason(StrEnum):
         "An invocation failed, timed out or was throttled, and its shard is retried.",
         "See the error in the message if this happens often.")
     STARTED = "Started", event("A series has started.")
+    WENT_BACK = "WentBack", event(
+        "A series has gone back to an earlier model, because of `spec.discardedRounds`.")
     CLEANUP_INCOMPLETE = "CleanupIncomplete", event(
         "A deleted round left working objects in the store.",
         "Delete the prefix named in the message.")

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from gradsharding.api.series import MORE_ROUNDS, SeriesSpec
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.local.pool import ReducerPool
@@ -180,6 +180,13 @@ def _result(series: SeriesSpec, bucket: str, end: SeriesEnd, seconds: float) -> 
     elif progress.succeeded:
         reason = Reason.SUCCEEDED
         message = f"{progress.succeeded} of {series.rounds} rounds are done"
+        if progress.dropped:
+            message += f"; discarded or abandoned: {len(progress.dropped)}"
+        if progress.stop is not None:
+            message += f"; {progress.stop.describe()}"
+    elif progress.dropped:
+        reason = Reason.ROUND_FAILED
+        message = ALL_DISCARDED
     else:
         reason = Reason.ROUND_FAILED
         remedy = "Fix the cause, then set spec.onRoundFailure to Stop to run them again"
@@ -202,4 +209,6 @@ def _result(series: SeriesSpec, bucket: str, end: SeriesEnd, seconds: float) -> 
         _warnings=end.summary.warnings,
         coverage=dict(end.summary.coverage),
         member_coverage=dict(end.summary.member_coverage),
+        discarded=progress.dropped,
+        finished_early=progress.stop is not None,
     )

@@ -16,25 +16,28 @@ The invariants are:
 - A round that has a plan is not published as collecting again, because it accepts no more updates.
 - A round that waits for expired members is published without a deadline, and is not run yet.
 - A suspension lets the running round end, and holds the next one.
+- A round is cancelled only after the store has recorded that it is abandoned.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.api.restarts import Restart
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ResourceError, StoreError, StoreUnreachable
 from gradsharding.execution.store_retries import Sleep, retry_until_reachable
 from gradsharding.planning.inputs.metrics import format_metrics
+from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.results import is_planned
 from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
@@ -45,6 +48,7 @@ from gradsharding.rounds.state.timing import SpinGuard
 from gradsharding.sdk.session.results import ResultLog, RoundResult, round_result
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.series.actions import (
+    Abandon,
     CreateRound,
     Fail,
     Finish,
@@ -71,8 +75,8 @@ _SETTLE_POLLS = 10
 
 _ACCESS_RETRY_SECONDS = 5.0
 
-_UPKEEP_POLLS = 60
-"""A paused series updates its best model after this many polls, because that costs requests."""
+_HOLD_POLLS = 20
+"""A series that is held looks at the store again after this many polls, as that costs requests."""
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
 
@@ -116,6 +120,9 @@ class SeriesRun:
         self._on_round = on_round
         self._sleep = sleep
         self._hold_message = ""
+        self._announced_restart: Restart | None = None
+        if file is not None:
+            file.check_discards = session.check_discards
 
     async def run(self) -> SeriesEnd:
         """Run until the series ends or a round stops it. Cancellation leaves it resumable.
@@ -125,10 +132,13 @@ class SeriesRun:
         """
         if self.series.suspend:
             raise ResourceError(_SUSPENDED)
+        await asyncio.to_thread(self._session.check_discards, self.series)
         with closing(ResultLog()) as results:
             while True:
                 await self._run(results)
                 await self._publish(*self._session.final_state())
+                if (stop := self._session.progress.stop) is not None:
+                    self._notify(stop.describe())
                 ended = self.series
                 await self._await_evaluations()
                 if self._is_reopened(ended):
@@ -145,14 +155,18 @@ class SeriesRun:
 
     def _is_reopened(self, ended: SeriesSpec) -> bool:
         """Return whether an edit since the series ended may have given it more to do."""
-        has_failed = self._session.progress.current is not None
-        return not has_failed and self.series.last_round > ended.last_round
+        if self._session.has_new_discards:
+            return True
+        if self._session.progress.current is not None:  # it has failed
+            return False
+        return self.series.last_round > ended.last_round or self.series.best != ended.best
 
     async def _run(self, results: ResultLog) -> None:
         """Run rounds until none is left, or a failed one stops the series."""
         session = self._session
         await asyncio.to_thread(session.read_pointer)
         progress = await asyncio.to_thread(session.refresh)
+        self._announce_restart()
         _, self.round_number = session.final_state()
         # The operator keeps these two in Kubernetes. Here they last for one run, so running the
         # series again gives a failed round a full set of attempts.
@@ -165,16 +179,19 @@ class SeriesRun:
                     spec = await self._call_store(partial(session.start_round, resume=True))
                     if await self._await_members(number, tries, spec):
                         # The wait may have been long, so the spec and the progress may be outdated.
-                        progress = await self._call_store(session.refresh)
+                        progress = await self._refresh()
                         continue
                     owned = {number: OwnedRound(number, cli_uid(spec), tries, None)}
                 case Wait(running):
                     result = await self._attempt(running, spec, results)
+                    if result is None:
+                        progress = await self._refresh()
+                        continue
                     end = RoundEnd.SUCCEEDED if result.succeeded else RoundEnd.FAILED
                     owned = {running.number: replace(running, end=end)}
                     # A member that is being removed must get no URL for the new model.
                     await self._await_edit()
-                    progress = await self._call_store(session.refresh)
+                    progress = await self._refresh()
                     # No retry limit bounds a round that succeeds without its manifest appearing.
                     advanced = progress.current != running.number or not result.succeeded
                     if pause := guard.delay(0.0, advanced):
@@ -182,31 +199,47 @@ class SeriesRun:
                 case RetryRound(failed, tries):
                     owned = {}
                     recorded = (failed.number, tries)
-                case Hold(number):
-                    await self._pause(number)
-                    progress = await self._call_store(session.refresh)
+                case Abandon():
+                    owned = {}  # its attempt has been cancelled
+                case Hold() as hold:
+                    await self._hold(hold)
+                    progress = await self._refresh()
                 case Fail() | Finish():
                     return
 
-    async def _pause(self, number: int) -> None:
-        """Serve the members until the file changes, after which the series may still be paused."""
-        session = self._session
-        paused = self.series
-        self._announce_hold(f"paused: round {number} will not start while spec.suspend is true")
-        polls = 0
-        while self.series is paused:
-            await self._call_store(session.renew_access)
-            if polls % _UPKEEP_POLLS == 0:
-                await self._call_store(session.publish_best)  # evaluations are still being frozen
-                await self._maintain()
-            polls += 1
-            await self._sleep(POLL_SECONDS)
-            await self._apply_edit()
+    async def _refresh(self) -> SeriesProgress:
+        progress = await self._call_store(self._session.refresh)
+        self._announce_restart()
+        return progress
 
-    def _announce_hold(self, message: str) -> None:
+    def _announce_restart(self) -> None:
+        """Say once that the series has gone back, unless a later round has already succeeded."""
+        restart = self._session.series.restarts.latest
+        if restart is None or restart == self._announced_restart:
+            return
+        self._announced_restart = restart
+        last = self._session.progress.last_successful_round
+        if last is None or last < restart.round:
+            self._notify(restart.describe())
+
+    async def _hold(self, hold: Hold) -> None:
+        """Serve the members for a while, or until the file changes."""
+        session = self._session
+        message = f"paused: round {hold.number} will not start while spec.suspend is true"
+        if hold.cause is not None:
+            message = f"warning: {Reason.MODEL_MISSING}: {hold.cause}"
+        await self._call_store(session.publish_best)
+        await self._maintain()
         if message != self._hold_message:
             self._notify(message)
-        self._hold_message = message
+            self._hold_message = message
+        held = self.series
+        for _ in range(_HOLD_POLLS):
+            await self._call_store(session.renew_access)
+            await self._sleep(POLL_SECONDS)
+            await self._apply_edit()
+            if self.series is not held:
+                return
 
     async def _await_members(self, number: int, tries: int, spec: RoundSpec) -> bool:
         """Wait while too many invitations have expired for a round. Returns whether it waited."""
@@ -271,8 +304,8 @@ class SeriesRun:
 
     async def _attempt(
         self, running: OwnedRound, spec: RoundSpec, results: ResultLog
-    ) -> RoundResult:
-        """Run the current round once."""
+    ) -> RoundResult | None:
+        """Run the current round once. Returns None if it is abandoned."""
         number = self.round_number = running.number
         last = self.series.last_round
         mean = results.mean_seconds
@@ -292,8 +325,9 @@ class SeriesRun:
             await self._publish(SeriesState.COLLECTING, number, deadline, running.tries, spec)
         await self._maintain()
         started = time.time()
-        async with self._serving_members():
-            finished = await self._run_and_publish(running, spec, deadline)
+        finished = await self._run_and_serve(running, spec, deadline)
+        if finished is None:
+            return None
         result = round_result(spec, finished, time.time() - started, number)
         results.add(result)
         if result.succeeded and result.metrics:
@@ -307,6 +341,25 @@ class SeriesRun:
             self._notify(f"round {number} failed{retries}: {result.reason}: {result.message}")
         self._on_round(result)
         return result
+
+    async def _run_and_serve(
+        self, running: OwnedRound, spec: RoundSpec, deadline: float | None
+    ) -> Finished | None:
+        """Run the round next to ``_serve``, and cancel it if an edit abandons it."""
+        ended = asyncio.Event()
+        working = asyncio.ensure_future(self._run_and_publish(running, spec, deadline))
+        serving = asyncio.ensure_future(self._serve(running.number, spec, ended))
+        try:
+            await asyncio.wait([working, serving], return_when=asyncio.FIRST_COMPLETED)
+            finished = working.result() if working.done() else None
+            # Cancelling would leave its thread running, which could undo a later edit.
+            ended.set()
+            await serving
+            return finished
+        finally:
+            working.cancel()
+            serving.cancel()
+            await asyncio.gather(working, serving, return_exceptions=True)
 
     async def _run_and_publish(
         self, running: OwnedRound, spec: RoundSpec, announced: float | None
@@ -352,30 +405,24 @@ class SeriesRun:
                 self._notify(f"round {rejections.round} rejects {update.key!r}: {update.cause}")
         self._session.rejections = rejections
 
-    @asynccontextmanager
-    async def _serving_members(self) -> AsyncIterator[None]:
-        """Apply edits and keep the members' access current while a round runs."""
-        ended = asyncio.Event()
-        serving = asyncio.ensure_future(self._serve_members(ended))
-        try:
-            yield
-            # Cancelling would leave its thread running, which could undo a later edit.
-            ended.set()
-            await serving
-        finally:
-            serving.cancel()
-            await asyncio.gather(serving, return_exceptions=True)
-
-    async def _serve_members(self, ended: asyncio.Event) -> None:
+    async def _serve(self, number: int, spec: RoundSpec, ended: asyncio.Event) -> None:
+        """Apply edits and renew the members' access, until the round has ended or is abandoned."""
+        session = self._session
         is_failing = False
         while not ended.is_set():
             await self._apply_edit()
             try:
-                delay = min(POLL_SECONDS, await asyncio.to_thread(self._session.renew_access))
+                task = "apply spec.discardedRounds"
+                if session.has_new_discards:
+                    await asyncio.to_thread(session.refresh, {spec.name})
+                if number in session.progress.dropped:
+                    return
+                task = "renew the members' access"
+                delay = min(POLL_SECONDS, await asyncio.to_thread(session.renew_access))
                 is_failing = False
             except (StoreError, ResourceError) as error:  # the round itself may still succeed
                 if not is_failing:
-                    self._notify(f"warning: cannot renew the members' access, retrying: {error}")
+                    self._notify(f"warning: cannot {task}, retrying: {error}")
                 delay = _ACCESS_RETRY_SECONDS
                 is_failing = True
             with suppress(TimeoutError):
@@ -383,7 +430,7 @@ class SeriesRun:
 
     async def _apply_edit(self) -> None:
         if self._file is not None:
-            self._file.reread(self.round_number)
+            await asyncio.to_thread(self._file.reread, self.round_number)
             if self._file.series is not self.series:
                 self.series = self._file.series
                 await asyncio.to_thread(self._session.update, self.series)

@@ -72,6 +72,10 @@ class MemberServices:
             self._due = self._clock() + delay
         return max(0.0, self._due - self._clock())
 
+    def freeze_evaluations(self) -> None:
+        """Freeze the evaluations that are complete or overdue, without waiting for ``renew``."""
+        self._evaluations.advance(self._reader.read())
+
     @property
     def awaited_evaluations(self) -> tuple[str, ...] | None:
         """The members whose evaluations are outstanding, or None once all are frozen."""

@@ -280,6 +280,9 @@ class BestTracker:
         self._by_updates = [_UpdateRanking(mode) for mode in modes]
         self._by_evaluations = [_EvaluationRanking(mode) for mode in modes]
         self._awaits_evaluation = publishes_evaluations(series)
+        self._scored_in_updates: list[int] = []
+        """The ``Best.round`` of each value that was ranked, here and in the next list."""
+        self._scored_in_evaluations: list[int] = []
 
     @property
     def _rankings(self) -> list[_UpdateRanking] | list[_EvaluationRanking]:
@@ -289,6 +292,16 @@ class BestTracker:
     def best(self) -> Best | None:
         """The best round so far."""
         return self._rankings[0].best
+
+    @property
+    def unimproved(self) -> int:
+        """The number of scored models after the best one."""
+        best = self.best
+        # The first evaluation may yet replace the ranking by updates.
+        if best is None or self._awaits_evaluation:
+            return 0
+        scored = self._scored_in_evaluations if best.evaluated else self._scored_in_updates
+        return sum(number > best.round for number in scored)
 
     @property
     def models(self) -> frozenset[str]:
@@ -309,6 +322,7 @@ class BestTracker:
                 )
                 for ranking in self._by_updates:
                     ranking.add(reported)
+                self._scored_in_updates.append(number)
         self._previous = number
 
     def add_evaluations(self, frozen: ModelEvaluations) -> None:
@@ -323,6 +337,7 @@ class BestTracker:
             evaluated = _Evaluated(best, summary.weight, frozen.scores(goal.metric))
             for ranking in self._by_evaluations:
                 ranking.add(evaluated)
+            self._scored_in_evaluations.append(best.round)
 
     def _reporters(self, number: int, manifest: Manifest, metric: str) -> _Reporters:
         prefix = self._series.updates_location(number)[1]

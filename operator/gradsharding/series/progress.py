@@ -25,6 +25,25 @@ Ended = Callable[[RoundSpec], RoundEnd | None]
 
 
 @dataclass(frozen=True, slots=True)
+class EarlyStop:
+    """The decision to finish after ``round``, because ``metric`` has stopped improving."""
+
+    round: int
+    metric: str
+    patience: int
+
+    def describe(self) -> str:
+        """Say what happened, for a log, a status or an Event."""
+        models = "the last scored model has"
+        if self.patience > 1:
+            models = f"{self.patience} scored models in a row have"
+        return (
+            f"finished early after round {self.round}, because {models} not improved on the best "
+            f"{self.metric!r}. Raise spec.best.patience to continue"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class SeriesProgress:
     """The position of a series.
 
@@ -32,6 +51,7 @@ class SeriesProgress:
     ``last_successful_round`` is None until a round succeeds. ``skipped`` lists failed rounds that
     were skipped, and ``dropped`` those that were discarded or abandoned, which count as neither.
     ``missing_model`` explains why the series cannot continue from the model that it went back to.
+    With a ``stop``, ``current`` is None although rounds are left.
     """
 
     current: int | None
@@ -40,6 +60,7 @@ class SeriesProgress:
     skipped: tuple[int, ...]
     dropped: tuple[int, ...] = ()
     missing_model: str | None = None
+    stop: EarlyStop | None = None
 
 
 def series_progress(

@@ -22,13 +22,14 @@ from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRe
 from gradsharding.reason import Reason
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.rounds.state.rejections import RoundRejections
-from gradsharding.series.discards import Discards
+from gradsharding.series.going_back.discards import Discards
+from gradsharding.series.going_back.obsolete_updates import ObsoleteUpdates
 from gradsharding.series.maintenance import Maintenance, SeriesSummary
-from gradsharding.series.obsolete_updates import ObsoleteUpdates
 from gradsharding.series.outcomes import RoundOutcomes
+from gradsharding.series.patience import decide_stop
 from gradsharding.series.pinned_model import check_model_digest, unpinned_warnings
 from gradsharding.series.pointer_writer import PointerWriter, model_after
-from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.progress import EarlyStop, SeriesProgress
 from gradsharding.series.quorum import describe_shortage
 from gradsharding.series.ranking import Ranker
 from gradsharding.series.restart_record import read_restarts
@@ -81,6 +82,8 @@ class SeriesSession:
         self._discards = Discards(output)
         self._obsolete = ObsoleteUpdates(updates, clock)
         self._progress: SeriesProgress | None = None
+        """Does not reflect ``_stop``, so that it can advance again once that is lifted."""
+        self._stop: EarlyStop | None = None
         self._outcomes = RoundOutcomes(series, output)
         self._ranker = Ranker(series, output, pointer)
         self._maintenance = Maintenance(series, updates, output, pointer, self._ranker)
@@ -99,7 +102,9 @@ class SeriesSession:
     def progress(self) -> SeriesProgress:
         """The result of the last ``refresh``."""
         assert self._progress is not None
-        return self._progress
+        if self._stop is None:
+            return self._progress
+        return replace(self._progress, current=None, stop=self._stop)
 
     @property
     def has_new_discards(self) -> bool:
@@ -227,7 +232,7 @@ class SeriesSession:
             return is_changed
 
     def refresh(self, running: Collection[str] = ()) -> SeriesProgress:
-        """Advance past the rounds that have ended, and go back if the spec says so.
+        """Advance past the rounds that have ended, and go back or finish early if the spec says so.
 
         ``running`` names the rounds being run.
         """
@@ -248,7 +253,17 @@ class SeriesSession:
             self._progress = replace(progress, missing_model=missing)
             self._has_new_range = False
             self._has_new_discards = False
-        return self._progress
+            self._stop = decide_stop(
+                self.series, self.output, self._progress, self._count_unimproved
+            )
+            return self.progress
+
+    def _count_unimproved(self) -> int:
+        if self._access is not None:  # else the count would depend on when they were last polled
+            self._access.freeze_evaluations()
+        self._ranker.catch_up(self.progress.last_successful_round)
+        # A record that cannot be read may hold an improvement.
+        return 0 if self._ranker.problems else self._ranker.tracker.unimproved
 
     def _read_restarts(self) -> bool:
         """Adopt the stored restarts, and return whether they have changed."""
@@ -330,7 +345,7 @@ class SeriesSession:
         if self.progress.current is not None:
             return SeriesState.FAILED, self.progress.current
         state = SeriesState.FINISHED if self.progress.succeeded else SeriesState.FAILED
-        return state, self.series.last_round
+        return state, self.series.last_round if self._stop is None else self._stop.round
 
     def maintain(self) -> SeriesSummary:
         """Apply retention, and update the metrics and best round. Errors become warnings."""

@@ -27,7 +27,8 @@ EPILOG = """[bold]Examples[/bold]
 After an interruption, run the same command to resume. For a round that has already ended, it prints the \
 stored result unless an update was added or changed since.
 
-In a series with members, edits of spec.members and spec.rounds apply while it runs."""
+A series rereads its file while it runs, for edits of members, rounds, suspend, trainerSettings, \
+discardedRounds and best.patience."""
 
 _RESUME = "run the same command again to continue"
 

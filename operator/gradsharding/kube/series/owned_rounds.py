@@ -156,6 +156,8 @@ def round_body(
     body = series.manifest(number, before)
     if start is not None and start.aggregation.state is not None:
         body["spec"]["aggregation"]["state"] = {"prefix": start.aggregation.state.prefix}
+    elif start is not None:  # the series went back to a round whose state was pruned
+        (body["spec"].get("aggregation") or {}).pop("state", None)
     if start is not None and start.output.config_from is not None:
         body["spec"]["output"]["configFrom"] = start.output.config_from
     if start is not None and start.secure is not None:

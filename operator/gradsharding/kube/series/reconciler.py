@@ -3,7 +3,7 @@
 Each reconciliation reads the existing rounds and the store, then takes one action. Its decisions
 rest on no state that cannot be recomputed, so a restart or a second operator changes nothing. The
 work in the store is done first, and yields a ``SeriesDecision``: a status, a delay, and at most one round
-to create or to delete for a retry. The order of the steps keeps these invariants:
+to create or to delete. The order of the steps keeps these invariants:
 
 - A retry's attempt is written to the status before the failed round is deleted, and the rounds are
   read before the status. A reader that misses the round therefore sees the count.
@@ -25,7 +25,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.api.series import MORE_ROUNDS, SeriesSpec, parse_series
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec, parse_series
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
 from gradsharding.execution.threads import in_thread
 from gradsharding.kube.rounds.events import Event, bounded
@@ -48,6 +48,7 @@ from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.rounds.state.warnings import warnings_in
 from gradsharding.series.actions import (
+    Abandon,
     Action,
     CreateRound,
     Fail,
@@ -226,7 +227,11 @@ class SeriesReconciler:
             return decision
         _, tries = attempt_to_record(decision.position.number, decision.position.tries, recorded)
         return decision.with_status(
-            tries=tries, progress=progress, summary=session.summary, expired=session.expired_members
+            tries=tries,
+            progress=progress,
+            restart=session.series.restarts.latest,
+            summary=session.summary,
+            expired=session.expired_members,
         )
 
     async def _take(
@@ -280,9 +285,24 @@ class SeriesReconciler:
                 return SeriesDecision(
                     replace(position, awaited=owned_round.awaited), self._timing.series
                 )
-            case Hold(number):
+            case Abandon(running):
+                owned_round = owned[running.number]
+                await _publish(session.publish_best)  # closes the round for the sites
+                message = f"abandoning round {running.number} because of spec.discardedRounds"
+                position = SeriesPosition(
+                    Reason.AGGREGATING, message, number=running.number, tries=running.tries
+                )
+                return SeriesDecision(
+                    position, self._timing.series, lambda: self._delete_round(owned_round)
+                )
+            case Hold(number, cause):
                 await _publish(session.publish_best)  # evaluations are still being frozen
                 await in_thread(session.maintain)
+                if cause is not None:
+                    position = SeriesPosition(
+                        Reason.MODEL_MISSING, cause, number=number, event="Warning"
+                    )
+                    return SeriesDecision(position, self._backoff.after(cause))
                 message = f"round {number} will not start while spec.suspend is true"
                 return SeriesDecision(
                     SeriesPosition(Reason.SUSPENDED, message, number=number), idle
@@ -431,14 +451,17 @@ def _final_position(session: SeriesSession, owned: Owned) -> SeriesPosition:
     """Describe a series that has finished, or that a failed round has stopped."""
     spec = session.series
     progress = session.progress
-    number = spec.last_round
+    _, number = session.final_state()
     tries = 1
     message = f"{progress.succeeded} of {spec.rounds} rounds succeeded"
     if progress.skipped:
         message += f"; failed and skipped: {len(progress.skipped)}"
+    if progress.dropped:
+        message += f"; discarded or abandoned: {len(progress.dropped)}"
+    if progress.stop is not None:
+        message += f"; {progress.stop.describe()}"
     if progress.current is not None:
         failed = owned[progress.current]
-        number = failed.number
         tries = failed.tries
         message = (
             f"round {number}: {failed.end_message}. Fix the cause, "
@@ -446,6 +469,8 @@ def _final_position(session: SeriesSession, owned: Owned) -> SeriesPosition:
         )
     elif progress.succeeded:
         return SeriesPosition(Reason.FINISHED, message, ended=True, number=number, event="Normal")
+    elif progress.dropped:
+        message = ALL_DISCARDED
     elif spec.secure is not None:
         message += f". {MORE_ROUNDS}"
     else:

@@ -18,6 +18,7 @@ from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.state.warnings import warnings_in
 
 if TYPE_CHECKING:
+    from gradsharding.api.restarts import Restart
     from gradsharding.errors import ModelWarning
     from gradsharding.series.maintenance import SeriesSummary
     from gradsharding.series.progress import SeriesProgress
@@ -48,6 +49,8 @@ class SeriesPosition:
     """The members that the running round is waiting for."""
     expired: tuple[str, ...] | None = None
     """The members that need a new invitation, or None if the store was not queried."""
+    restart: Restart | None = None
+    """The last time that the series went back."""
 
 
 def project(
@@ -80,6 +83,9 @@ def project(
             "succeeded": position.progress.succeeded,
             "skipped": len(position.progress.skipped),
         }
+        status.pop("discarded", None)
+        if position.progress.dropped:
+            status["discarded"] = len(position.progress.dropped)
         status.pop("lastSuccess", None)
         if position.progress.last_successful_round is not None:
             status["lastSuccess"] = position.progress.last_successful_round
@@ -126,13 +132,16 @@ def _set_summary(status: Json, summary: SeriesSummary) -> None:
     set_warnings(status, summary.warnings)
 
 
-_WITH_EVENT = (
+_TRANSIENT_WITH_EVENT = (
+    WarningCode.DISCARD_IGNORED,
     WarningCode.MEMBER_UNUSED,
     WarningCode.TOO_FEW_MEMBERS,
     WarningCode.MODEL_NOT_PINNED,
     WarningCode.INVITATION_EXPIRED,
     WarningCode.SHORT_LIVED_CREDENTIALS,
 )
+
+_WITH_EVENT = (*_TRANSIENT_WITH_EVENT, WarningCode.STATE_RESET, WarningCode.INITIAL_MODEL_IGNORED)
 """The warnings that also cause an Event."""
 
 _TRANSIENT = (
@@ -141,7 +150,7 @@ _TRANSIENT = (
     WarningCode.BEST_DIRECTION,
     WarningCode.PARTIAL_METRICS,
     WarningCode.INITIAL_MODEL_REPLACED,
-    *_WITH_EVENT,
+    *_TRANSIENT_WITH_EVENT,
 )
 
 _FIELDS = {
@@ -157,6 +166,7 @@ _FIELDS = {
     "lastSuccess",
     "succeeded",
     "skipped",
+    "discarded",
     "warnings",
     "startTime",
     "completionTime",
@@ -213,6 +223,8 @@ class SeriesEvents:
         if "skipped" in ended:
             message = f"failed rounds skipped so far: {new['skipped']}"
             events.append(("Warning", Reason.ROUND_FAILED, message))
+        if position.restart is not None and new.get("discarded", 0) > old.get("discarded", 0):
+            events.append(("Normal", Reason.WENT_BACK, position.restart.describe()))
         known = warnings_in(old)
         events += [
             ("Warning", warning.code, warning.message)

@@ -29,6 +29,7 @@ from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.best import Best
 from gradsharding.series.history import committed
 from gradsharding.series.outcomes import RoundOutcomes
+from gradsharding.series.patience import read_stop
 from gradsharding.series.progress import RoundEnd
 from gradsharding.series.ranking import Ranker
 from gradsharding.series.restart_record import with_restarts
@@ -315,6 +316,8 @@ class SeriesReader:
         state: Literal["Finished", "Failed", "Unfinished"]
         if current > series.last_round:
             state = "Failed" if self._newest is None else "Finished"
+        elif read_stop(series, self._output, self._newest) is not None:
+            state = "Finished"
         else:
             failure = self._failure(current)
             has_failed = failure is not None and not self._is_running(current)

@@ -114,6 +114,8 @@ class SeriesResult:
             round's weight.
         member_coverage: For each of `metrics`, the `count` of members that it covers and the
             number of `members`. Empty without members.
+        discarded: The numbers of the rounds that `spec.discardedRounds` discarded or abandoned.
+        finished_early: Whether `spec.best.patience` finished the series before its last round.
     """
 
     succeeded: bool
@@ -132,6 +134,8 @@ class SeriesResult:
     _warnings: tuple[ModelWarning, ...] = field(default=(), repr=False)
     coverage: Mapping[str, float] = field(default_factory=dict)
     member_coverage: Mapping[str, MemberCoverage] = field(default_factory=dict)
+    discarded: tuple[int, ...] = ()
+    finished_early: bool = False
 
     @property
     def warnings(self) -> tuple[ModelWarning, ...]:
@@ -148,6 +152,8 @@ class SeriesResult:
             "series": self.name,
             "rounds": [result.to_dict() for result in self.rounds],
             "skipped": list(self.skipped),
+            **({"discarded": list(self.discarded)} if self.discarded else {}),
+            **({"finished_early": True} if self.finished_early else {}),
             "seconds": self.seconds,
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
             **({"coverage": dict(self.coverage)} if self.coverage else {}),
