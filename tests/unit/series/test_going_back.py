@@ -16,8 +16,8 @@ from gradsharding.errors import ResourceError
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.session.round_choice import current_round, newest_committed
 from gradsharding.series.actions import Abandon, CreateRound, Hold, OwnedRound, next_action
+from gradsharding.series.going_back.obsolete_updates import POLL_SECONDS
 from gradsharding.series.history import round_spec
-from gradsharding.series.obsolete_updates import POLL_SECONDS
 from gradsharding.series.restart_record import read_restarts, restarts_key
 from gradsharding.series.session import SeriesBlocked
 

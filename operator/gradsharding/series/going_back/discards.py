@@ -9,7 +9,7 @@ from gradsharding.api.restarts import Restart, Restarts
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
 from gradsharding.reason import WarningCode
-from gradsharding.series.going_back import (
+from gradsharding.series.going_back.review import (
     abort_uploads,
     describe_missing_model,
     remaining_model,
