@@ -6,7 +6,7 @@ A site applies the same rules to the pointer, because it does not trust the coor
 import json
 from typing import Any
 
-from gradsharding.api.fields import Fields
+from gradsharding.api.fields import Fields, shown
 from gradsharding.errors import ResourceError
 
 FIELD = "trainerSettings"
@@ -37,7 +37,7 @@ def validated_settings(settings: object, path: str) -> dict[str, Any] | None:
         return None
     if not isinstance(settings, dict):
         raise ResourceError(f"{path} must be a JSON object")
-    _check_depth(settings, path)
+    _check_structure(settings, path)
     try:
         text = json.dumps(settings, separators=(",", ":"), allow_nan=False)
     except (TypeError, ValueError):
@@ -54,10 +54,21 @@ def validated_settings(settings: object, path: str) -> dict[str, Any] | None:
     return copied or None
 
 
-def _check_depth(value: object, path: str, depth: int = 1) -> None:
+def _check_structure(value: object, path: str, depth: int = 1) -> None:
     if not isinstance(value, dict | list):
         return
     if depth > MAX_DEPTH:
         raise ResourceError(f"{path} must be nested at most {MAX_DEPTH} levels deep")
+    if isinstance(value, dict):
+        _check_names(value, path)
     for child in value.values() if isinstance(value, dict) else value:
-        _check_depth(child, path, depth + 1)
+        _check_structure(child, path, depth + 1)
+
+
+def _check_names(mapping: dict[object, object], path: str) -> None:
+    """Reject a name that JSON would silently change, such as ``on``, which YAML reads as true."""
+    for name in mapping:
+        if not isinstance(name, str):
+            raise ResourceError(
+                f"{path} has a name that YAML reads as {shown(name)}, not as text: put it in quotes"
+            )

@@ -98,6 +98,12 @@ def test_runner_and_site_reject_the_same_settings(world, settings):
         Pointer.from_json(json.dumps(document).encode(), "here")
 
 
+def test_name_that_yaml_reads_as_a_boolean_is_rejected():
+    text = json.dumps(resource(trainerSettings="HERE")).replace('"HERE"', "{warmup: {on: 3}}")
+    with pytest.raises(ResourceError, match=r"spec\.trainerSettings .* true"):
+        load_series(text, "series.yaml")
+
+
 def with_patterns(count, **changes):
     document = resource(**changes)
     tensors = {"exclude": [f"{index:03}" + "\u00e9" * 197 for index in range(count)]}
