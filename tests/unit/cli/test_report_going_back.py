@@ -102,6 +102,13 @@ def test_report_says_that_no_round_remains(start, command, tmp_path):
     assert (status, ALL_DISCARDED in out) == (0, True)
 
 
+def test_discarded_first_round_descends_from_the_initial_model(start):
+    series = start(rounds=2)
+    series.play(1, 2)
+    store_restart(series, Restart(3, None, discarded=(1, 2)))
+    assert [made.parent for made in full_report(series).ancestry.discarded] == [None, 1]
+
+
 def test_missing_remaining_model_is_a_warning(start, bucket):
     series = start()
     series.play(1, 2)

@@ -113,9 +113,10 @@ class AncestryReader:
         set_aside = sorted(number for number in discarded if self._links.get(number))
         if self._traced != (final, set_aside):
             rounds, gap = self._trace(final)
+            links = filter(None, map(self._links.get, set_aside))
             self._ancestry = Ancestry(
                 rounds=tuple(rounds),
-                discarded=tuple(link.round for link in map(self._links.get, set_aside) if link),
+                discarded=tuple(map(self._with_known_parent, links)),
                 totals=member_totals([ancestor.members for ancestor in rounds]),
                 gap=gap,
             )
@@ -131,11 +132,16 @@ class AncestryReader:
             child = link.round
             parent = None if child.parent is None else self._link(child.parent)
             gap = self._gap(link, parent)
-            if parent is None and gap is None:
-                child = replace(child, parent=None)  # an initial model with the key of an output
-            rounds.append(child)
+            rounds.append(self._with_known_parent(link))
             link = None if gap else parent
         return rounds[::-1], gap
+
+    def _with_known_parent(self, link: _Link) -> AncestryRound:
+        """Clear the parent if it is only an initial model with the key of an output."""
+        child = link.round
+        if child.parent is None or self._link(child.parent) or self._gap(link, None):
+            return child
+        return replace(child, parent=None)
 
     def _gap(self, link: _Link, parent: _Link | None) -> str | None:
         child = link.round
