@@ -27,10 +27,11 @@ def rules_by_field(schema, path=""):
 def immutability_message(plural):
     """Return the message of the rules that reject changes to the spec."""
     rules = read_schema(plural)["properties"]["spec"][RULES]
-    # spec.members can change, although its rule compares with the old object too.
+    # These can change, although their rules compare with the old object too.
+    mutable = (".members", ".discardedRounds")
     (message,) = {
         rule["message"]
         for rule in rules
-        if "oldSelf" in rule["rule"] and rule.get("fieldPath") != ".members"
+        if "oldSelf" in rule["rule"] and rule.get("fieldPath") not in mutable
     }
     return message
