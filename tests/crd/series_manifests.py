@@ -129,7 +129,12 @@ SERIES_REJECTED = [
         Bad(f"secure-without-{path}", without(MASKED, path), SECURE, "requires")
         for path in (MEMBERS, MODEL, "spec.pointer")
     ),
-    Bad("secure-settings-old-roster", MASKED | {"spec.trainerSettings": {"lr": 1}}, "spec.trainerSettings", "modelDigest"),
+    Bad(
+        "secure-settings-old-roster",
+        MASKED | {"spec.trainerSettings": {"lr": 1}},
+        "spec.trainerSettings",
+        "modelDigest",
+    ),
     Bad("secure-retry", MASKED | RETRY, "spec.onRoundFailure", "only once"),
     Bad("secure-compressed", MASKED | COMPRESSED, COMPRESSION, "with secureAggregation"),
     Bad("secure-late", MASKED | {LATE: {"maxStaleness": 2}}, LATE, "with secureAggregation"),
