@@ -25,7 +25,7 @@ from gradsharding.cli.joining.trainer_output import TrainerOutput
 from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, upload
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
-from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.errors import ModelWarning, ResourceError, UpdateError
 from gradsharding.rounds.state.step import Calls
 from gradsharding.series.pointer_writer import PointerWriter
 
@@ -197,9 +197,10 @@ def test_long_model_header_is_read_with_credentials(embedded):
     assert read_model_header(store, replace(model, etag="0" * 32)) is None
 
 
-def test_rules_that_exceed_the_size_limit_are_omitted(bucket):
-    start(bucket, "FedAdam", tensors={"include": [f"{n}{'ä' * 190}" for n in range(100)]})
-    assert "validation" not in json.loads(bucket.get(POINTER))
+def test_rules_that_exceed_the_size_limit_are_rejected(bucket):
+    patterns = [f"{n}{'ä' * 190}" for n in range(100)]
+    with pytest.raises(ResourceError, match=r"^spec\.template\.updates\.tensors "):
+        start(bucket, "FedAdam", tensors={"include": patterns})
 
 
 def test_join_converts_and_warns(bucket, tmp_path, capsys):
