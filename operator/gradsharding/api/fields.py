@@ -138,25 +138,23 @@ class Fields:
 
     def texts(self, name: str, rules: Sequence[Rule], max_items: int) -> tuple[str, ...]:
         """Read a list of strings that satisfy the rules, which is empty if unset."""
-        values = self._values[name] if self.given(name) else []
-        if not isinstance(values, list) or len(values) > max_items:
-            raise ResourceError(
-                f"{self.path(name)} must be a list of at most {max_items} strings, "
-                f"not {shown(values)}"
-            )
-        rows = Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
-        return tuple(rows.text(str(i), rules) for i in range(len(values)))
+        rows = self._items(name, max_items, "strings")
+        return tuple(rows.text(index, rules) for index in rows._values)
 
     def integer_list(self, name: str, bounds: range, max_items: int) -> tuple[int, ...]:
         """Read a list of integers within bounds, which is empty if unset."""
+        rows = self._items(name, max_items, "integers, in brackets")
+        return tuple(rows.integer(index, bounds) for index in rows._values)
+
+    def _items(self, name: str, max_items: int, kind: str) -> Fields:
+        """Read a list as fields that are named by their index."""
         values = self._values[name] if self.given(name) else []
         if not isinstance(values, list) or len(values) > max_items:
             raise ResourceError(
-                f"{self.path(name)} must be a list of at most {max_items} integers, in brackets, "
+                f"{self.path(name)} must be a list of at most {max_items} {kind}, "
                 f"not {shown(values)}"
             )
-        rows = Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
-        return tuple(rows.integer(str(i), bounds) for i in range(len(values)))
+        return Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
 
     def number(self, name: str) -> float:
         """Read a required finite number as a float, because kubectl may send 1.0 as 1."""

@@ -181,11 +181,11 @@ class SeriesSpec:
     evaluation: EvaluationSpec | None = None
     secure: SecureAggregation | None = None
     trainer_settings: Mapping[str, Any] | None = field(default=None, hash=False)
-    """What the trainers are told in the rounds that open from now on."""
+    """The settings for trainers in the rounds that open from now on."""
     discarded_rounds: tuple[int, ...] = ()
     """The rounds whose models, and all that descend from them, no longer count. It is sorted."""
     restarts: Restarts = field(default=NO_RESTARTS, compare=False)
-    """What the store records of going back. It is not part of the resource."""
+    """The restarts recorded in the store. They are not part of the resource."""
 
     @property
     def roster(self) -> Roster | None:

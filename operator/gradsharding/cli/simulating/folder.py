@@ -16,7 +16,7 @@ _VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class TrialRecord:
-    """What a trial was started with. Unlike the series file, the user does not edit it.
+    """A trial's initial options. Unlike the series file, the user does not edit them.
 
     Attributes:
         port: The store's port, which is part of the identity of every round.

@@ -30,7 +30,7 @@ _WARNING = b"warning: "
 
 
 class Launch(NamedTuple):
-    """How to start a process."""
+    """The parameters for starting a process."""
 
     command: Sequence[str]
     environment: Mapping[str, str]
@@ -44,7 +44,7 @@ class LoggedProcess:
         self.log = launch.log
         with self.log.open("ab") as output:
             self._start = output.tell()
-            """Where this process's part of the log begins."""
+            """The offset of this process's output in the log."""
             try:
                 # In a new session, Ctrl-C reaches only simulate, which then stops things in order.
                 self._process = subprocess.Popen(  # noqa: S603

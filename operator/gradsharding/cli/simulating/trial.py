@@ -68,7 +68,7 @@ def _invite_sites(
     runtime: Runtime,
     user_environment: Mapping[str, str],
 ) -> dict[str, Launch]:
-    """Invite the members anew, because an invitation expires while no trial runs."""
+    """Issue new invitations, because an invitation expires while no trial runs."""
     fingerprint = None if series.roster is None else series.roster.fingerprint
     launches = {}
     for member in series.members or ():

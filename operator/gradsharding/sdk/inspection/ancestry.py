@@ -29,7 +29,7 @@ BY_ROSTER = "Roster"
 
 @dataclass(frozen=True, slots=True)
 class AncestryRound:
-    """How one round made its model.
+    """The inputs and settings of one round's model.
 
     Attributes:
         round: The round's number.

@@ -33,7 +33,7 @@ class MemberShare:
 
 @dataclass(frozen=True, slots=True)
 class MemberTotal:
-    """What one member contributed to the rounds that a model descends from.
+    """One member's contribution to the rounds that a model descends from.
 
     Attributes:
         rounds: The number of those rounds that aggregated its update.
