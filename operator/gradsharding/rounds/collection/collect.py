@@ -35,6 +35,7 @@ from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateEr
 from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.encoding import check_marked
+from gradsharding.formats.metadata.frozen import marked_frozen
 from gradsharding.formats.metadata.masked import reject_masked
 from gradsharding.formats.metadata.metrics import marked_metrics
 from gradsharding.formats.metadata.num_examples import read_num_examples
@@ -391,6 +392,7 @@ class Collector:
             sys.intern(encoded(meaning)) if meaning else None,
             tuple(sorted(metrics.items())),
             statement,
+            sys.intern(marked_frozen(header.metadata)),
         )
 
 

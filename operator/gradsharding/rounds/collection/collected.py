@@ -49,6 +49,8 @@ class Update:
     """The valid metrics that its client reported, sorted by name."""
     masked: str | None = None
     """In a secure round, its site's signed statement, which has not been checked yet."""
+    frozen: str = ""
+    """The unparsed sketches of the weights under its adapter, if it has any."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,8 @@ from gradsharding.rounds.collection.agreement import (
 )
 from gradsharding.rounds.collection.collected import Accepted, Collected, Rejection, Update
 from gradsharding.rounds.collection.folders import CHECKPOINT
+from gradsharding.rounds.collection.frozen_weights import frozen_warnings
+from gradsharding.rounds.collection.rounded import rounding_warnings
 
 if TYPE_CHECKING:
     from gradsharding.rounds.collection.expected_model import ExpectedModel
@@ -131,7 +133,12 @@ def match_updates(
         for update in updates
         if not isinstance(fit := fits[update.key], str)
     )
-    warnings = (*content_warnings(updates, content, dropped), *expected.warnings(layout, updates))
+    warnings = (
+        *content_warnings(updates, content, dropped),
+        *expected.warnings(layout, updates),
+        *frozen_warnings(updates, wanted.name),
+        *rounding_warnings(layout, updates, content),
+    )
     return Collected(len(checked), layout, accepted, rejections(), warnings=warnings)
 
 

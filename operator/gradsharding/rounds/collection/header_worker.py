@@ -20,6 +20,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import FORMATS, Format, TensorEntry, UpdateHeader
 from gradsharding.formats.checkpoint import INTERPRETED
 from gradsharding.formats.metadata.encoding import as_update
+from gradsharding.formats.metadata.frozen import FROZEN
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.planning.inputs.layout import passthrough
 
@@ -27,8 +28,8 @@ IN_PLACE_BYTES = 64 * 1024
 """Headers and metadata up to this size are parsed in process, which is faster than the pipe."""
 
 IDLE_SECONDS = 60.0
-_KEPT = (*INTERPRETED, MASKED)
-"""The metadata that a round reads. Only a file can be masked, so an index has no such key."""
+_KEPT = (*INTERPRETED, MASKED, FROZEN)
+"""The metadata that a round reads. Only a file has the last two keys, and never an index."""
 _READERS = dict(FORMATS)
 """Formats registered at import time, which the subprocess also knows. Formats registered later
 are parsed in process."""

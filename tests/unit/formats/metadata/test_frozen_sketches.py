@@ -1,0 +1,51 @@
+"""Sketches of frozen weights, as a round reads and compares them."""
+
+import pytest
+
+from gradsharding.formats import UpdateHeader, safetensors
+from gradsharding.formats.metadata.frozen import FROZEN, Sketch, frozen_mark, marked_frozen
+from gradsharding.rounds.collection import header_worker
+from gradsharding.rounds.collection.collected import Update
+from gradsharding.rounds.collection.frozen_weights import frozen_warnings
+
+
+def mark(value, name="dense.weight", is_quantized=False):
+    return frozen_mark({name: Sketch((value,) * 32, is_quantized)})[FROZEN]
+
+
+def warnings_for(*marks):
+    header = UpdateHeader(0, (), {})
+    updates = [
+        Update(f"site-{number}", "", None, "", 0, 1, header, frozen=marked_frozen({FROZEN: text}))
+        for number, text in enumerate(marks)
+    ]
+    return list(frozen_warnings(updates, str))
+
+
+def test_the_minority_is_named_whatever_wraps_its_layers():
+    odd = mark(1.1, "base_model.model.dense.base_layer.weight")
+    (warning,) = warnings_for(mark(1), mark(1), odd)
+    assert warning.code == "FrozenWeightsDiffer"
+    assert warning.message.startswith("'site-2'")
+
+
+def test_rounding_quantization_and_other_tensors_are_no_difference():
+    assert not warnings_for(mark(1), mark(1.004), mark(1.2, is_quantized=True), mark(9, "other"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "[]", "[" * 9000, '{"a":1}', '{"a":["AA==",0]}', '{"a":["é",0]}', mark(9) + " " * 20_000],
+    ids=lambda text: text[:16],
+)
+def test_a_missing_or_malformed_mark_neither_causes_nor_hides_a_warning(text):
+    assert not warnings_for(text, text, mark(1))
+    assert warnings_for(text, text, mark(1), mark(2))
+
+
+def test_a_long_header_keeps_its_sketches():
+    tensors = [(f"tensor-{number}", "U8", (1,)) for number in range(2000)]
+    header = safetensors.write_packed(tensors, {FROZEN: mark(1)})
+    assert len(header) > header_worker.IN_PLACE_BYTES
+    parsed = header_worker.parse_in_subprocess(safetensors, header, len(header) + len(tensors))
+    assert parsed.metadata[FROZEN] == mark(1)
