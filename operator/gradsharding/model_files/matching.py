@@ -5,14 +5,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import listed, shown
+from gradsharding.formats.header import IN_FILES, listed, shown
+from gradsharding.formats.tensor_roles import quantized
 from gradsharding.model_files.left_out import warn
 from gradsharding.reason import WarningCode
+
+_FLOATS = ("F64", "F32", "F16", "BF16")
 
 
 class _Shaped(Protocol):
     @property
     def shape(self) -> Any: ...
+
+    @property
+    def dtype(self) -> Any: ...
 
 
 _Fitting = TypeVar("_Fitting", bound=_Shaped)
@@ -29,8 +35,11 @@ def matching_tensors(
     """Return the file's tensors that the model has. ``lacking`` names those the file is missing.
 
     Raises:
-        UpdateError: Shapes differ, no name matches, or ``strict`` is set and any name is unmatched.
+        UpdateError: Shapes differ, a weight is quantized on one side only, no name matches, or
+            ``strict`` is set and any name is unmatched.
     """
+    # First, because the errors about unmatched scales would recommend ``strict=False``.
+    _check_quantization(path, found, model)
     unknown = sorted(set(found) - set(model))
     if unknown and (len(unknown) == len(found) or (strict and lacking)):
         raise UpdateError(
@@ -55,6 +64,39 @@ def matching_tensors(
                 f"{list(model[name].shape)} in the model: check that the file belongs to this model"
             )
     return fits
+
+
+def _check_quantization(
+    path: str | os.PathLike[str], file: Mapping[str, _Shaped], model: Mapping[str, _Shaped]
+) -> None:
+    """Reject a cast between weights and quantized codes, which would ignore the codes' scales."""
+    if names := _quantized_only_in(model, file):
+        raise UpdateError(
+            f"{path} has floating-point values for {listed(names)}, which the model has quantized: "
+            "create the model without quantization, or exchange only an adapter"
+        )
+    if names := _quantized_only_in(file, model):
+        raise UpdateError(
+            f"{path} has quantized values for {listed(names)}, which are floating-point in the "
+            "model: quantize the model in the same way, or load a file that is not quantized"
+        )
+
+
+def _quantized_only_in(tensors: Mapping[str, _Shaped], others: Mapping[str, _Shaped]) -> list[str]:
+    layout = [(name, _dtype(tensor), tensor.shape) for name, tensor in tensors.items()]
+    return [
+        name
+        for name in sorted(quantized(layout) & others.keys())
+        if _dtype(tensors[name]) not in _FLOATS and _dtype(others[name]) in _FLOATS
+    ]
+
+
+def _dtype(tensor: _Shaped) -> str:
+    """Return the safetensors dtype of a tensor in a file, or in any framework."""
+    name = str(tensor.dtype).removeprefix("torch.")
+    if name.startswith("float8"):  # next to a scale, these are codes like any other byte
+        return "U8"
+    return IN_FILES.get(name, name)
 
 
 def warn_if_partial(

@@ -7,7 +7,7 @@ adapter's name.
 from __future__ import annotations
 
 import json
-from collections.abc import Container
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from gradsharding.errors import UpdateError
@@ -70,18 +70,44 @@ def _inherits(module: Any, library: str, name: str) -> bool:
     )
 
 
-def adapter_names(library: LibraryModel, state: State, file: Container[str]) -> dict[str, str]:
+def adapter_names(library: LibraryModel, state: State, file: Iterable[str]) -> dict[str, str]:
     """Map the names in the active adapter's file to the model's, if ``file`` is such a file.
+
+    Several names may map to one tensor. The first is then the one that PEFT loads.
 
     Raises:
         UpdateError: The file holds values that PEFT computes from the model's tensors.
     """
-    import torch
-    from peft import get_peft_model_state_dict
-
     adapter = _active(library.model)
     if adapter is None:
         return {}
+    saved = _saved_names(library, state, adapter, with_embeddings=False)
+    unknown = {name for name in file if name not in state.tensors}
+    for prefix in ("", _PREFIX):  # transformers adds the prefix when it saves its own adapters
+        names = {prefix + name: owner for name, owner in saved.items()}
+        if unknown.isdisjoint(names):
+            continue
+        if others := unknown.difference(names):
+            for name, owner in _embedding_names(library, state, adapter).items():
+                if prefix + name in others:
+                    names[prefix + name] = owner
+        for name, owner in names.items():
+            if owner is None:
+                raise UpdateError(
+                    f"PEFT computes the adapter's tensor {shown(name)} when it saves the model: "
+                    "save get_peft_model_state_dict(model), and load with set_peft_model_state_dict"
+                )
+        return {name: owner for name, owner in names.items() if owner is not None}
+    return {}
+
+
+def _saved_names(
+    library: LibraryModel, state: State, adapter: str, *, with_embeddings: bool
+) -> dict[str, str | None]:
+    """Map the names that PEFT saves to the model's, or to None for a value that it computes."""
+    import torch
+    from peft import get_peft_model_state_dict
+
     # PEFT would gather DTensors, although only their names are needed.
     tensors = {
         name: torch.empty(tensor.shape, device="meta") if is_sharded(tensor) else tensor
@@ -92,23 +118,22 @@ def adapter_names(library: LibraryModel, state: State, file: Container[str]) -> 
         library.model,
         {name.removeprefix(library.prefix): tensor for name, tensor in tensors.items()},
         adapter,
-        save_embedding_layers=False,  # "auto" would query the Hub
+        save_embedding_layers=with_embeddings,  # "auto" would query the Hub
     )
     owners = {id(tensor): name for name, tensor in tensors.items()}
     if _PROMPT in saved and _stores_prompt(library.model.peft_config[adapter]):
         owners[id(saved[_PROMPT])] = f"{library.prefix}prompt_encoder.{adapter}.embedding.weight"
-    for prefix in ("", _PREFIX):  # transformers adds the prefix when it saves its own adapters
-        names = {prefix + name: owners.get(id(tensor)) for name, tensor in saved.items()}
-        if not any(name in file and name not in state.tensors for name in names):
-            continue
-        for name, owner in names.items():
-            if owner is None:
-                raise UpdateError(
-                    f"PEFT computes the adapter's tensor {shown(name)} when it saves the model: "
-                    "save get_peft_model_state_dict(model), and load with set_peft_model_state_dict"
-                )
-        return {name: owner for name, owner in names.items() if owner is not None}
-    return {}
+    return {name: owners.get(id(tensor)) for name, tensor in saved.items()}
+
+
+def _embedding_names(library: LibraryModel, state: State, adapter: str) -> dict[str, str | None]:
+    """Like ``_saved_names``, with the embeddings that PEFT adds if they are resized or targeted."""
+    if not hasattr(library.model, "get_input_embeddings"):
+        return {}
+    try:
+        return _saved_names(library, state, adapter, with_embeddings=True)
+    except NotImplementedError:  # a transformers model without embeddings, such as a ResNet
+        return {}
 
 
 def adapter_meaning(library: LibraryModel | None) -> dict[str, Any]:

@@ -24,7 +24,13 @@ from gradsharding.torch._blocks import own_blocks, split_part
 from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
 from gradsharding.torch._sharded import local_parts
-from gradsharding.torch._tensors import Converted, identity, read_part, without_ties
+from gradsharding.torch._tensors import (
+    Converted,
+    check_assignable,
+    identity,
+    read_part,
+    without_ties,
+)
 from gradsharding.torch.state import State, state_of
 from gradsharding_reducer.task import DTYPES
 
@@ -38,6 +44,9 @@ if TYPE_CHECKING:
 
     Source = StoredTensor | Converted
     Reader = Callable[[Part], torch.Tensor]
+
+_OBSOLETE_BUFFERS = (r"rotary_emb\.inv_freq$", r"(^|\.)position_ids$")
+"""Old checkpoints have these, and transformers skips them although no model declares them."""
 
 
 class Copy(NamedTuple):
@@ -113,6 +122,7 @@ def plan_load(
         )
     for name in found:
         own_blocks(targets[name])  # rejects an irregular shard
+        check_assignable(targets[name], name)
     for name, tensor in file.items():
         own = naming.aliases.get(name, name)
         if own in found or own not in every:  # the latter is the input of a conversion
@@ -177,8 +187,10 @@ def _own_pieces(target: torch.Tensor, read: Reader) -> Iterator[tuple[torch.Tens
 def _not_obsolete(state: State, names: list[str]) -> list[str]:
     """Skip the tensors of a checkpoint that a transformers model declares it does not need."""
     library = library_model(state)
-    model = None if library is None else library.model
-    patterns = getattr(model, "_keys_to_ignore_on_load_unexpected", None) or ()
+    if library is None:
+        return names
+    declared = getattr(library.model, "_keys_to_ignore_on_load_unexpected", None) or ()
+    patterns = [*declared, *_OBSOLETE_BUFFERS]
     return [name for name in names if not any(re.search(pattern, name) for pattern in patterns)]
 
 

@@ -20,7 +20,7 @@ from gradsharding.torch._tensors import Converted, dtype_of, read_whole, torch_d
 from gradsharding.torch.state import ALL, NEVER_WRITTEN, innermost
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
     import torch
 
@@ -51,12 +51,15 @@ class Naming:
         conversions: The tensors that also need reshaping.
         omitted: The model's tensors that its library does not save in such a file.
         is_adapter: Whether the file is a PEFT adapter.
+        repeats: The file's further names for a tensor, which are written but not loaded. PEFT
+            saves a resized embedding twice if it is in ``modules_to_save``.
     """
 
     aliases: Mapping[str, str] = field(default_factory=dict)
     conversions: Sequence[Conversion] = ()
     omitted: frozenset[str] = frozenset()
     is_adapter: bool = False
+    repeats: frozenset[str] = frozenset()
 
     @property
     def is_plain(self) -> bool:
@@ -70,7 +73,7 @@ class Naming:
         pairs: list[tuple[str, StoredTensor | Converted]] = [
             (self.aliases.get(name, name), tensor)
             for name, tensor in file.items()
-            if name not in converted
+            if name not in converted and name not in self.repeats
         ]
         for conversion in self.conversions:
             pairs += conversion.to_model(file).items()
@@ -85,7 +88,7 @@ class Naming:
             state: The model's tensors, whose order the result keeps.
             is_chosen: Whether to include a tensor, given its names in the file and the model.
         """
-        names = {own: name for name, own in self.aliases.items()}
+        names = {own: name for name, own in self.aliases.items() if name not in self.repeats}
         results: list[tuple[str, torch.Tensor | Converted]] = []
         skipped = set(self.omitted)
         for conversion in self.conversions:
@@ -101,6 +104,10 @@ class Naming:
             if own not in skipped
             and is_chosen([names.get(own, own), own, *state.spellings[own][1:]])
         ]
+        for name in sorted(self.repeats):
+            own = self.aliases[name]
+            if is_chosen([name, own, *state.spellings[own][1:]]):
+                renamed.append((name, state.tensors[own]))
         return _unique([*renamed, *results])
 
 
@@ -127,7 +134,7 @@ def naming_of(state: State, file: Shapes) -> Naming:
         if adapter:
             aliases = {**naming.aliases, **adapter}
             omitted = frozenset(state.tensors).difference(aliases.values())
-            return Naming(aliases, (), omitted, is_adapter=True)
+            return Naming(aliases, (), omitted, is_adapter=True, repeats=_repeats(adapter))
     if not library.is_transformers:
         return naming
     if _fitting(naming, state, file) < len(file):
@@ -155,6 +162,14 @@ def remembered(module: torch.nn.Module | None) -> Shapes:
     """Return what ``remember`` recorded, or no shapes."""
     shapes: Shapes = {} if module is None else vars(innermost(module)).get(_REMEMBERED, {})
     return shapes
+
+
+def _repeats(aliases: Mapping[str, str]) -> frozenset[str]:
+    """Select all but the first of the names for each tensor."""
+    first: dict[str, str] = {}
+    for name, own in aliases.items():
+        first.setdefault(own, name)
+    return frozenset(aliases).difference(first.values())
 
 
 def _own_names(state: State, file: Shapes) -> dict[str, str]:
@@ -338,8 +353,8 @@ def translate(
     try:
         from transformers import core_model_loading as loading
         from transformers.conversion_mapping import get_model_conversion_mapping
-    except ImportError:  # transformers 4 saves tensors under the model's names
-        return {}, []
+    except ImportError:
+        return _renamed_by_transformers_4(library, set(tensors), file), []
 
     model, prefix = library
     transforms = get_model_conversion_mapping(model)
@@ -368,3 +383,22 @@ def translate(
             conversion = Conversion(library, by_pattern[pattern], target)
             conversions.setdefault(target, conversion).sources[name] = renamed, pattern
     return aliases, list(conversions.values())
+
+
+def _renamed_by_transformers_4(
+    library: LibraryModel, tensors: Container[str], file: Iterable[str]
+) -> dict[str, str]:
+    """Match names for transformers 4, which renames tensors but never reshapes them."""
+    model, prefix = library
+    patterns = getattr(model, "_checkpoint_conversion_mapping", None)
+    if patterns is None:  # older than the oldest supported version
+        return {}
+    base = f"{model.base_model_prefix}."
+    aliases = {}
+    for name, renamed in model._get_key_renaming_mapping(list(file), patterns).items():
+        # The file may come from the model with or without its task head.
+        for own in (renamed, base + renamed, renamed.removeprefix(base)):
+            if prefix + own in tensors:
+                aliases[name] = prefix + own
+                break
+    return aliases

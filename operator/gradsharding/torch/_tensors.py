@@ -38,16 +38,64 @@ _Tensor = TypeVar("_Tensor", bound="torch.Tensor | Converted")
 
 
 def identity(tensor: torch.Tensor | Converted) -> tuple[Any, ...]:
-    """Return a key that is equal for identical views of the same memory."""
+    """Return a key that is equal for identical views of the same memory.
+
+    Raises:
+        UpdateError: The tensor hides its memory, so it would look tied to all others of its shape.
+    """
     if isinstance(tensor, Converted):
         return ("no memory of its own", id(tensor))
+    tensor = _values_of(tensor)
     if is_sharded(tensor):
         # All ranks must find the same ties, and a rank's shard may be empty and have no address.
-        local = tensor.to_local()
+        local = _values_of(tensor.to_local())
         return (local.untyped_storage()._cdata, local.storage_offset(), tensor.shape)
     if not tensor.numel() or tensor.is_meta or str(tensor.layout) != "torch.strided":
         return ("no memory of its own", id(tensor))
+    if not tensor.data_ptr():
+        raise UpdateError(
+            f"the model has a {type(tensor).__name__} of shape {list(tensor.shape)} on "
+            f"{tensor.device} without a memory address, so its tied weights cannot be identified: "
+            "convert such weights to plain tensors on a CPU or GPU first"
+        )
     return (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+
+
+def _values_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Look inside the subclasses that keep their values in another tensor, as torchao's do."""
+    while hasattr(tensor, "__tensor_flatten__") and not is_sharded(tensor):
+        attributes, _ = tensor.__tensor_flatten__()
+        inner = [getattr(tensor, attribute) for attribute in attributes]
+        if not inner:
+            break
+        # The others are scales and caches, which ``detach`` may drop.
+        tensor = max(inner, key=lambda part: part.nbytes)
+    return tensor
+
+
+def _wraps_codes(tensor: torch.Tensor) -> bool:
+    """Check for a subclass that looks like floating-point weights, but holds quantized ones."""
+    return bool(_values_of(tensor).dtype != tensor.dtype)
+
+
+def check_assignable(tensor: torch.Tensor, name: str) -> None:
+    """Raise UpdateError for a quantized subclass, unless it can quantize new values itself."""
+    import torch
+
+    if not _wraps_codes(tensor):
+        return
+    values = torch.ones(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+    try:
+        tensor.clone().copy_(values)
+    except (AssertionError, AttributeError, NotImplementedError, ValueError) as error:
+        raise _quantized_error(tensor, name) from error
+
+
+def _quantized_error(tensor: torch.Tensor, name: str) -> UpdateError:
+    return UpdateError(
+        f"tensor {shown(name)} is a quantized {type(tensor).__name__}: "
+        "create the model without quantization, or exchange only an adapter"
+    )
 
 
 def without_ties(
@@ -72,6 +120,8 @@ def dtype_of(tensor: torch.Tensor | Converted, name: str) -> str:
             f"tensor {shown(name)} is a meta or sparse tensor: "
             "convert it to a dense tensor on a real device first"
         )
+    if _wraps_codes(tensor):
+        raise _quantized_error(tensor, name)
     return dtype_in_files(str(tensor.dtype).removeprefix("torch."), name)
 
 

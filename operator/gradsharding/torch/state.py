@@ -97,7 +97,7 @@ class State:
 
 
 def state_of(module: torch.nn.Module) -> State:
-    """Return the tensors of a module. Raises UpdateError for duplicate names."""
+    """Return the tensors of a module. Raises UpdateError for duplicate names and lazy modules."""
     return _state(module, module.state_dict())
 
 
@@ -210,6 +210,11 @@ def _state(module: torch.nn.Module | None, entries: Mapping[Any, Any]) -> State:
         if plain in tensors:
             raise UpdateError(
                 f"duplicate tensor name {shown(plain)} after stripping wrapper prefixes"
+            )
+        if torch.nn.parameter.is_lazy(found[name]):
+            raise UpdateError(
+                f"tensor {shown(plain)} belongs to a lazy module and has no shape yet: "
+                "call the model on one batch first"
             )
         tensors[plain] = found[name].detach()
         spellings[plain] = (name, shorter[name])
