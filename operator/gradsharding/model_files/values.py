@@ -13,6 +13,13 @@ def has_nan(tensor: StoredTensor) -> bool:
     return tensor.dtype in FLOATS and any(np.isnan(tile).any() for tile in tensor.tiles())
 
 
+def count_non_finite(tensor: StoredTensor) -> int:
+    """Count the NaNs and infinities."""
+    if tensor.dtype not in FLOATS:
+        return 0
+    return sum(int(np.count_nonzero(~np.isfinite(tile))) for tile in tensor.tiles())
+
+
 def is_unchanged(written: StoredTensor, initial: StoredTensor | None, *, is_delta: bool) -> bool:
     """Check whether a trainer has left a tensor as it was, apart from its precision."""
     if initial is None or initial.shape != written.shape:

@@ -248,12 +248,37 @@ def test_values_survive_a_failure_while_they_are_stored(start):
     np.testing.assert_equal(series.seen(3)["b"], head(2))
 
 
-def test_nan_does_not_replace_the_values(start, capsys):
+@pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
+def test_non_finite_value_does_not_replace_the_values(start, capsys, value):
     series = start()
-    series.prepare(2, b=head(np.nan))
+    series.prepare(2, b=head(value))
     series.join()
     np.testing.assert_equal(series.seen(3)["b"], head(1))
     assert "NaN in 'b'" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("value", "is_kept"), [(-np.inf, True), (np.inf, False)])
+def test_newcomer_keeps_a_mask_but_no_overflow(start, value, is_kept):
+    series = start()
+    series.skip_first_round()
+    for number in (2, 3):
+        series.prepare(number, b=np.array([number, value], np.float32))
+    series.join()
+    np.testing.assert_equal(models_in(series.directory).get("b"), [3, value] if is_kept else None)
+
+
+@pytest.mark.parametrize("value", [2, np.inf])
+def test_going_back_warns_once_and_leaves_finite_values(start, capsys, value):
+    series = start()
+    series.prepare(2, b=head(value))
+    series.join(until=3)
+    series.changes["restart_round"] = 3
+    series.publish()
+    series.join()
+    np.testing.assert_equal(series.seen(3)["b"], head(2 if value == 2 else 1))
+    [warning] = [line for line in capsys.readouterr().err.splitlines() if "discarded" in line]
+    assert "'b'" in warning
+    assert LOCAL in warning
 
 
 @pytest.mark.parametrize("shard_size", [None, 1000])
@@ -339,7 +364,7 @@ def test_disk_check_counts_local_tensors(start, monkeypatch):
         Preflight(site, workspace, "a", **options, keeps_local=True).check_model(pointer)
 
 
-def test_secure_site_returns_to_the_values_before_an_unconfirmed_round(tmp_path):
+def test_secure_site_returns_to_the_values_before_an_unconfirmed_round(tmp_path, capsys):
     directory = tmp_path / "site"
     for number in (1, 2, 3):
         safetensors.numpy.save_file(BASE | {"frozen": head(number)}, tmp_path / f"trained-{number}")
@@ -371,3 +396,5 @@ def test_secure_site_returns_to_the_values_before_an_unconfirmed_round(tmp_path)
     seen = [models_in(tmp_path / f"seen-{number}")["frozen"] for number in (1, 2, 3)]
     np.testing.assert_equal(seen, [BASE["frozen"], head(1), head(1)])
     np.testing.assert_equal(models_in(directory)["frozen"], head(3))
+    [warning] = warnings_in(capsys)
+    assert "between rounds" in warning

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.api.pointer import Validation
 from gradsharding.cli.joining.local_folder import LocalFolder, Training
 from gradsharding.cli.ui.terminal import print_error, print_message
+from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.sources.conversion import SEPARATOR
 from gradsharding.documents.keys import MODELS
@@ -25,7 +27,7 @@ from gradsharding.model_files.filesystem import remove_path
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.overlay import overlay
 from gradsharding.model_files.reading import stored_tensors
-from gradsharding.model_files.values import has_nan, is_unchanged
+from gradsharding.model_files.values import count_non_finite, has_nan, is_unchanged
 from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
@@ -76,6 +78,8 @@ class LocalTensors:
         self._is_secure = is_secure
         self._state_dict = state_dict
         self._has_warned = False
+        self._has_reported_state = False
+        self._reported_restart: int | None = None
         self._model: Path | None = None
         """The file or index that was downloaded last."""
 
@@ -96,6 +100,8 @@ class LocalTensors:
                 f"the models will lack this site's values of {listed(sorted(folder.values()))}, "
                 f"which an earlier run has kept in {folder.path}: pass --keep-local to use them"
             )
+        if self._keeps and (resets or pointer.has_ended):
+            self._report_going_back(pointer)
         if pointer.has_ended:
             return
         # Without a reset, the site has confirmed the last round that it trained in.
@@ -172,6 +178,25 @@ class LocalTensors:
         is_repeated = training is not None and training.round == pointer.round
         return self._is_secure and is_repeated and not pointer.has_ended
 
+    def _report_going_back(self, pointer: Pointer) -> None:
+        folder = self._folder
+        training = folder.training()
+        if (
+            training is None
+            or not folder.has_values
+            or not pointer.has_restarted_since(training.round)
+        ):
+            return
+        if pointer.restart_round == self._reported_restart:
+            return
+        self._reported_restart = pointer.restart_round
+        print_error(
+            "warning",
+            f"the series has gone back, but this site's local {listed(sorted(folder.values()))} "
+            "keep anything that they learned from the discarded models: if the site's results "
+            f"stay poor, stop join and delete {folder.path}",
+        )
+
     def _check_round(self, pointer: Pointer) -> None:
         rules = pointer.validation or Validation()
         patterns = TensorPatterns(rules.include, rules.exclude)
@@ -183,6 +208,9 @@ class LocalTensors:
                 f"{_NEEDS_WEIGHTS}, but the series asks trainers for deltas: omit it, and have the "
                 "trainer save and restore those tensors"
             )
+        elif self._is_secure and not self._has_reported_state:
+            self._has_reported_state = True
+            print_error("warning", carried_state_warning("the tensors of --keep-local"))
 
     def _reject_local(self, aggregated: Iterable[str]) -> None:
         names = sorted(self._folder.values().keys() & set(aggregated))
@@ -228,16 +256,21 @@ class LocalTensors:
                 raise UpdateError(
                     f"{_NEEDS_WEIGHTS}, but {update} holds deltas: have the trainer save weights"
                 )
-            elif diverged := [name for name, tensor in found.tensors.items() if has_nan(tensor)]:
+            elif diverged := self._diverged(found.tensors):
                 # They would ruin every later round of this site.
                 print_error(
                     "warning",
-                    f"not keeping the local tensors of round {training.round}, because of a NaN "
-                    f"in {listed(diverged)}: the earlier values stay",
+                    f"not keeping the local tensors of round {training.round}, because of an "
+                    f"infinity or a NaN in {listed(diverged)}: the earlier values stay",
                 )
             else:
                 self._folder.store(found.tensors.values(), is_confirmed=not self._is_secure)
         self._folder.forget_update()
+
+    def _diverged(self, tensors: dict[str, StoredTensor]) -> list[str]:
+        """List the tensors with a NaN, or with infinities that the trainer was not given."""
+        given = self._model_tensors() | self._folder.values()
+        return [name for name, tensor in tensors.items() if _has_diverged(tensor, given.get(name))]
 
     def _warn_of_loss(self, pointer: Pointer, rules: Validation, update: Path) -> None:
         with self._excluded(update, TensorPatterns(rules.include, rules.exclude)) as found:
@@ -289,3 +322,15 @@ class LocalTensors:
         if not self._has_warned:
             self._has_warned = True
             print_error("warning", message)
+
+
+def _has_diverged(written: StoredTensor, given: StoredTensor | None) -> bool:
+    count = count_non_finite(written)
+    if not count:
+        return False
+    if has_nan(written):
+        return True
+    if given is not None and given.shape == written.shape and given.dtype == written.dtype:
+        return count > count_non_finite(given)
+    # With nothing to compare, take negative infinities for a mask. A variance overflows upward.
+    return any((tile == inf).any() for tile in written.tiles())
