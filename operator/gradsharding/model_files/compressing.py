@@ -11,9 +11,11 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.differences import difference
 from gradsharding.formats.metadata.content import CONTENT, marked_content
 from gradsharding.formats.metadata.encoding import EncodedTensor, describe
+from gradsharding.formats.metadata.frozen import with_selected_sketches
 from gradsharding.formats.selection import NOTHING_SELECTED
 from gradsharding.formats.tensor_roles import quantized, statistics
 from gradsharding.model_files import spans
+from gradsharding.model_files.carried import carried_tensors
 from gradsharding.model_files.deltas import (
     Difference,
     check_encoding,
@@ -71,7 +73,7 @@ def encode_delta(
     Args:
         update: Tensors, or a model file, index or folder, in any floating-point dtypes. Its
             metadata is kept. Integer tensors that the base lacks are left out, with a
-            ``TensorsLeftOut`` warning.
+            ``TensorsLeftOut`` warning. Missing tensors that loaders skip count as unchanged.
         base: The model that training started from.
         rules: The encoding, and the round's settings that affect it.
         residual: The ``next_residual`` of the last delta that a round used. Tensors that it lacks
@@ -104,12 +106,14 @@ def encode_delta(
     packed = quantized(tensor[:3] for tensor in start.values())
     wanted = {name: tensor for name, tensor in start.items() if is_selected(name)}
     found = {tensor.name: tensor for tensor in given if is_selected(tensor.name)}
+    carried = carried_tensors(wanted, found)
+    found |= carried
     check_fit(found, wanted, packed)
     replaced = statistics(start, buffers)
     tensors: list[Difference | spans.Tensor] = []
     for name, tensor in wanted.items():
         if tensor.dtype in FLOATS and name not in packed:
-            subtracted = None if holds_deltas else tensor
+            subtracted = None if holds_deltas and name not in carried else tensor
             # At least F32, so that the tensors that are too small to encode need no residual.
             dtype = "F64" if tensor.dtype == "F64" else "F32"
             tensors.append(Difference(found[name], subtracted, dtype, name in replaced))
@@ -117,6 +121,7 @@ def encode_delta(
             tensors.append(found[name])
     encodings = {} if encoding is None else encodings_of(tensors, encoding, start, buffers)
     marks = {**own, **(metadata or {}), CONTENT: DELTAS, **describe(encodings)}
+    marks = with_selected_sketches(marks, is_selected)
     stored = encode(tensors, encodings)
     earlier = _read_residual(residual, encodings)
     # Sorted, because the safetensors library writes metadata in a random order.
@@ -173,7 +178,8 @@ def check_fit(
     actual = (kind for kind in kinds if kind[0] not in extra)
     if differs := difference(actual, (tensor[:3] for tensor in wanted.values()), packed):
         raise UpdateError(
-            f"compared with the base, {differs}. Save the same tensors as the round's model has"
+            f"compared with the base, {differs}. Save the same tensors as the round's model has, or "
+            "ask the series' owner to exclude those that no site trains in spec.updates.tensors"
         )
     warn_left_out(sorted(extra), "which the round's model lacks")
 

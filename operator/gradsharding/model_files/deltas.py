@@ -341,7 +341,7 @@ def start_of(tensor: Difference, values: Doubles, base: Doubles) -> Doubles:
     dtype = tensor.values.dtype
     if _holds_exactly(dtype, tensor.base.dtype):
         return base
-    loaded = floats.decoded(floats.encoded(base, dtype), dtype)
+    loaded = floats.rounded(base, dtype)
     return np.where(values == loaded, loaded, base) if tensor.is_statistic else loaded
 
 

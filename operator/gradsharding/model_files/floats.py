@@ -66,6 +66,11 @@ def encoded(values: Doubles, encoding: str) -> memoryview:
     return stored.view(np.uint8).data
 
 
+def rounded(values: Doubles, dtype: str) -> Doubles:
+    """Return the values that a tensor of this dtype holds once it has loaded these."""
+    return decoded(encoded(values, dtype), dtype)
+
+
 def stored_tiles(
     chunks: Iterable[memoryview], encoding: str, count: int = TILE
 ) -> Iterator[memoryview]:

@@ -18,6 +18,7 @@ from gradsharding.formats.header import IN_MEMORY
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.masked import MASKED, MaskedKind, MaskedTensor, masked_tensors
 from gradsharding.model_files import floats, spans
+from gradsharding.model_files.carried import carried_tensors
 from gradsharding.model_files.compressing import DeltaRules, check_fit
 from gradsharding.model_files.deltas import Difference, NonFiniteDelta, start_of
 from gradsharding.model_files.filesystem import explain_full_disk
@@ -135,9 +136,12 @@ def pair_tensors(
         for tensor in given
         if tensor.name in wanted or (tensor.name not in start and rules.is_selected(tensor.name))
     }
+    deltas = set(found) if is_delta else set()
+    found |= carried_tensors(wanted, found)
     check_fit(found, wanted, ())
     return [
-        TensorToMask(masked, found[masked.name], start[masked.name], is_delta) for masked in layout
+        TensorToMask(masked, found[masked.name], start[masked.name], masked.name in deltas)
+        for masked in layout
     ]
 
 

@@ -29,6 +29,9 @@ class Offer:
         buffers: The patterns of normalization statistics, or None for the default names.
         wants_evaluation: Whether the series asks for scores of the model, and the site shares them.
         settings_json: The round's settings for trainers as JSON, or None if it has none.
+        restart_round: The first round after the series last went back. Only warnings may depend on
+            it, since a secure round's masks do not cover it.
+        needs_every_tensor: Whether the model is subtracted from an update, which must match it.
     """
 
     round: int
@@ -43,6 +46,8 @@ class Offer:
     buffers: Sequence[str] | None = None
     wants_evaluation: bool = False
     settings_json: str | None = None
+    restart_round: int | None = None
+    needs_every_tensor: bool = False
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -144,6 +144,7 @@ class Participant:
         assert assignment is not None
         selection = files.selection(pointer)
         asks_for_scores = pointer.evaluation is not None and self._model is not None
+        has_base = pointer.validation is not None and pointer.validation.has_base
         return Offer(
             round=assignment.round,
             rounds=assignment.rounds,
@@ -157,6 +158,8 @@ class Participant:
             buffers=pointer.buffers,
             wants_evaluation=asks_for_scores and self._may_evaluate,
             settings_json=assignment.settings_json,
+            restart_round=pointer.restart_round,
+            needs_every_tensor=has_base or pointer.takes_marked_deltas or pointer.content == DELTAS,
         )
 
     def watch(self) -> None:

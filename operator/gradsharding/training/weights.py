@@ -6,7 +6,7 @@ and saved. Every other tensor is *local*: it neither changes here nor leaves the
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -22,8 +22,10 @@ from gradsharding.model_files.locating import locate
 from gradsharding.model_files.reading import shape_of, stored_tensors, whole
 from gradsharding.model_files.writing import PIECE_BYTES, write_update
 from gradsharding.torch._blocks import is_sharded, own_blocks, relative, split_part
+from gradsharding.torch._frozen import check_adapter
 from gradsharding.torch._libraries import adapter_meaning, library_model
 from gradsharding.torch._loading import plan_load, reader_of
+from gradsharding.torch._naming import naming_of
 from gradsharding.torch._saving import plan_named_save
 from gradsharding.torch._sharded import local_parts
 from gradsharding.torch._tensors import identity, torch_dtype
@@ -33,7 +35,7 @@ from gradsharding.training.messages import tell
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from gradsharding.model_files.reading import Part
+    from gradsharding.model_files.reading import Part, StoredTensor
     from gradsharding.torch._loading import LoadPlan, Reader
     from gradsharding.training.offer import Offer
     from gradsharding.training.ranks import Ranks
@@ -68,6 +70,8 @@ class Weights:
         self._ranks = ranks
         self._file_shapes: dict[str, tuple[int, ...]] = {}
         """The same tensors as the global model names them, which an update must repeat."""
+        self._carried: list[StoredTensor] = []
+        """On rank 0, the global model's tensors that the library skips, but an update needs."""
 
     def load(self, offer: Offer, *, merges: bool = False) -> None:
         """Bring the shared tensors up to date with a global model.
@@ -88,6 +92,7 @@ class Weights:
         changes = [_Change(*change) for change in planned["changes"]]
         for change in changes:
             _check_target(change, targets)
+        self._ranks.meet(targets.values())
         with torch.no_grad():
             for change in changes:
                 readers = [_reader(plan, change.name) for plan in plans]
@@ -103,6 +108,8 @@ class Weights:
         )
         plan = read(Path(offer.model))
         plans.append(plan)
+        # Without a base, updates must match each other, and those of earlier releases lack these.
+        self._carried = _skipped(offer.model, plan) if offer.needs_every_tensor else []
         if not self.shared:
             _report_local_tensors(self._model, offer, plan)
         snapshot_dtypes = {}
@@ -141,13 +148,12 @@ class Weights:
 
     def _receive(self, read: Reader | None, part: Part, dtype: str) -> torch.Tensor:
         """Return a part of a file's tensor on every rank. Only rank 0 can ``read`` it."""
-        if self._ranks.is_first:
+
+        def read_part() -> torch.Tensor:
             assert read is not None
-            values = read(part).contiguous()
-        else:
-            values = torch.empty(shape_of(part), dtype=torch_dtype(dtype), device="cpu")
-        self._ranks.broadcast(values)
-        return values
+            return read(part)
+
+        return self._ranks.share(read_part, shape_of(part), torch_dtype(dtype))
 
     def save(self, offer: Offer, num_examples: int | None) -> None:
         """Write the shared tensors to the offer's update on rank 0. Raises UpdateError."""
@@ -168,20 +174,38 @@ class Weights:
         def write() -> None:
             metadata = content_mark(None, as_delta=False, is_module=True)
             metadata |= config_mark(adapter_meaning(library_model(state)))
+            metadata |= sketches
+            carried = [tensor.plain() for tensor in self._carried]
             try:
-                write_update(offer.update, plan.tensors, num_examples, metadata)
+                write_update(offer.update, [*plan.tensors, *carried], num_examples, metadata)
             finally:
                 finish_gathers()  # after an error too, since the other ranks are in them
 
         # The gathers use the model's process group, in which no rank may wait for a slow one.
         self._ranks.from_first("submit", lambda: None)
+        sketches = check_adapter(
+            state, naming_of(state, self._file_shapes), offer.include, offer.exclude
+        )
         if not self._ranks.is_first:
             finish_gathers()
         self._ranks.from_first("submit", write)
 
 
 def _reader(plan: LoadPlan, name: str) -> Reader | None:
-    return reader_of(plan.copies[name].source) if name in plan.copies else None
+    if name not in plan.copies:
+        return None
+    # A conversion may fail, which the other ranks learn only if it runs inside ``Ranks.share``.
+    open_reader = cache(partial(reader_of, plan.copies[name].source))
+    return lambda part: open_reader()(part)
+
+
+def _skipped(path: str, plan: LoadPlan) -> list[StoredTensor]:
+    """List the aggregated tensors of a file for which the model has no use, such as ``mtp.*``."""
+    unused = plan.shapes.keys() - plan.naming.aliases.keys()
+    for conversion in plan.naming.conversions:
+        unused -= conversion.sources.keys()
+    stored = stored_tensors(locate(path, safetensors).headers)
+    return [tensor for name, tensor in stored.items() if name in unused]
 
 
 def _check_target(change: _Change, targets: Mapping[str, torch.Tensor]) -> None:

@@ -14,6 +14,7 @@ class LastWait:
     def __init__(self) -> None:
         self.tell: Tell = warn
         self.poll_seconds: float = POLL_SECONDS
+        self._warnings: set[str] = set()
         self._last_report: tuple[str, Tell] | None = None
 
     def report(self, message: str, tell: Tell | None = None) -> None:
@@ -22,3 +23,9 @@ class LastWait:
         if self._last_report != (message, callback):
             self._last_report = (message, callback)
             callback(message)
+
+    def warn_once(self, message: str) -> None:
+        """Pass on a warning that would otherwise recur in every round."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self.tell(f"warning: {message}")  # ``simulate`` shows the lines that start like this

@@ -13,17 +13,21 @@ from gradsharding.client.sources.conversion import converted, needs_conversion
 from gradsharding.client.sources.model_folder import config_metadata, find_model
 from gradsharding.client.upload import require_weight
 from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, read_num_examples, written
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES_OBJECT_METADATA as OBJECT_WEIGHT
 from gradsharding.formats.names import incomplete_reason
 from gradsharding.model_files.locating import LocalModel, locate
+from gradsharding.model_files.reading import stored_tensors
 from gradsharding.model_files.writing import TensorToWrite
+from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from gradsharding.client.sources.content import Update
     from gradsharding.errors import ModelWarning
+    from gradsharding.model_files.spans import Tensor
 
 _NAME = "update.safetensors"
 
@@ -49,6 +53,16 @@ class LocalUpdate(NamedTuple):
     def is_encoded(self) -> bool:
         """Whether the update has encoded tensors already."""
         return any(header.encodings for header in self.model.headers.values())
+
+    def holds_deltas(self, default: str) -> bool:
+        """Check whether the update holds deltas. ``default`` is the content of an unmarked one."""
+        return (marked_content(self.model.metadata) or default) == DELTAS
+
+    def tensors(self) -> Mapping[str, Tensor]:
+        """List the tensors by name. Their values can be read repeatedly."""
+        if isinstance(self.weights, Path):
+            return stored_tensors(self.model.headers)
+        return {tensor.name: tensor for tensor in self.weights}
 
 
 @contextmanager

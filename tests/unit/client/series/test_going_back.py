@@ -80,7 +80,8 @@ def test_late_update_is_not_sent_across_a_restart(late):
 def test_late_update_is_not_awaited_across_a_restart(late, is_restarted):
     client = late.client()
     late.download(client)
-    client.upload(load(late.model), num_examples=1)
+    tensors = load(late.model)
+    client.upload({**tensors, "w": tensors["w"] + 1}, num_examples=1)
     late.go_back(None)
     if is_restarted:
         client.close()

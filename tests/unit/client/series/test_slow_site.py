@@ -279,7 +279,9 @@ def test_failing_evaluator_only_warns(series, capsys, evaluator):
     step = (lambda: series.bucket.stat(update_key(1)), series.finish)
     assert join(series, "", evaluator, step) == 0
     assert series.evaluation(0) is series.evaluation(1) is None
-    assert capsys.readouterr().err.count("warning") == 2
+    printed = capsys.readouterr().err
+    assert printed.count("same weights") == 1  # the trainer only copies the model
+    assert printed.count("warning") == 3
 
 
 @posix_only

@@ -80,19 +80,24 @@ class Delivery:
         return bool(usable)
 
     def send_selected(
-        self, pointer: Pointer, update: Update, model: UpdateHeader | None, options: dict[str, Any]
+        self,
+        pointer: Pointer,
+        update: Update,
+        model: UpdateHeader | None,
+        options: dict[str, Any],
+        known_warnings: Iterable[ModelWarning] = (),
     ) -> Uploaded:
         """Like ``send``, but without the tensors that the round does not aggregate."""
         from gradsharding.client.series.transfers.selected import selected_tensors  # loads numpy
 
         rules = pointer.validation
         if rules is None or not (rules.include or rules.exclude):
-            return self.send(pointer, update, model, options)
+            return self.send(pointer, update, model, options, known_warnings)
         patterns = TensorPatterns(rules.include, rules.exclude)
         count = options.get("num_examples")
         weighted = options.get("weighted", True)
         with selected_tensors(update, patterns, count, weighted=weighted) as (selected, found):
-            return self.send(pointer, selected, model, options, found)
+            return self.send(pointer, selected, model, options, (*known_warnings, *found))
 
     def send(
         self,

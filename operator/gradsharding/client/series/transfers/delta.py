@@ -15,7 +15,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.api.pointer import Pointer, SeriesState, Validation
+from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client.download import (
     DownloadRequest,
     download,
@@ -27,6 +27,8 @@ from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.participation import SentUpdate
 from gradsharding.client.series.rejections import rejection_of
 from gradsharding.client.series.state_folder import RESUMABLE, StateFolder
+from gradsharding.client.series.training_check import check_training
+from gradsharding.client.series.transfers.downloaded_base import aggregated_tensors, selection_of
 from gradsharding.client.series.transfers.error_feedback import ErrorFeedback, seal_residual
 from gradsharding.client.series.transfers.model_copy import ModelCopy, NeedsFullModel
 from gradsharding.client.series.transfers.plain import PlainTransfer, takes_deltas
@@ -35,7 +37,6 @@ from gradsharding.client.transfer.options import DownloadOptions
 from gradsharding.errors import ResourceError
 from gradsharding.formats import safetensors
 from gradsharding.formats.names import is_of
-from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.left_out import collected_warnings
@@ -166,6 +167,8 @@ class DeltaTransfer(PlainTransfer):
             feedback = self._settle(lineage, pointer)
             base = self._base(lineage, pointer, tell, parallel)
             header = read_header(base, safetensors)
+            tensors = aggregated_tensors(base, pointer)
+            check_training(local, tensors, pointer, self._setup.last_wait)
             if local.is_encoded:
                 sent = self._delivery.send_selected(pointer, update, header, options)
                 return self._remember(pointer, sent)
@@ -263,8 +266,7 @@ def lineage_of(store: Access, pointer: Pointer) -> Lineage:
 
 def delta_rules(pointer: Pointer) -> DeltaRules:
     """Return what the pointer's round expects of a delta."""
-    selection = pointer.validation or Validation()
-    is_selected = TensorPatterns(selection.include, selection.exclude).takes
+    is_selected = selection_of(pointer).takes
     encoding = pointer.compression and pointer.compression.lower()
     return DeltaRules(encoding, pointer.content == DELTAS, pointer.buffers, is_selected)
 

@@ -24,8 +24,10 @@ from gradsharding.client.series.assignment import Assignment, shared_values
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.participation import UNREADABLE_ETAG
 from gradsharding.client.series.state_folder import StateFolder
+from gradsharding.client.series.training_check import check_training
 from gradsharding.client.series.transfers.base import Transfer
 from gradsharding.client.series.transfers.delta import delta_rules, lineage_of
+from gradsharding.client.series.transfers.downloaded_base import aggregated_tensors
 from gradsharding.client.series.transfers.received import Received, ReceivedFiles
 from gradsharding.client.sources.content import content_of
 from gradsharding.client.transfer.options import UploadOptions
@@ -265,6 +267,8 @@ class MaskedTransfer(Transfer):
             # Before the masks are drawn, so that the caller can still correct its update.
             with collected_warnings() as left_out:
                 tensors = pair_tensors(local.weights, self._files.base, delta_rules(pointer))
+            base = aggregated_tensors(self._files.base, pointer)
+            check_training(local, base, pointer, self._setup.last_wait)
             found = [*local.warnings, *left_out]
             model = local.model
             mark = {}

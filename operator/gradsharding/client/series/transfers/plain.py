@@ -1,4 +1,4 @@
-"""Download whole models, and upload updates as the trainer wrote them."""
+"""Download whole models, and upload updates whole."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from gradsharding.client.download import Downloaded
     from gradsharding.client.series.assignment import Assignment
     from gradsharding.client.series.transfers.base import TransferSetup
+    from gradsharding.client.series.transfers.downloaded_base import DownloadedBase
     from gradsharding.client.sources.content import Update
     from gradsharding.client.transfer.sending import Uploaded
 
@@ -36,6 +37,7 @@ class PlainTransfer(Transfer):
         self._setup = setup
         self._access = setup.access
         self._delivery = Delivery(setup.access, setup.participation)
+        self._downloaded: DownloadedBase | None = None
 
     def suits(self, pointer: Pointer) -> bool:
         """Check that the series does not want deltas."""
@@ -67,11 +69,15 @@ class PlainTransfer(Transfer):
         options: dict[str, Any],
     ) -> Downloaded:
         """Download the whole model."""
+        from gradsharding.client.series.transfers.downloaded_base import DownloadedBase
+
         model = pointer.model
         assert model is not None
         store = self._access.store.other(model.bucket)
         options = {"config": pointer.config, **options}
-        return download(store, model.key, path, pointed=model, **options)
+        done = download(store, model.key, path, pointed=model, **options)
+        self._downloaded = DownloadedBase(pointer, done)
+        return done
 
     def download_best(
         self,
@@ -116,4 +122,10 @@ class PlainTransfer(Transfer):
             raise IdentityRequired(pointer.series, refusal)
 
     def _send(self, pointer: Pointer, update: Update, options: dict[str, Any]) -> Uploaded:
-        return self._delivery.send_selected(pointer, update, None, options)
+        # Imported here, because it loads numpy.
+        from gradsharding.client.series.transfers.compared import send_compared
+
+        base = {} if self._downloaded is None else self._downloaded.tensors(pointer)
+        if not base:
+            return self._delivery.send_selected(pointer, update, None, options)
+        return send_compared(self._delivery, pointer, update, base, options, self._setup.last_wait)

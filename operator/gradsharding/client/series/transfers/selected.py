@@ -11,6 +11,7 @@ from gradsharding.client.series.local_update import local_update
 from gradsharding.client.sources.content import header_of
 from gradsharding.client.sources.shards import ModelFile, OpenFiles, as_one_file
 from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats.metadata.frozen import with_selected_sketches
 from gradsharding.formats.selection import check_selected
 
 if TYPE_CHECKING:
@@ -47,4 +48,5 @@ def selected_tensors(
         files = [ModelFile(file, header_of(file, safetensors, HEADER_LIMIT)) for file in contents]
         check_selected(tuple(entry for file in files for entry in patterns.of(file.header.tensors)))
         metadata = {**local.model.metadata, **local.metadata}
+        metadata = with_selected_sketches(metadata, patterns.takes)
         yield as_one_file(files, metadata, patterns.takes), local.warnings

@@ -1,0 +1,61 @@
+"""Upload a plain update at a site that still has the round's model. Importing this loads numpy."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gradsharding.client.series.local_update import local_update
+from gradsharding.client.series.training_check import check_training
+from gradsharding.client.series.transfers.downloaded_base import selection_of
+from gradsharding.client.series.transfers.restored import restored_weights
+from gradsharding.client.sources.conversion import needs_conversion
+from gradsharding.client.sources.shards import OpenFiles
+from gradsharding.errors import UpdateError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from gradsharding.api.pointer import Pointer
+    from gradsharding.client.series.last_wait import LastWait
+    from gradsharding.client.series.transfers.delivery import Delivery
+    from gradsharding.client.sources.content import Update
+    from gradsharding.client.transfer.sending import Uploaded
+    from gradsharding.model_files.reading import StoredTensor
+
+
+def send_compared(
+    delivery: Delivery,
+    pointer: Pointer,
+    update: Update,
+    base: Mapping[str, StoredTensor],
+    options: dict[str, Any],
+    last_wait: LastWait,
+) -> Uploaded:
+    """Warn if an update is untrained, restore what loading ``base`` has lost, and upload it."""
+    opening = local_update(
+        update,
+        options.get("num_examples"),
+        weighted=options.get("weighted", True),
+        snapshot=options.get("snapshot", False),
+    )
+    with ExitStack() as stack:
+        try:
+            local = stack.enter_context(opening)
+        except UpdateError:
+            # ``upload`` accepts more, such as a file of any name, and explains the rest itself.
+            return delivery.send_selected(pointer, update, None, options)
+        check_training(local, base, pointer, last_wait)
+        has_base = pointer.validation is not None and pointer.validation.has_base
+        if has_base and not local.holds_deltas(pointer.content):
+            opened = stack.enter_context(OpenFiles())
+            restored = restored_weights(local, base, selection_of(pointer).takes, opened)
+            if restored is not None:
+                return delivery.send(pointer, restored, None, options, local.warnings)
+        if isinstance(update, str | os.PathLike) and needs_conversion(Path(update)):
+            assert isinstance(local.weights, Path)  # send that, instead of converting again
+            return delivery.send_selected(pointer, local.weights, None, options, local.warnings)
+    del local  # a snapshot, which must be freed before ``upload`` takes another
+    return delivery.send_selected(pointer, update, None, options)
