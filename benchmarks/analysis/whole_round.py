@@ -40,7 +40,7 @@ def interleaved(runs: Iterable[Run], reference: str = "nvflare") -> list[dict[st
 
     ``seconds`` holds the median round of each repetition. ``ratios`` divides each of those by the
     median of the ``reference`` system in the same repetition, so that both met the same conditions.
-    ``reference_seconds`` holds those divisors. Both are empty if that system was not measured.
+    It is empty if that system was not measured.
     """
     by_cell: dict[tuple[str, ...], list[dict[str, Any]]] = {}
     for run in runs:
@@ -58,7 +58,6 @@ def interleaved(runs: Iterable[Run], reference: str = "nvflare") -> list[dict[st
         divisors = next(
             (other["seconds"] for other in rows if _is_reference(other, row, reference)), []
         )
-        row["reference_seconds"] = divisors
         row["ratios"] = [own / other for own, other in zip(row["seconds"], divisors, strict=False)]
     return rows
 
@@ -70,23 +69,6 @@ def against_nvflare(runs: Iterable[Run]) -> list[dict[str, Any]]:
         for row in interleaved(runs)
         if (row["system"], row["encoding"], row["store"]) == ("ours", "F32", "embedded")
         and row["ratios"]
-    ]
-
-
-def site_cpu_ratios(runs: Iterable[Run]) -> list[dict[str, Any]]:
-    """Return a site's CPU time divided by that at a Git revision, for each encoding that has both."""
-    rows = [{**run["options"], **run["results"]} for run in runs]
-    return [
-        {
-            "encoding": old["encoding"],
-            "revision": old["revision"],
-            "ratio": median(new["cpu_seconds"]["site"]) / median(old["cpu_seconds"]["site"]),
-        }
-        for old in rows
-        for new in rows
-        if (old["system"], new["system"]) == ("revision", "ours")
-        and old["case"] == "large"
-        and all(old[name] == new[name] for name in ("case", "encoding", "store"))
     ]
 
 

@@ -175,6 +175,7 @@ def _environment() -> Environment:
     }
     environment.globals |= {
         "large_model": large_model,
+        "main_environment": lambda: ResultFile(RESULTS).environment,
         "prices": PRICES,
         "planned": estimates.planned,
         "summaries": summaries,

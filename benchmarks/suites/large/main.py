@@ -2,12 +2,11 @@
 
     python benchmarks/large_model.py
     python benchmarks/large_model.py --only largest
-    python benchmarks/large_model.py --mib 8 --revision-mib 8 --output run.json
+    python benchmarks/large_model.py --mib 8 --output run.json
 
-The parts are `plain`, `Int8` and `secure` (a series of three invited sites each), `nvflare` (one NVFlare client; needs
-`make nvflare torch`) and `revision` (the three series on an earlier release, which has no shards). The part `largest`
-(one plain round of one site) runs only if you name it. With the default workload, each part replaces its own published
-figures.
+The parts are `plain`, `Int8` and `secure` (a series of three invited sites each) and `nvflare` (one NVFlare client;
+needs `make nvflare torch`). The part `largest` (one plain round of one site) runs only if you name it. With the default
+workload, each part replaces its own published figures.
 """
 
 from __future__ import annotations
@@ -29,11 +28,10 @@ from reporting.pages import render
 from suites.large import nvflare_client
 from suites.large.series import ROUNDS, Series, measure
 from suites.micro.recording import add_output_option, record, save_parts
-from suites.micro.round_cpu import export, interpreter
 from suites.rounds.frameworks import program
 
 NAME = "large_model"
-DEFAULT_PARTS = (*ROUNDS, "nvflare", "revision")
+DEFAULT_PARTS = (*ROUNDS, "nvflare")
 PARTS = (*DEFAULT_PARTS, "largest")
 
 _MODELS_ON_DISK = {
@@ -41,7 +39,6 @@ _MODELS_ON_DISK = {
     "Int8": 30,
     "secure": 23,
     "nvflare": 5,
-    "revision": 30,
     "largest": 5,
 }
 """The disk space of each part, for its sites and its store together, in units of its model."""
@@ -53,12 +50,10 @@ class Setting:
 
     mib: int = 1024
     largest_mib: int = 8192
-    revision_mib: int = 64
-    revision: str = "db02e346"
 
     def mib_of(self, part: str) -> int:
         """Return the size of a part's model."""
-        return {"largest": self.largest_mib, "revision": self.revision_mib}.get(part, self.mib)
+        return self.largest_mib if part == "largest" else self.mib
 
 
 def run(part: str, setting: Setting, parent: str | Path) -> dict[str, Any]:
@@ -66,11 +61,8 @@ def run(part: str, setting: Setting, parent: str | Path) -> dict[str, Any]:
     mib = setting.mib_of(part)
     with tempfile.TemporaryDirectory(prefix="gradsharding-", dir=parent) as name:
         folder = Path(name).resolve()
-        results: Any
         if part == "nvflare":
             results = nvflare_client.measure(mib, folder)
-        elif part == "revision":
-            results = _measure_revision(setting.revision, mib, folder)
         elif part == "largest":
             series = Series("plain", mib, sites=1, is_verified=False, trainer_options=("--link",))
             results = measure(series, folder)
@@ -100,10 +92,8 @@ def main() -> int:
     for flag, size, meaning in (
         ("--mib", default.mib, "model size"),
         ("--largest-mib", default.largest_mib, "model size for `largest`"),
-        ("--revision-mib", default.revision_mib, "model size for `revision`"),
     ):
         add(flag, type=_power_of_two, default=size, help=f"{meaning} (default: {size})")
-    add("--revision", default=default.revision, help=f"Git revision (default: {default.revision})")
     add(
         "--folder",
         type=writable_directory,
@@ -117,7 +107,7 @@ def main() -> int:
         for name in nvflare_client.ENVIRONMENTS:
             if not program(name, "python").exists():
                 parser.error(f"{name} is not installed: run `make {name}`, or use --only")
-    setting = Setting(options.mib, options.largest_mib, options.revision_mib, options.revision)
+    setting = Setting(options.mib, options.largest_mib)
     require_kernels()
     require_space(parts, setting, options.folder)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up on termination too.
@@ -129,16 +119,6 @@ def main() -> int:
         save_parts(NAME, runs, options.output, setting == default)
     print(render(f"micro/{NAME}.md", micro={NAME: runs}))
     return 0
-
-
-def _measure_revision(revision: str, mib: int, folder: Path) -> list[dict[str, Any]]:
-    python = interpreter(export(revision, folder / "revision"), folder / "venv")
-    rows = []
-    for kind in ROUNDS:
-        series = Series(kind, mib, is_sharded=False, is_verified=False, python=python)
-        with tempfile.TemporaryDirectory(dir=folder) as name:
-            rows.append(measure(series, Path(name)))
-    return rows
 
 
 def _power_of_two(text: str) -> int:

@@ -27,15 +27,13 @@ _TRAINER = ROOT / "benchmarks/baselines/large/trainer.py"
 
 @dataclass(frozen=True)
 class Series:
-    """A series to measure. ``kind`` is a key of ``ROUNDS``, and ``python`` selects the version."""
+    """A series to measure. ``kind`` is a key of ``ROUNDS``."""
 
     kind: str
     mib: int
     sites: int = 3
-    is_sharded: bool = True
     is_verified: bool = True
     trainer_options: tuple[str, ...] = ()
-    python: str = sys.executable
 
 
 class Site:
@@ -78,7 +76,7 @@ def measure(series: Series, folder: Path) -> dict[str, Any]:
     names = [f"site-{index}" for index in range(series.sites)]
     with (
         EmbeddedStore.start(folder / "store") as store,
-        Commands(store, folder, series.python) as commands,
+        Commands(store, folder) as commands,
     ):
         store.create_bucket(BUCKET)
         _define(commands, series, names, folder)
@@ -94,8 +92,7 @@ def measure(series: Series, folder: Path) -> dict[str, Any]:
             time.sleep(INTERVAL_SECONDS)
         if series.is_verified:
             commands.run("verify", "series.yaml", f"--round={rounds}")
-    if series.is_sharded:
-        _require_shards(folder, names)
+    _require_shards(folder, names)
     return {
         "series": series.kind,
         "mib": series.mib,
@@ -131,9 +128,7 @@ def _create_key(commands: Commands, name: str) -> str:
 
 def _invite(commands: Commands, series: Series, names: list[str]) -> dict[str, list[str]]:
     """Invite the sites, and return the options with which each of them joins."""
-    shared = []
-    if series.is_sharded:
-        shared += [f"--shard-size={(series.mib << 10) // SHARDS}KiB", "--num-examples=100"]
+    shared = [f"--shard-size={(series.mib << 10) // SHARDS}KiB", "--num-examples=100"]
     if series.kind == "secure":
         roster = commands.run("roster", "series.yaml")
         (fingerprint,) = re.findall(r"^fingerprint +(\S+)", roster, re.MULTILINE)

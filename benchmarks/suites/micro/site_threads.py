@@ -2,8 +2,6 @@
 
     python benchmarks/site_threads.py    # about two minutes and 4 GB of disk; needs idle cores
 
-The target is that each step takes at most 0.6 of the time of db02e346, on two cores.
-
 Each step runs alone in a new process, on files in the page cache, and without a store. The versions alternate, and the
 median of the paired ratios is reported. The run fails if any two outputs differ in a byte.
 """

@@ -15,7 +15,7 @@ from suites.large.model import write_model
 from gradsharding.client import load
 
 MIB = 1 << 20
-TINY = main.Setting(mib=8, largest_mib=16, revision_mib=8)
+TINY = main.Setting(mib=8, largest_mib=16)
 
 
 def test_disk_counts_links_once_and_open_deleted_files(tmp_path):
@@ -78,14 +78,6 @@ def test_series_is_measured(part, render_run, tmp_path):
     assert row["disk_bytes"] >= row["mib"] * MIB
     assert f"| {row['anonymous_bytes'] / MIB:.0f} |" in render_run(main.NAME, run)
     assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.soak
-@pytest.mark.server
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
-def test_revision_runs_every_series(render_run, tmp_path):
-    text = render_run(main.NAME, main.run("revision", TINY, tmp_path))
-    assert [kind for kind in main.ROUNDS if f"({kind})" not in text] == []
 
 
 @pytest.mark.soak

@@ -137,7 +137,7 @@ def test_site_threads_run_renders(launch, render_run, tmp_path):
     assert list(run["results"]) == ["encode", "patch", "mask"]
     row = run["results"]["mask"]
     assert row["ratios"] == [row["current"]["seconds"] / row["revision"]["seconds"]]
-    assert f"| {row['ratios'][0]:.2f}" in render_run("site_threads", run)
+    assert f"| {row['current']['seconds']:.2f}" in render_run("site_threads", run)
 
 
 def test_tree_stops_when_a_leaf_runs_out_of_memory(compare):

@@ -135,12 +135,14 @@ def test_pages_compute_ratios_and_show_wins_and_losses():
     ]
     values = pages.context()
     values["micro"]["whole_round"] = runs
-    page, readme = pages.render("results.md", **values), pages.render("_readme.md", **values)
+    page = pages.render("results.md", **values)
     assert "| 256 MiB | GradsSharding F32, embedded store | 3 | 6 (5 to 9) | 1.50 |" in page
     assert "Mbit/s | GradsSharding Int8, embedded store | 1 | 10 | 0.25 |" in page
-    assert "0.25 times the CPU time of revision `abc`" in page
-    assert "256 MiB | 6 s | NVFlare 4 s, Flower 30 s |" in readme
-    assert "100 Mbit/s | 10 s with Int8 | NVFlare 40 s |" in readme
+    assert "`abc`" not in page
+
+    small = [stored("small", "ours", [0.5]), stored("small", "nvflare", [2])]
+    values["micro"]["whole_round"] = small
+    assert "| 0.5 s | NVFlare 2.0 s |" in pages.render("_readme.md", **values)
 
 
 def run_in_turn(folder, seconds, **changes):
@@ -161,7 +163,7 @@ def run_in_turn(folder, seconds, **changes):
     return order
 
 
-def test_interleaved_ratios_pair_repetitions_and_reach_every_page(tmp_path):
+def test_interleaved_ratios_pair_repetitions_and_reach_the_pages(tmp_path):
     seconds = [11, 10, 12, 9, 6, 26, 20, 13, 8, 4]
     order = run_in_turn(tmp_path, seconds, revision="abc")
     assert (
@@ -171,12 +173,12 @@ def test_interleaved_ratios_pair_repetitions_and_reach_every_page(tmp_path):
     assert "ours / revision = 1.46 (0.92 to 2.00)" in main.compare(runs)
     values = pages.context()
     values["micro"]["interleaved_rounds"] = runs
-    for name in ("results.md", "summary.md", "_readme.md"):
-        text = pages.render(name, **values)
-        assert "1.10 to 1.30" in text
-        assert "1.50 to 2.00" in text
-        assert "no save by NVFlare" in text
-        assert MISSING not in text
+    page = pages.render("results.md", **values)
+    assert "1.10 to 1.30" in page
+    assert "1.50 to 2.00" in page
+    assert "no save by NVFlare" in page
+    assert MISSING not in page
+    assert "1.10 to 2.00" in pages.render("_readme.md", **values)
 
 
 @pytest.mark.parametrize("changes", [{"case": ["large"]}, {"only": ["ours"]}, {"mib": 4}])
