@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "cli.md"
 MIN_SHARED = 3
 """An option that this many commands define identically is described only once."""
-MAX_REPEATED_WORDS = 6
-"""A longer description refers to the first command that has it."""
 
 _MARKUP = re.compile(r"\[/?(?:bold|dim)\]")
 
@@ -58,16 +56,8 @@ def reference() -> str:
         "## Common options",
         _list(shared.items()),
     ]
-    described: dict[Row, str] = {}
     for name, command in commands(root):
-        own = []
-        for row in rows[name]:
-            if row in described:
-                own.append((row[0], f"As for `{described[row]}`."))
-            elif row not in shared.items():
-                own.append(row)
-                if len(row[1].split()) > MAX_REPEATED_WORDS:
-                    described[row] = name
+        own = [row for row in rows[name] if row not in shared.items()]
         blocks += [f"## {name}", *map(_prose, command.help.split("\n\n"))]
         blocks += [f"```text\n{_usage(name, command)}\n```", _list(own)]
         if flags := [row[0].strip("`").split()[0] for row in rows[name] if row in shared.items()]:

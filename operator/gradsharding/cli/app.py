@@ -80,7 +80,7 @@ def _print_version(wanted: bool) -> None:
 
 @app.callback(
     invoke_without_command=True,
-    epilog="[bold]Exit status[/bold]  0 success · 1 internal error · 2 invalid manifest or usage · "
+    epilog="[bold]Exit status[/bold]  0 success · 1 internal error · 2 invalid resource file or usage · "
     "3 round failed · 4 store unreachable or request denied · 5 member removed · "
     "130 interrupted (rerun to resume)\n\n"
     "[bold]Get started[/bold]\n\n  gradsharding simulate model/ --sites 4 --exec 'python train.py'",

@@ -26,7 +26,7 @@ DONE = 0
 INTERNAL = 1
 """An unexpected exception, which indicates a bug."""
 INVALID = 2
-"""The manifest, settings or command line are invalid."""
+"""The resource file, settings or command line are invalid."""
 FAILED = 3
 STORE = 4
 """The store is unreachable, denies a request or lacks a required feature."""

@@ -23,7 +23,7 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding average deltas/*.safetensors --base model/ -o merged/
 
-Local inputs need no store or manifest. The output appears only when it is complete.
+Local inputs need no store or resource file. The output appears only when it is complete.
 
 [bold]Exit status[/bold]  0 written · 2 invalid input or usage · 3 output cannot be written · \
 4 store unreachable or request denied · 130 interrupted"""

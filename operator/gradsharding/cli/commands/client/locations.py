@@ -152,7 +152,7 @@ def resolve_model(
     if isinstance(urls, UrlSet) and urls.pointer is None:
         raise typer.BadParameter(
             f"{file} contains no model URL. It was issued either for a prefix instead of a round or "
-            "series manifest, or for a multi-file model, whose URLs cannot be signed in advance."
+            "series file, or for a multi-file model, whose URLs cannot be signed in advance."
         )
     if wait:
         raise typer.BadParameter(

@@ -14,7 +14,7 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding operator --all-namespaces   [dim]# needs a ClusterRole[/dim]
 
 The operator uses the pod's service account in a cluster and KUBECONFIG elsewhere. It is configured through \
-GRADSHARDING_* environment variables, listed in docs/guides/kubernetes.md. SIGTERM stops it; \
+GRADSHARDING_* environment variables, listed in docs/reference/operator.md. SIGTERM stops it; \
 unfinished rounds resume after a restart."""
 
 
