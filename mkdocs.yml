@@ -33,40 +33,40 @@ plugins:
             show_source: false
 
 nav:
-  - Start:
-      - Overview: index.md
+  - Overview: index.md
+  - Try it:
       - guides/simulate.md
       - quickstart.md
-  - Guides:
       - guides/average.md
-      - guides/clients.md
-      - guides/models.md
+      - guides/python.md
+      - PyTorch example: examples/digits-torch.md
+  - Operate a cluster:
+      - guides/kubernetes.md
+      - guides/kind.md
+      - guides/lambda.md
+      - guides/stores.md
+      - guides/cluster-integration.md
+      - guides/upgrading.md
+      - guides/troubleshooting.md
+  - Coordinate a federation:
+      - guides/federation.md
       - guides/series.md
+      - guides/steering.md
+      - guides/evaluation.md
+      - guides/reports.md
+      - guides/slow-sites.md
+      - guides/compression.md
+      - guides/large-model.md
+      - guides/secure-aggregation.md
+      - guides/flower.md
+      - guides/nvflare.md
+      - guides/troubleshooting-federation.md
+  - Run a site:
       - guides/join.md
       - guides/trainer.md
       - guides/site.md
-      - guides/federation.md
-      - guides/secure-aggregation.md
+      - guides/clients.md
       - guides/differential-privacy.md
-      - guides/slow-sites.md
-      - guides/evaluation.md
-      - guides/troubleshooting-federation.md
-      - guides/compression.md
-      - guides/large-model.md
-      - guides/long-series.md
-      - guides/steering.md
-      - guides/reports.md
-      - guides/python.md
-      - guides/kubernetes.md
-      - guides/kind.md
-      - guides/cluster-integration.md
-      - guides/troubleshooting.md
-      - guides/upgrading.md
-      - guides/lambda.md
-      - guides/stores.md
-      - guides/flower.md
-      - guides/nvflare.md
-      - Example: examples/digits-torch.md
   - Concepts:
       - concepts/architecture.md
       - concepts/protocol.md
@@ -77,32 +77,38 @@ nav:
       - concepts/comparison.md
       - concepts/glossary.md
   - Reference:
-      - reference/round.md
-      - reference/series.md
-      - reference/series-behavior.md
-      - reference/cli.md
-      - reference/python.md
-      - reference/updates.md
-      - reference/clients.md
-      - reference/training.md
-      - reference/members.md
-      - reference/slow-sites.md
-      - reference/evaluation.md
-      - reference/compression.md
-      - reference/average.md
-      - reference/reports.md
-      - reference/adapters.md
-      - reference/operator.md
-      - reference/chart.md
-      - reference/lambda.md
-      - reference/stores.md
-      - reference/conditions.md
-      - reference/errors.md
-      - reference/warnings.md
-      - reference/store-checks.md
-      - reference/formats.md
-      - reference/manifest.md
-      - reference/metrics.md
+      - Resources and interfaces:
+          - reference/round.md
+          - reference/series.md
+          - reference/cli.md
+          - reference/python.md
+      - Cluster:
+          - reference/operator.md
+          - reference/chart.md
+          - reference/metrics.md
+          - reference/lambda.md
+          - reference/stores.md
+          - reference/store-checks.md
+      - Federation:
+          - reference/series-behavior.md
+          - reference/members.md
+          - reference/slow-sites.md
+          - reference/evaluation.md
+          - reference/compression.md
+          - reference/reports.md
+          - reference/adapters.md
+      - Site:
+          - reference/clients.md
+          - reference/training.md
+          - reference/updates.md
+      - Files:
+          - reference/formats.md
+          - reference/manifest.md
+          - reference/average.md
+      - Messages:
+          - reference/errors.md
+          - reference/conditions.md
+          - reference/warnings.md
       - reference/limits.md
       - reference/compatibility.md
   - Benchmarks:

@@ -38,15 +38,16 @@ def test_quickstart_improves_accuracy(tmp_path):
     np.testing.assert_allclose(uniform, np.mean(updates, axis=0), atol=1e-6)
 
 
-def test_readme_average(tmp_path):
-    (command,) = re.findall(r"^gradsharding average .*", (ROOT / "README.md").read_text(), re.M)
+def test_average_with_weights(tmp_path):
+    page = (ROOT / "docs/guides/average.md").read_text()
+    (command,) = re.findall(r"^gradsharding average .*--weights.*", page, re.MULTILINE)
     for name, value in (("run-a", 0.0), ("run-b", 2.0), ("run-c", 8.0)):
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.json").write_text('{"model_type": "gpt2"}')
         save_file({"w": np.full(4, value, "f4")}, tmp_path / name / "model.safetensors")
     subprocess.run([sys.executable, "-m", *command.split()], cwd=tmp_path, check=True)
-    assert load(tmp_path / "merged/model.safetensors")["w"].tolist() == [3.0] * 4
-    assert (tmp_path / "merged/config.json").exists()
+    assert load(tmp_path / "weighted/model.safetensors")["w"].tolist() == [3.0] * 4
+    assert (tmp_path / "weighted/config.json").exists()
 
 
 def test_federation_replaces_a_member(tmp_path):
@@ -73,9 +74,9 @@ def test_slow_site_counts_in_a_later_round(tmp_path):
 def test_evaluation_finds_the_best_model_and_the_worst_site(tmp_path):
     page = "docs/guides/evaluation.md"
     output = run_page(page, tmp_path)
-    assert load(tmp_path / "scored/best.safetensors")["w"].tolist() == [6.0] * 4
-    assert "south" in (tmp_path / "scored/report.html").read_text()
-    *_, tables = re.findall(r"```text\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    assert load(tmp_path / "scored/trial/model.safetensors")["w"].tolist() == [6.0] * 4
+    assert "south" in (tmp_path / "scored/trial/report.html").read_text()
+    tables, _ = re.findall(r"```text\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert tables in output
 
 

@@ -15,9 +15,8 @@ PAGE = "docs/guides/large-model.md"
 
 
 def test_final_shards_hold_the_trained_model(tmp_path, monkeypatch):
-    output = run_page(PAGE, tmp_path)  # which ends with `verify`
+    output = run_page(PAGE, tmp_path)  # which includes `verify`
     text = (ROOT / PAGE).read_text()
-    # The guide ignores the exit status of `plan`, so only its output shows that it worked.
     (planned,) = re.findall(r"```text\n(.*?)```", text, re.DOTALL)
     assert " ".join(planned.split()) in " ".join(output.split())
 

@@ -49,7 +49,9 @@ def run(series, heading, variables_of):
     """Run a block at every site. Return each site's variables afterwards."""
 
     def take_part(name):
-        code = block(heading).replace('"north.json"', repr(str(series.invitation(name))))
+        # The sites are threads, so they cannot each have a GRADSHARDING_INVITATION.
+        invitation = str(series.invitation(name))
+        code = block(heading).replace("Site(model,", f"Site(model, {invitation!r},")
         variables = {"loader": loader_of(name), **variables_of(name)}
         exec(code, variables)
         return variables

@@ -45,10 +45,11 @@ def run(code, series=None):
     """Run a block, and return its variables."""
     for original, replacement in SCALED_DOWN.items():
         code = code.replace(original, replacement)
-    if series is not None:
-        code = code.replace("north.json", str(series.invitation("north")))
     variables = {}
-    exec(code, variables)
+    with pytest.MonkeyPatch.context() as patch:
+        if series is not None:
+            patch.setenv("GRADSHARDING_INVITATION", str(series.invitation("north")))
+        exec(code, variables)
     return variables
 
 
