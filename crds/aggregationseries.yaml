@@ -460,7 +460,8 @@ spec:
                 secureAggregation:
                   type: object
                   description: >-
-                    secureAggregation makes the sites mask their updates, so that only their sum can be read. It
+                    secureAggregation makes the sites mask their updates, so that a coordinator that follows
+                    the protocol sees only their sum. It
                     requires 3 to 100 members with public keys, initialModel and pointer, and cannot be added or
                     removed later. Updates have their members' weights, whatever template.aggregation.weighting is.
                     Changes of the members, threshold, range and modelDigest apply from the next round. Unset means

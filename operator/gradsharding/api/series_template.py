@@ -78,7 +78,8 @@ _MEMBERS = """\
 """
 
 _SECURE = """\
-  # Sites mask their updates, so only the sum is ever visible. This cannot be turned off later.
+  # Sites mask their updates, so a coordinator that follows the protocol sees only the sum.
+  # This cannot be turned off later.
   # After any change here or to a member, each site must pin the new fingerprint: gradsharding roster FILE
   secureAggregation:
     id: {id}  # random; never copy it to another series

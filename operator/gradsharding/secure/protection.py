@@ -4,8 +4,6 @@ from typing import NamedTuple
 
 from gradsharding.secure.roster import Roster
 
-_CRAFTED_MODEL = "craft a model for all sites, so that the sum itself exposes training data"
-
 
 class Share(NamedTuple):
     """A member's fraction of the total weight in a sum."""
@@ -36,20 +34,17 @@ def against_honest_coordinator(roster: Roster) -> str:
 
 
 def against_cheating_coordinator(roster: Roster) -> str:
-    """Say what a coordinator can do if it does not follow the protocol."""
-    means = []
+    """Say what a coordinator can do if it does not follow the protocol, and what a site needs."""
+    means = ["through state that the trainers keep between rounds"]
     if _allows_dropouts(roster):
         means.append("by repeating a round without that site")
     if roster.version == 1:
         means.append("by giving the sites different round numbers or config files")
-    if means:
-        return (
-            f"These terms do not stop it from isolating one site's update, {' or '.join(means)}. "
-            f"It can also {_CRAFTED_MODEL}."
-        )
     return (
-        "It cannot unmask a sum that leaves out a site, or one of sites that received different "
-        f"inputs. It can still {_CRAFTED_MODEL}."
+        f"Masks alone do not stop it from isolating one site's update, {', or '.join(means)}. "
+        "It can also craft a model whose sum exposes training data. A site needs a threshold of "
+        f"all {len(roster.members)} members, no state between rounds at any site (such as an "
+        "optimizer's or local tensors), and differential privacy for its records."
     )
 
 

@@ -20,18 +20,18 @@ DIGEST = model_digest({"config.json": CONFIG_HASH}, TENSORS)
 
 
 @pytest.mark.parametrize(
-    ("weight", "settings", "share", "warned", "can_isolate"),
+    ("weight", "settings", "share", "warned"),
     [
-        (1, {"threshold": 4, "modelDigest": DIGEST}, "25.0%", [], False),
-        (3, {"threshold": 4, "modelDigest": DIGEST}, "50.0%", [], False),
-        (3, {"threshold": 3, "modelDigest": DIGEST}, "60.0%", ["subtract", "site-0"], True),
-        (1, {"threshold": 3, "modelDigest": DIGEST}, "33.3%", ["subtract"], True),
-        (2**31 - 1, {"threshold": 4, "modelDigest": DIGEST}, "100.0%", ["site-0"], False),
-        (1, {"threshold": 4}, "25.0%", ["modelDigest"], True),
+        (1, {"threshold": 4, "modelDigest": DIGEST}, "25.0%", []),
+        (3, {"threshold": 4, "modelDigest": DIGEST}, "50.0%", []),
+        (3, {"threshold": 3, "modelDigest": DIGEST}, "60.0%", ["subtract", "site-0"]),
+        (1, {"threshold": 3, "modelDigest": DIGEST}, "33.3%", ["subtract"]),
+        (2**31 - 1, {"threshold": 4, "modelDigest": DIGEST}, "100.0%", ["site-0"]),
+        (1, {"threshold": 4}, "25.0%", ["modelDigest"]),
     ],
 )
 def test_roster_warns_about_terms_that_only_look_safe(
-    command, tmp_path, weight, settings, share, warned, can_isolate
+    command, tmp_path, weight, settings, share, warned
 ):
     document = resource(members=keyed(4, weight=weight), secureAggregation={"id": "a", **settings})
     del document["spec"]["template"]["updates"]["maxCount"]
@@ -40,7 +40,12 @@ def test_roster_warns_about_terms_that_only_look_safe(
     status, out, err = command("roster", str(file))
     assert status == 0, err
     assert share in out
-    assert ("isolating" in out) == can_isolate
+    text = " ".join(out.split())
+    # No terms rule out a cheating coordinator, so every roster states what a site needs.
+    for words in ("isolating", "all 4 members", "no state between rounds", "differential privacy"):
+        assert words in text
+    assert ("repeating a round" in text) == ("subtract" in warned)
+    assert ("different round numbers" in text) == ("modelDigest" in warned)
     for word, line in zip(warned, err.splitlines(), strict=True):
         assert line.startswith("warning")
         assert word in line

@@ -62,8 +62,8 @@ def init(
         bool,
         typer.Option(
             "--secure",
-            help="Use secure aggregation, which hides each update from the store and the functions. "
-            "Needs --members NAME=KEY,... with the keys that keygen printed.",
+            help="Use secure aggregation, which hides each update from a coordinator that follows "
+            "the protocol. Needs --members NAME=KEY,... with the keys that keygen printed.",
         ),
     ] = False,
     min_clients: series_options.MinClients = None,
