@@ -2,6 +2,7 @@
 
 import os
 import warnings
+from collections.abc import Callable
 from math import prod
 
 import numpy as np
@@ -31,6 +32,13 @@ def sample(count: int, rate: float) -> torch.Tensor:
 class SecureOptimizer(DPOptimizer):
     """Opacus' optimizer, with secure noise and a bound on gradients that are not finite."""
 
+    def pre_step(self, closure: Callable[[], float] | None = None) -> bool:
+        # Without a backward pass, the batch was empty. One zero gradient leaves only the noise.
+        if all(parameter.grad_sample is None for parameter in self.params):
+            for parameter in self.params:
+                parameter.grad_sample = parameter.new_zeros((1, *parameter.shape))
+        return bool(super().pre_step(closure))
+
     def clip_and_accumulate(self) -> None:
         # A crafted model can overflow on one chosen record. Clipping keeps that NaN, and the site's
         # dropout would reveal the record.
@@ -41,8 +49,10 @@ class SecureOptimizer(DPOptimizer):
     def add_noise(self) -> None:
         deviation = self.noise_multiplier * self.max_grad_norm
         for parameter in self.params:
-            noise = deviation * secure_normal(*parameter.shape).to(parameter.device)
-            parameter.grad = (parameter.summed_grad + noise).to(parameter.dtype)
+            noise = deviation * secure_normal(*parameter.shape)
+            # The sum is in float64, which some devices lack, such as Apple's GPUs.
+            noisy = (parameter.summed_grad.cpu() + noise).to(parameter.dtype)
+            parameter.grad = noisy.to(parameter.device)
 
 
 def make_private(
@@ -51,12 +61,17 @@ def make_private(
     """Wrap a model and its optimizer. The loss must be a sum over the batch.
 
     Raises:
-        ValueError: A layer mixes the records of a batch, or keeps statistics of them.
+        ValueError: A layer mixes the records of a batch, or keeps traces of them without noise.
     """
     for name, layer in model.named_modules():
         # Opacus' own validation skips layers without trainable parameters.
         if isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False):
             raise ValueError(f"layer {name} uses batch statistics: use GroupNorm or LayerNorm")
+        if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None:
+            raise ValueError(
+                f"layer {name} rescales the rows that it looks up, which reveals the tokens that "
+                "occur: remove max_norm"
+            )
     # PyTorch warns about Opacus' hook on the first layer, whose input needs no gradient.
     warnings.filterwarnings("ignore", "Full backward hook is firing")
     private_model = GradSampleModule(model, loss_reduction="sum")

@@ -37,8 +37,10 @@ def train(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> None:
     for _ in range(STEPS):
         batch = dp_sgd.sample(len(labels), SAMPLE_RATE)
         optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(model(inputs[batch]), labels[batch], reduction="sum")
-        loss.backward()
+        if batch.any():  # many models crash on an empty batch, which the coordinator would see
+            scores = model(inputs[batch])
+            loss = nn.functional.cross_entropy(scores, labels[batch], reduction="sum")
+            loss.backward()
         optimizer.step()  # also for an empty batch, which must get its noise
 
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 from safetensors.numpy import save_file
 from sklearn.datasets import load_digits
+from support.pretend_gpu import PretendGpu
 from support.tutorials import ROOT, run_page
 
 from gradsharding.client import load
@@ -190,6 +191,48 @@ def test_batch_statistics_are_rejected(site, layer):
     optimizer = torch.optim.SGD(model.parameters())
     with pytest.raises(ValueError, match="layer 1 "):
         site.trainer.dp_sgd.make_private(model, optimizer, noise=1, max_norm=1)
+
+
+@pytest.mark.parametrize("kind", [torch.nn.Embedding, torch.nn.EmbeddingBag])
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_embedding_is_rejected_only_with_max_norm(site, kind, is_trained):
+    def make_private(**options):
+        embedding = kind(5, 64, **options).requires_grad_(is_trained)
+        model = torch.nn.Sequential(embedding, site.trainer.network())
+        optimizer = torch.optim.SGD(model.parameters())
+        site.trainer.dp_sgd.make_private(model, optimizer, noise=1, max_norm=1)
+
+    make_private()
+    with pytest.raises(ValueError, match=r"layer 0 .*max_norm"):
+        make_private(max_norm=1)
+
+
+def test_empty_batch_never_reaches_the_model(site):
+    model = site.trainer.network()
+    # A common way to flatten images, which fails without any.
+    model.register_forward_pre_hook(lambda _, inputs: inputs[0].view(len(inputs[0]), -1))
+    before = model.weight.detach().clone()
+    site.trainer.train(model, torch.zeros(0, 8, 8), torch.zeros(0, dtype=torch.long))
+    assert not model.weight.equal(before)
+
+
+def test_empty_batch_repeats_no_earlier_gradient(site):
+    model = site.trainer.network()
+    optimizer = torch.optim.SGD(model.parameters())
+    private, optimizer = site.trainer.dp_sgd.make_private(model, optimizer, noise=0, max_norm=1)
+    for has_records in (True, False, True):
+        optimizer.zero_grad()
+        if has_records:
+            private(torch.ones(2, 64)).sum().backward()
+        optimizer.step()
+        assert model.weight.grad.any() == has_records
+
+
+def test_noise_needs_no_float64_on_the_device(site):
+    with PretendGpu() as gpu:
+        model = gpu.place(site.trainer.network())
+        site.trainer.train(model, torch.zeros(0, 64), torch.zeros(0, dtype=torch.long))
+        assert model.weight.grad.is_cuda
 
 
 @pytest.mark.server
