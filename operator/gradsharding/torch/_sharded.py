@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
+import secrets
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     import torch
+
+_WRITTEN = "written"
+_POLL_SECONDS = 0.1
+_SLOWEST_WRITER_HOURS = 2
 
 
 def gathered(tensor: torch.Tensor) -> torch.Tensor:
@@ -94,27 +100,53 @@ def write_together(
 
     rank = torch.distributed.get_rank()
     destination = os.path.realpath(path)
-    writer = min(
-        other_rank
-        for other_rank, file in _from_all(mesh, (rank, destination))
-        if file == destination
-    )
+    own_key = f"gradsharding/written/{secrets.token_hex(8)}"
+    writers: dict[str, tuple[int, str]] = {}
+    for other, file, key in sorted(_from_all(mesh, (rank, destination, own_key))):
+        writers.setdefault(file, (other, key))
+    is_writer = writers[destination] == (rank, own_key)
+    store = torch.distributed.distributed_c10d._get_default_store()
     failure: Exception | None = None
-    try:
-        if rank == writer:
+    if is_writer:
+        outcome = "it was interrupted"
+        try:
             write()
-    except Exception as error:  # noqa: BLE001 - raised below, once no rank waits for this one
-        failure = error
+            outcome = _WRITTEN
+        except Exception as error:  # noqa: BLE001 - raised below, once no rank waits for this one
+            failure = error
+            outcome = str(error) or type(error).__name__
+        finally:
+            store.set(own_key, outcome.encode(errors="replace"))
     for rows in gathers:  # take part in what is left, which is everything unless this rank wrote
         for _ in rows:
             pass
-    results = _from_all(mesh, (rank, None if failure is None else str(failure)))
+    outcomes = {other: _await_outcome(store, other, key) for other, key in writers.values()}
+    # One of the ranks may host the store, and must not exit before all have read it.
+    _from_all(mesh, None)
     if failure is not None:
         raise failure
-    for other, message in results:
-        if message is not None:
-            raise UpdateError(f"rank {other} could not write the update: {message}")
+    for other, outcome in outcomes.items():
+        if outcome != _WRITTEN:
+            raise UpdateError(f"rank {other} could not write the update: {outcome}")
     return Path(path)
+
+
+def _await_outcome(store: Any, writer: int, key: str) -> str:
+    """Wait for a writer in PyTorch's key-value store.
+
+    Under HSDP, only the writer's replica keeps pace with its disk. In a collective, the other
+    replicas would wait for the whole file, and NCCL would end the job after ten minutes.
+    """
+    until = time.monotonic() + _SLOWEST_WRITER_HOURS * 3600
+    # The store's own ``wait`` would block signals, and the other threads that use the store.
+    while not store.check([key]):
+        if time.monotonic() > until:
+            raise UpdateError(
+                f"rank {writer} has not written the update within {_SLOWEST_WRITER_HOURS} hours: "
+                "check its output and its disk"
+            )
+        time.sleep(_POLL_SECONDS)
+    return str(store.get(key).decode())
 
 
 def _from_all(mesh: Any, value: Any) -> list[Any]:

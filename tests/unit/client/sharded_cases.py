@@ -2,7 +2,9 @@
 
 import os
 import sys
+import time
 from datetime import timedelta
+from unittest import mock
 
 import safetensors.torch
 import torch
@@ -76,6 +78,30 @@ def case_write_failure_reaches_every_rank(folder):
     rejected("is a folder", save_update, model, folder, num_examples=1)
     file = save_update(model, folder / "u.safetensors", num_examples=1, include="3.*")
     same(safetensors.torch.load_file(file), network(1)[3].state_dict(prefix="3."))
+
+
+def case_other_replica_waits_for_the_writer_outside_collectives(folder):
+    mesh = torch.distributed.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replica", "shard"))
+    model = fully_shard(network(1), mesh=mesh)
+    waiting = folder / "waiting"
+    replace = os.replace
+
+    def replace_once_the_other_sleeps(*paths):
+        until = time.monotonic() + 120
+        while not waiting.exists():
+            assert time.monotonic() < until, "the other replica waits in a collective"
+            time.sleep(0.01)
+        replace(*paths)
+
+    if torch.distributed.get_rank() == 0:
+        patch = mock.patch("os.replace", side_effect=replace_once_the_other_sleeps)
+    else:
+        patch = mock.patch("time.sleep", side_effect=lambda _: waiting.touch())
+    with patch as patched:
+        file = save_update(model, folder / "u.safetensors", num_examples=1, include="3.*")
+    assert patched.called
+    same(safetensors.torch.load_file(file), network(1)[3].state_dict(prefix="3."))
+    rejected("is a folder", save_update, model, folder, num_examples=1)
 
 
 def case_every_placement_is_saved_bit_for_bit(folder):
