@@ -1,7 +1,9 @@
 """Keep the ranks of a site in step, and end all of them when one fails.
 
 The ranks talk over a gloo group of their own. It works on the CPU whichever backend the model
-uses, so a waiting rank neither occupies a GPU nor runs into NCCL's timeout.
+uses, so a waiting rank neither occupies a GPU nor runs into NCCL's timeout. Only the model's values
+travel between the devices, over the default group and once all ranks have arrived: gloo would send
+a copy for every rank through TCP.
 
 A slow rank is simply waited for. A rank that fails closes its connections, as the kernel does for a
 killed one, which interrupts the others at once. It first leaves the cause in PyTorch's key-value
@@ -11,6 +13,7 @@ store, where they look it up.
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import time
 import zlib
@@ -28,11 +31,13 @@ from gradsharding.errors import (
     StoreError,
     UpdateError,
 )
+from gradsharding.torch._blocks import is_sharded
 from gradsharding.training.errors import RankFailed, SeriesFailed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Sequence
 
+_CPU = torch.device("cpu")
 _SLOWEST_RANK = timedelta(hours=2)
 """How long the ranks wait for one that is alive, but does not make the same call."""
 _FAREWELL_SECONDS = 5.0
@@ -58,8 +63,24 @@ class Ranks:
         """
         return compute()
 
-    def broadcast(self, values: torch.Tensor) -> None:
-        """Overwrite a contiguous tensor in the CPU's memory with that of rank 0."""
+    def on_any(self, is_true: bool) -> bool:
+        """Check whether a condition holds on any rank. Every rank must call this."""
+        return is_true
+
+    def meet(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Wait for all ranks, and agree on the device on which ``share`` fills these tensors."""
+
+    def share(
+        self,
+        read: Callable[[], torch.Tensor],
+        shape: Sequence[int],  # noqa: ARG002
+        dtype: torch.dtype,  # noqa: ARG002
+    ) -> torch.Tensor:
+        """Run ``read`` on rank 0, and return its values on every rank, on any device.
+
+        Call ``meet`` first, and do nothing slow after it: the ranks may be waiting inside NCCL.
+        """
+        return read().contiguous()
 
     def close(self, error: BaseException | None) -> None:
         """Leave the other ranks, because of an error or at the end. Closing twice is harmless."""
@@ -73,6 +94,7 @@ class DistributedRanks(Ranks):
         self._size = dist.get_world_size()
         self.is_first = self._rank == 0
         self._group: Any = _new_group()
+        self._device = _CPU
         self._shared_error: BaseException | None = None
         """The error that every rank is raising."""
         self._store: Any = None
@@ -112,13 +134,45 @@ class DistributedRanks(Ranks):
         if not length:
             return {}
         received = bytearray(data or length)
-        self.broadcast(torch.frombuffer(received, dtype=torch.uint8))
+        buffer = torch.frombuffer(received, dtype=torch.uint8)
+        self._communicate(lambda: dist.broadcast(buffer, 0, self._group))
         return dict(json.loads(received))
 
-    def broadcast(self, values: torch.Tensor) -> None:
-        """Send bytes, because gloo does not support every dtype."""
-        data = values.view(-1).view(torch.uint8)
-        self._communicate(lambda: dist.broadcast(data, 0, self._group))
+    def on_any(self, is_true: bool) -> bool:
+        """Combine the ranks' conditions."""
+        flag = torch.tensor([int(is_true)], device="cpu")
+        self._communicate(lambda: dist.all_reduce(flag, dist.ReduceOp.MAX, self._group))
+        return bool(flag.item())
+
+    def meet(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Use the devices only if every rank has one, since all must choose the same group."""
+        device = transfer_device(tensors)
+        self._device = _CPU if self.on_any(device == _CPU) else device
+
+    def share(
+        self, read: Callable[[], torch.Tensor], shape: Sequence[int], dtype: torch.dtype
+    ) -> torch.Tensor:
+        """Send bytes, because no backend supports every dtype.
+
+        A last byte says whether ``read`` has succeeded. Closing the gloo group would not release
+        the ranks that wait in the default one.
+        """
+        size = math.prod(shape) * dtype.itemsize
+        data = torch.zeros(size + 1, dtype=torch.uint8, device=self._device)
+        values = data[:size].view(dtype).view(tuple(shape))
+        try:
+            if self.is_first:
+                values.copy_(read())
+                data[size] = 1
+        finally:
+            self._communicate(lambda: dist.broadcast(data, 0, self._group_of_device()))
+        if not data[size].item():
+            # This raises RankFailed with the cause, as soon as rank 0 has left.
+            self.meet([])
+        return values
+
+    def _group_of_device(self) -> Any:
+        return self._group if self._device == _CPU else dist.group.WORLD
 
     def _communicate(self, collective: Callable[[], object]) -> None:
         try:
@@ -178,6 +232,19 @@ def join_ranks() -> Ranks:
     if dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1:
         return DistributedRanks()
     return Ranks()
+
+
+def transfer_device(tensors: Iterable[torch.Tensor]) -> torch.device:
+    """Return the tensors' first accelerator that the default group supports, or else the CPU."""
+    backends = dist.get_backend_config().split(",")  # such as "cpu:gloo,cuda:nccl"
+    accelerators = {backend.partition(":")[0] for backend in backends} - {"cpu"}
+    for tensor in tensors:
+        device = tensor.device
+        if is_sharded(tensor) and device == _CPU:  # its shard may be offloaded
+            device = torch.device(tensor.device_mesh.device_type)
+        if device.type in accelerators:
+            return device
+    return _CPU
 
 
 def _new_group() -> Any:
