@@ -1,4 +1,4 @@
-"""The coordinator of a secure series must not be able to silence a site through its state."""
+"""A secure site undoes a round that it did not confirm."""
 
 import copy
 from math import inf
@@ -32,7 +32,7 @@ def secure_site(series, learner):
 
 
 def test_only_an_unconfirmed_round_is_undone_and_no_deadline_shortens_one(
-    start_series, monkeypatch
+    start_series, monkeypatch, caplog
 ):
     monkeypatch.setitem(EXAMPLES, "east", 8)  # a round needs three sites
     series = start_series(make_model(), EXAMPLES, 3, secure=True, updates=LOCAL_HEAD)
@@ -61,6 +61,10 @@ def test_only_an_unconfirmed_round_is_undone_and_no_deadline_shortens_one(
     assert (third.is_reset, third.has_moments) == (True, False)
     torch.testing.assert_close(third.state, second.state, rtol=0, atol=0)
     assert distance(second.state["head"], first.state["head"]) > 1e-2
+    notices = [text for text in caplog.messages if "between rounds" in text]
+    assert len(notices) == len(EXAMPLES)
+    assert all("optimizer" in text and "'2.bias'" in text for text in notices)
+    assert "gone back" not in caplog.text
 
 
 def test_site_that_ends_in_a_round_undoes_it(start_series):

@@ -8,6 +8,7 @@ from training.regression import Counter
 
 from gradsharding.errors import SettingsError
 from gradsharding.training import Site
+from gradsharding.training.setups import check_optimizer
 
 
 def test_deepspeed_is_rejected_by_name():
@@ -31,6 +32,35 @@ def test_fsdp1_is_rejected_by_name(monkeypatch):
                 Site(model, "north.json")
     finally:
         dist.destroy_process_group()
+
+
+def accelerated(optimizer):
+    accelerate = pytest.importorskip("accelerate")
+    return accelerate.Accelerator(cpu=True).prepare(optimizer)
+
+
+@pytest.mark.parametrize("name", ["Lookahead", "MADGRAD"])
+def test_optimizer_with_its_own_weights_is_rejected_inside_a_wrapper_too(name):
+    library = pytest.importorskip("timm.optim")
+    model = Counter()
+    argument = torch.optim.SGD(model.parameters()) if name == "Lookahead" else model.parameters()
+    optimizer = getattr(library, name)(argument)
+    for given in (optimizer, accelerated(optimizer)):
+        with pytest.raises(SettingsError, match=name):
+            Site(model, "north.json", optimizer=given)
+
+
+def test_madgrad_without_momentum_has_no_copy():
+    check_optimizer(pytest.importorskip("timm.optim").MADGRAD(Counter().parameters(), momentum=0))
+
+
+@pytest.mark.parametrize("name", ["AdamWScheduleFree", "ScheduleFreeSGD", "CPUOffloadOptimizer"])
+def test_subclass_of_such_an_optimizer_is_rejected_by_name(name):
+    """These are not installed, or need a GPU, so they have only their names."""
+    subclass = type("Tuned", (type(name, (torch.optim.SGD,), {}),), {})
+    model = Counter()
+    with pytest.raises(SettingsError, match="Tuned"):
+        Site(model, "north.json", optimizer=subclass(model.parameters()))
 
 
 def test_overlap_is_rejected_with_a_roster_from_the_environment(monkeypatch):
