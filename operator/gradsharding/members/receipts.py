@@ -25,11 +25,12 @@ from gradsharding.members.documents import Entry
 from gradsharding.members.grants import Grant
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.store import Bucket
+from gradsharding.store.bucket import may_be_aliased
 
 _log = logging.getLogger(__name__)
 
 CHECK_SECONDS = 15.0
-"""The time between checks of a member's multipart uploads. Each takes one or two listings."""
+"""The time between checks of a member's multipart uploads. Each takes up to three listings."""
 
 
 @dataclass(slots=True)
@@ -55,7 +56,10 @@ class _Finding(NamedTuple):
     receipt: Receipt | None
     is_final: bool
     """Whether an update is stored that the member has no reason, or no right, to replace."""
-    unfinished: tuple[str, ...]
+    is_open: bool
+    """Whether the upload in the member's document still takes parts."""
+    strays: tuple[str, ...]
+    """The unfinished uploads that are certainly not the one in the document."""
 
 
 class Receipts:
@@ -86,7 +90,7 @@ class Receipts:
         receipts = {receipt.round: receipt for receipt in entry.receipts}
         for number, location in grant.writes:
             found = self._inspect(entry, pointer, number, location.key, rejected.get(number))
-            needs_upload = not found.is_final and entry.uploads.get(number) not in found.unfinished
+            needs_upload = not found.is_final and not found.is_open
             if needs_upload or found.receipt != receipts.get(number):
                 return False
         self._checked[entry.member] = now
@@ -104,7 +108,7 @@ class Receipts:
             key = location.key
             found = self._inspect(entry, pointer, number, key, rejected.get(number))
             upload = entry.uploads.get(number)
-            if upload is None or not (found.is_final or upload in found.unfinished):
+            if upload is None or not (found.is_final or found.is_open):
                 upload = self._updates.create_upload(key)
                 if found.is_final:  # a new document needs the ID of an upload that has ended
                     self._updates.abort_upload(key, upload)
@@ -118,7 +122,7 @@ class Receipts:
                             number,
                         )
             offer.uploads[number] = upload
-            offer.unused += [(key, other) for other in found.unfinished if other != upload]
+            offer.unused += [(key, stray) for stray in found.strays]
             if found.receipt is not None:
                 offer.receipts.append(found.receipt)
         return offer
@@ -143,20 +147,26 @@ class Receipts:
     ) -> _Finding:
         # Uploads are listed first: one that completes in between must not pass for a lost one.
         # The listing also precedes the write, so it cannot include the upload of a later document.
-        unfinished = tuple(self._updates.list_uploads(key))
+        is_open, strays = self._find_upload(key, entry.uploads.get(number))
         is_new_round = entry.record.round is not None and entry.record.round < number
-        is_open = entry.uploads.get(number) in unfinished
         has_receipt = any(receipt.round == number for receipt in entry.receipts)
         if (is_new_round or is_open) and not has_receipt and rejected is None:
-            return _Finding(None, False, unfinished)
+            return _Finding(None, False, is_open, strays)
         # Unlike a HEAD request, a listing works however the member encrypted or labeled the object.
         etag = next((info.etag for info in self._updates.list(key) if info.key == key), None)
         if rejected is not None and rejected.etag == etag:
             # A second update under the same masks would reveal its difference from the first.
-            return _Finding(rejected, pointer.roster is not None, unfinished)
+            return _Finding(rejected, pointer.roster is not None, is_open, strays)
         if etag is None or etag in pointer.unusable:
-            return _Finding(None, False, unfinished)
-        return _Finding(Receipt(number, etag), True, unfinished)
+            return _Finding(None, False, is_open, strays)
+        return _Finding(Receipt(number, etag), True, is_open, strays)
+
+    def _find_upload(self, key: str, upload: str | None) -> tuple[bool, tuple[str, ...]]:
+        """Return whether an upload is open, and the key's uploads that are certainly others."""
+        listed = self._updates.list_uploads(key)
+        if upload is not None and may_be_aliased(self._updates, key, upload, listed):
+            return True, ()  # any strays are aborted once this upload or its round has ended
+        return upload in listed, tuple(other for other in listed if other != upload)
 
 
 def _with_cause(receipts: tuple[Receipt, ...]) -> dict[int, Receipt]:

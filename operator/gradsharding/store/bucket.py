@@ -144,7 +144,10 @@ class Bucket(Protocol):
         ...
 
     def list_uploads(self, key: str) -> Sequence[str]:
-        """List the IDs of the unfinished uploads of exactly this key."""
+        """List the IDs of the unfinished uploads of exactly this key.
+
+        They need not equal the IDs from ``create_upload``: see ``may_be_aliased``.
+        """
         ...
 
     def reached_at(self, endpoint: str) -> Bucket:
@@ -178,3 +181,14 @@ def too_many(bucket: str, prefix: str, limit: int) -> TooManyObjects:
         f"more than {limit:,} objects are under {bucket}/{prefix}: use a separate update prefix "
         "for each round, and delete old updates with a lifecycle rule"
     )
+
+
+def may_be_aliased(bucket: Bucket, key: str, upload: str, listed: Sequence[str]) -> bool:
+    """Check whether an upload is open although ``list_uploads`` has returned only other IDs.
+
+    Cloudflare R2 is reported to give an upload another ID in each response. Any of the listed IDs
+    may then name this upload, so none of them is safe to abort. Raises StoreError.
+    """
+    if not listed or upload in listed:
+        return False
+    return bucket.list_parts(key, upload) is not None

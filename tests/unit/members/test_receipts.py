@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 from support.access_world import AGGREGATING, HOUR, World, large, series
+from support.aliased_uploads import aliasing
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
@@ -70,6 +71,24 @@ def test_removed_upload_is_reissued(world):
     north.renew()
     assert north.open_uploads == [north.upload] != [removed]
     assert north.receipts == ()
+
+
+def test_upload_that_is_listed_under_other_ids_lasts_until_it_ends(world):
+    keeper = AccessKeeper(series(), (aliasing(world.bucket),) * 3, tuple, world.clock)
+    north = North(world, large(1), keeper)
+    first = north.upload
+    for seconds in (CHECK_SECONDS, HOUR / 2):  # a check, then a renewal
+        north.renew(after=seconds)
+        assert north.open_uploads == [north.upload] == [first]
+
+    world.bucket.create_upload(KEY)  # a stray must not pass for the removed upload
+    world.bucket.abort_upload(KEY, first)
+    north.renew()
+    assert north.open_uploads == [north.upload] != [first]
+
+    etag = north.complete()
+    north.renew()
+    assert (north.receipts, north.open_uploads) == ((Receipt(1, etag),), [])
 
 
 def test_completed_upload_gets_a_receipt_and_keeps_its_id(world):

@@ -5,6 +5,7 @@ import re
 
 import numpy as np
 import pytest
+from support.aliased_uploads import aliasing
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import (
@@ -27,7 +28,7 @@ from gradsharding.planning.sizing.memory import MIB, Sizing
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.reason import StoredReason
 from gradsharding.rounds.report import report
-from gradsharding.rounds.rules.cleanup import clear_round_store
+from gradsharding.rounds.rules.cleanup import clear_round_store, sweep_uploads
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.step import Calls, RoundPhase
@@ -660,6 +661,22 @@ def test_orphaned_uploads_are_swept_but_not_those_of_other_rounds(bucket, platfo
     assert bucket.list_uploads(OUTPUT) == [theirs]
     assert orphan != theirs
     assert bucket.list_uploads(OUTPUT + "x") == [neighbour]
+
+
+def test_sweep_spares_a_foreign_upload_that_is_listed_under_other_ids(bucket):
+    fill(bucket)
+    other = make_round(bucket, uid="uid-2", wait=False)
+    other.reconcile(Calls())
+    (theirs,) = bucket.list_uploads(OUTPUT)
+    own = make_round(bucket, wait=False)
+    own.reconcile(Calls())
+    orphan = bucket.create_upload(OUTPUT)
+    assert len(bucket.list_uploads(OUTPUT)) == 3
+
+    sweep_uploads(aliasing(bucket), own.context.keys)
+    assert set(bucket.list_uploads(OUTPUT)) == {theirs, orphan}
+    sweep_uploads(aliasing(bucket), other.context.keys)
+    assert bucket.list_uploads(OUTPUT) == []
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Remove what a round leaves behind: abandoned multipart uploads and the round store."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from gradsharding.planning.plan import Plan
@@ -11,6 +11,7 @@ from gradsharding.rounds.state.outcome import Verdict
 from gradsharding.rounds.state.output import auxiliary_keys, read_output
 from gradsharding.rounds.state.overlap import read_both, read_each
 from gradsharding.store import Bucket
+from gradsharding.store.bucket import may_be_aliased
 from gradsharding_reducer.task import ContractError
 
 
@@ -46,28 +47,38 @@ def _abort_unless_foreign(
 ) -> None:
     if not any(open_uploads.values()):
         return
-    others: set[str] = set()
+    others: list[Mapping[str, str]] = []
     for info in bucket.list(keys.all_rounds):
         if info.key.endswith("/plan.json") and not info.key.startswith(keys.folder):
             body = bucket.get(info.key)
             try:
-                others.update(Plan.from_json(body).uploads.values() if body else ())
+                others.append(Plan.from_json(body).uploads if body else {})
             except ContractError:
                 return  # an unreadable plan may own any of the uploads
-    for key, uploads in open_uploads.items():
-        for upload in uploads:
-            if upload not in others:
-                bucket.abort_upload(key, upload)
+    for key, listed in open_uploads.items():
+        foreign = [uploads[key] for uploads in others if key in uploads]
+        if any(may_be_aliased(bucket, key, upload, listed) for upload in foreign):
+            # Orphans cannot be told from the other round's upload. That round will sweep them.
+            unused = [plan.uploads[key] for plan in _plans(bucket, keys) if key in plan.uploads]
+        else:
+            unused = [upload for upload in listed if upload not in foreign]
+        for upload in unused:
+            bucket.abort_upload(key, upload)
 
 
 def _files(bucket: Bucket, keys: Keys) -> set[str]:
     """Return the file keys in this round's plans. Not every store lists uploads by prefix."""
-    found: set[str] = set()
-    for info in bucket.list(keys.folder) if keys.is_split else ():
-        body = bucket.get(info.key) if info.key.endswith("/plan.json") else None
-        with suppress(ContractError):
-            found.update(file.key for file in (Plan.from_json(body).split if body else ()))
-    return found
+    if not keys.is_split:
+        return set()
+    return {file.key for plan in _plans(bucket, keys) for file in plan.split}
+
+
+def _plans(bucket: Bucket, keys: Keys) -> Iterator[Plan]:
+    """Yield this round's readable plans."""
+    for info in bucket.list(keys.folder):
+        if info.key.endswith("/plan.json") and (body := bucket.get(info.key)):
+            with suppress(ContractError):
+                yield Plan.from_json(body)
 
 
 def remove_states(bucket: Bucket, keys: Keys) -> None:

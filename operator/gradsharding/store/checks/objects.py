@@ -95,7 +95,7 @@ def odd_keys(bench: Bench) -> None:
         fetched = bench.request("GET", bucket.presign_get(key, None, LIFETIME))
         same(f"{what} the body of a presigned GET", fetched.data, b"two")
         upload, etags = bench.upload(key, b"part")
-        same(f"{what} the list of uploads", list(bucket.list_uploads(key)), [upload])
+        same(f"{what} the number of uploads", len(bucket.list_uploads(key)), 1)
         same(f"{what} the list of parts", bucket.list_parts(key, upload), {1: [etags[1]]})
         bucket.abort_upload(key, upload)
         bucket.delete([key])

@@ -110,7 +110,7 @@ def taken_key_is_kept(bench: Bench) -> None:
         same("the result of Complete on an existing key", done, Completion.KEY_EXISTS)
     same("the stored content", bucket.get(key), b"foreign")
     if done is Completion.KEY_EXISTS:
-        same("the list of uploads after Complete", list(bucket.list_uploads(key)), [upload])
+        same("the number of uploads after Complete", len(bucket.list_uploads(key)), 1)
 
 
 def completed_twice(bench: Bench) -> None:
@@ -147,15 +147,19 @@ def aborted_is_gone(bench: Bench) -> None:
 def uploads_of_one_key(bench: Bench) -> None:
     bucket = bench.bucket
     prefix = bench.prefix
-    uploads = {name: bench.begin(f"{prefix}{name}") for name in ("x", "x.y", "x/y", "w")}
-    second = bench.begin(f"{prefix}x")
-    for name, wanted in (
-        ("x", sorted([uploads["x"], second])),
-        ("x.y", [uploads["x.y"]]),
-        ("no", []),
-    ):
+    for name in ("x.y", "x/y", "w"):
+        bench.begin(f"{prefix}{name}")
+    key = f"{prefix}x"
+    uploads = [bench.begin(key), bench.begin(key)]
+    for name, wanted in (("x", 2), ("x.y", 1), ("no", 0)):
+        listed = bucket.list_uploads(f"{prefix}{name}")
+        same(f"the number of uploads of {name!r}", len(listed), wanted)
+    # A store may list an upload under another ID, which must still name that upload.
+    for upload in bucket.list_uploads(key):
+        bucket.abort_upload(key, upload)
+    for upload in uploads:
         same(
-            f"the list of uploads of {name!r}", list(bucket.list_uploads(f"{prefix}{name}")), wanted
+            "the list of parts after aborting the listed IDs", bucket.list_parts(key, upload), None
         )
 
 

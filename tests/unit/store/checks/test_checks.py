@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import urllib3
+from support.aliased_uploads import AliasesUploads
 from support.fake_minio import EXTRACTION, TRAILER, as_minio
 from support.memory_store import MemoryBucket, MemoryStore
 
@@ -330,6 +331,19 @@ def test_check_detects_defect(bench, name):
 
 def results(bench, *names):
     return {one.fact.name: one.result for one in examine(bench, facts=list(map(named, names)))}
+
+
+def test_upload_may_be_listed_under_other_ids(bench):
+    found = results(defective(AliasesUploads)(bench), "odd-keys", "complete-once", "uploads-listed")
+    assert set(found.values()) == {Result.HOLDS}
+
+
+def test_listed_id_must_name_its_upload(bench):
+    class ListsUselessIds(AliasesUploads):
+        abort_upload = MemoryBucket.abort_upload
+
+    found = results(defective(ListsUselessIds)(bench), "uploads-listed")
+    assert found == {"uploads-listed": Result.BROKEN}
 
 
 @pytest.mark.parametrize(
