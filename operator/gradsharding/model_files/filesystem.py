@@ -10,6 +10,7 @@ import re
 import shutil
 import stat
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,14 @@ _REPLACE_PAUSES = (0.05, 0.15, 0.3, 0.5, 1.0)
 """Seconds between attempts. Virus scanners and indexers briefly open files that were just written."""
 
 _SHARED_PARTIAL = re.compile(r"(.+)\.[0-9a-f]{8}\.partial")
+
+_LINUX_ENOTSUPP = 524
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, _LINUX_ENOTSUPP)
+"""How network and cluster file systems report that they have no locks."""
+
+_lock_files: set[BinaryIO] = set()
+_no_fork = threading.RLock()
+"""Keeps other threads from forking between the opening of a lock file and its registration."""
 
 
 class LockHeld(Exception):
@@ -57,11 +66,45 @@ else:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise LockHeld from None
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise
+            raise OSError(
+                error.errno,
+                "The file system does not support locks. Use a folder on a local disk, or have "
+                "this one mounted with flock support",
+                str(Path(file.name).parent),
+            ) from None
 
     def _release(file: BinaryIO, path: Path) -> None:
         # Delete while locked, or this could delete the file of the next holder.
         path.unlink(missing_ok=True)
         file.close()
+
+    def _close_inherited_locks() -> None:
+        # A forked child, such as a DataLoader's worker, would keep the locks of a killed parent.
+        # Closing its copies leaves the parent's locks in place, which unlocking would not.
+        _no_fork.release()
+        while _lock_files:
+            _lock_files.pop().close()
+
+    os.register_at_fork(
+        before=_no_fork.acquire,
+        after_in_parent=_no_fork.release,
+        after_in_child=_close_inherited_locks,
+    )
+
+
+@contextmanager
+def _open_lock_file(path: Path) -> Iterator[BinaryIO]:
+    with _no_fork:
+        file = path.open("ab", buffering=0)
+        _lock_files.add(file)
+    try:
+        yield file
+    finally:
+        file.close()
+        _lock_files.discard(file)
 
 
 @contextmanager
@@ -69,12 +112,14 @@ def exclusive_lock(path: Path) -> Iterator[None]:
     """Hold a lock file without waiting for it, and delete it afterwards.
 
     The operating system releases the lock of a killed process, so a leftover file is harmless.
+    A forked child does not inherit the lock.
 
     Raises:
         LockHeld: Another process or thread holds the lock.
+        OSError: The file cannot be created, or its file system has no locks.
     """
     while True:
-        with path.open("ab") as file:
+        with _open_lock_file(path) as file:
             _lock(file)
             # The previous holder may have deleted the file after it was opened here.
             try:
@@ -85,7 +130,8 @@ def exclusive_lock(path: Path) -> Iterator[None]:
                 try:
                     yield
                 finally:
-                    _release(file, path)
+                    if not file.closed:  # a forked child must not delete its parent's file
+                        _release(file, path)
                 return
 
 

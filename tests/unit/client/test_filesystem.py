@@ -1,6 +1,9 @@
 """Lock, read and replace files on this system."""
 
+import errno
+import os
 import random
+import subprocess
 import sys
 from datetime import timedelta
 
@@ -11,12 +14,25 @@ from support.memory_store import MemoryStore
 
 from gradsharding.client import UrlAccess, UrlSet, download, load
 from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.series.state_folder import StateFolder
 from gradsharding.client.sources.content import FileContent
 from gradsharding.client.sources.model_folder import find_model
 from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
 from gradsharding.documents.urls import Read
 from gradsharding.errors import StoreRefused
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock
+
+FORKING_HOLDER = """
+import os, pathlib, sys
+from gradsharding.model_files.filesystem import exclusive_lock
+with exclusive_lock(pathlib.Path(sys.argv[1])):
+    if os.fork() == 0:
+        sys.exit()  # this child leaves the block
+    os.wait()
+    if os.fork() == 0:
+        print("forked", flush=True)
+    sys.stdin.read()
+"""
 
 
 def test_lock_excludes_second_holder_and_is_deleted(tmp_path):
@@ -40,6 +56,35 @@ def test_lock_reopens_file_deleted_by_previous_holder(tmp_path, monkeypatch):
     monkeypatch.setattr(fcntl, "flock", delete_then_lock)
     with exclusive_lock(path), pytest.raises(LockHeld), exclusive_lock(path):
         pass
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot fork")
+def test_forked_child_neither_releases_nor_keeps_the_lock(tmp_path):
+    path = tmp_path / "lock"
+    command = [sys.executable, "-c", FORKING_HOLDER, path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline() == b"forked\n"
+        with pytest.raises(LockHeld), exclusive_lock(path):
+            pass
+        holder.kill()
+        holder.wait()
+        with exclusive_lock(path):  # the second child lives until its input is closed
+            pass
+
+
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def test_file_system_without_locks_is_explained(tmp_path, monkeypatch, code):
+    fcntl = pytest.importorskip("fcntl", reason="Windows has no flock")
+
+    def unsupported(_file, _operation):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(fcntl, "flock", unsupported)
+    for lock in (exclusive_lock(tmp_path / "lock"), StateFolder(tmp_path / "state").opened()):
+        with pytest.raises(OSError, match=r"local disk.*flock") as caught, lock:
+            pass
+        assert caught.value.errno == code
+        assert caught.value.filename.startswith(str(tmp_path))
 
 
 def test_concurrent_reads_return_their_own_ranges(tmp_path):

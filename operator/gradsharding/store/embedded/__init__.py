@@ -264,6 +264,13 @@ def _lock_directory(directory: Path) -> BinaryIO:
                     "Directory",
                 ) from None
             time.sleep(0.1)
+        except OSError as error:
+            file.close()
+            raise StoreRefused(
+                f"The file system of {directory} does not support locks ({error.strerror}): "
+                "choose a directory on a local disk with --dir.",
+                "Directory",
+            ) from None
         else:
             return file
 
