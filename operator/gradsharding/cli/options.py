@@ -8,13 +8,14 @@ from typing import Annotated
 import typer
 
 from gradsharding.cli.systems import split_command
+from gradsharding.cli.ui.terminal import print_error
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
 RoundFile = Annotated[
     Path,
     typer.Argument(
-        metavar="ROUND.yaml", help="Path to the manifest, the same file that kubectl accepts."
+        metavar="ROUND.yaml", help="Resource file of a round or a series, as for kubectl."
     ),
 ]
 Json = Annotated[
@@ -159,4 +160,16 @@ def command_arguments(command: str, option: str, purpose: str, parent: str = "jo
             f"gradsharding {parent} itself, whose environment the command inherits, or on Linux and "
             f"macOS start the command with: env {name}=VALUE"
         )
+    if _program_name(arguments) == "sbatch":
+        print_error(
+            "warning",
+            f"{option} runs sbatch, whose job stays queued or running when {parent} stops the "
+            "command, as it does for each missed round. Use srun, whose job ends with it",
+        )
     return arguments
+
+
+def _program_name(arguments: list[str]) -> str | None:
+    """Return the name of the program that a command runs, also behind ``env NAME=VALUE``."""
+    names = (Path(word).name for word in arguments if not _ASSIGNMENT.match(word))
+    return next((name for name in names if name != "env"), None)
