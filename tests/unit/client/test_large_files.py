@@ -1,6 +1,7 @@
 """Read parts of tensors, and write one update from several processes."""
 
 import itertools
+import sys
 import tracemalloc
 
 import numpy as np
@@ -91,7 +92,7 @@ def test_failed_writer_deletes_only_its_own_file(tmp_path):
 
 def test_failed_rename_leaves_no_temporary_file(tmp_path):
     path = tmp_path / "u.safetensors"
-    with pytest.raises(IsADirectoryError):
+    with pytest.raises(PermissionError if sys.platform == "win32" else IsADirectoryError):
         write(path, 1, path.mkdir)
     assert list(tmp_path.iterdir()) == [path]
 
