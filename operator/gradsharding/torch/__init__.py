@@ -20,6 +20,7 @@ from gradsharding.formats.metadata.metrics import metrics_mark
 from gradsharding.formats.model_config import config_mark
 from gradsharding.model_files.deltas import check_encoding, content_mark, encoded_update
 from gradsharding.model_files.writing import CHUNK_BYTES, is_chosen, is_entry_chosen, write_update
+from gradsharding.torch._frozen import check_adapter
 from gradsharding.torch._libraries import adapter_meaning, library_model
 from gradsharding.torch._loading import copy_into, plan_load, reader_of
 from gradsharding.torch._naming import remember
@@ -55,6 +56,9 @@ def save_update(
     have the model's names, without those of wrappers such as DistributedDataParallel,
     ``torch.compile`` and Opacus, and a tied tensor has its first name. To use another name,
     exclude the first. A ``TensorsLeftOut`` warning names any values that are not written.
+
+    An adapter's update also has a sketch of the frozen weights that the patterns select, so that a
+    round can warn if sites' base models differ.
 
     With DistributedDataParallel, call this on one rank or on all. The ranks do not communicate:
     each writes a complete file, and the last to finish replaces the others'. If the model has
@@ -105,6 +109,7 @@ def save_update(
         subtracts=encoding is None,
     )
     metadata = mark | config_mark(adapter_meaning(library_model(state))) | metrics_mark(metrics)
+    metadata |= check_adapter(state, plan.naming, include, exclude)
     stored, described = encoded_update(plan.tensors, plan.base, encoding)
     write = partial(write_update, path, stored, num_examples, metadata | described)
     mesh = largest_mesh(state.tensors.values())

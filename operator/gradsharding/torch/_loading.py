@@ -21,6 +21,7 @@ from gradsharding.model_files.matching import matching_tensors, warn_if_partial
 from gradsharding.model_files.reading import Part, stored_tensors, whole
 from gradsharding.reason import WarningCode
 from gradsharding.torch._blocks import own_blocks, split_part
+from gradsharding.torch._frozen import note_adapter
 from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
 from gradsharding.torch._sharded import local_parts
@@ -142,6 +143,7 @@ def plan_load(
         del found[name]
     if naming.is_adapter:
         _warn_about_config(path, located, state)
+        note_adapter(state, located.metadata)
 
     # Add once to a tied tensor, even if the file has it under several names.
     once = without_ties({name: targets[name] for name in found}, targets, ())

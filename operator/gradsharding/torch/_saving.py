@@ -33,11 +33,13 @@ class SavePlan(NamedTuple):
         gathers: The iterators from which ``tensors`` take their rows. A rank that does not write
             exhausts these instead, and so never reads the values of the base.
         base: The base that is left to subtract.
+        naming: The relation between the update's names and the model's.
     """
 
     tensors: list[TensorToWrite]
     gathers: list[Iterator[torch.Tensor]]
     base: dict[str, StoredTensor] | None
+    naming: Naming
 
 
 def plan_save(
@@ -93,7 +95,7 @@ def plan_save(
             base = {name: file[name] for name in delta if delta[name]}
         else:
             left = file
-    return _plan(tensors, base, chunk_bytes)._replace(base=left)
+    return _plan(tensors, naming, base, chunk_bytes)._replace(base=left)
 
 
 def plan_named_save(
@@ -115,11 +117,13 @@ def plan_named_save(
     """
     naming = naming_of(state, shapes) if shapes else Naming()
     ordered = naming.to_file(state, lambda names: is_selected(names[0]))
-    return _plan(without_ties(dict(sorted(ordered.items())), ordered, shapes), {}, chunk_bytes)
+    tensors = without_ties(dict(sorted(ordered.items())), ordered, shapes)
+    return _plan(tensors, naming, {}, chunk_bytes)
 
 
 def _plan(
     tensors: Mapping[str, torch.Tensor | Converted],
+    naming: Naming,
     subtracted: Mapping[str, StoredTensor],
     chunk_bytes: int,
 ) -> SavePlan:
@@ -130,7 +134,7 @@ def _plan(
         data = chunks(rows, subtracted.get(name), chunk_bytes)
         written.append(TensorToWrite(name, dtype_of(tensor, name), tensor.shape, data))
         gathers.append(rows)
-    return SavePlan(written, gathers, None)
+    return SavePlan(written, gathers, None, naming)
 
 
 def _rows(tensor: torch.Tensor | Converted) -> Iterator[torch.Tensor]:

@@ -135,7 +135,7 @@ def test_transformers_checkpoint_round_trip(seaweedfs, tmp_path):
 def test_documented_peft_client(seaweedfs, tmp_path):
     """Two clients train adapters of a Hub model, and PEFT loads their mean."""
     bucket, clients = seaweedfs.create_bucket("federation"), ("client-17", "client-18")
-    program = documented("docs/guides/models.md", "PEFT client")
+    program = documented("docs/guides/clients.md", "PEFT client")
     last = 'model.save_pretrained("adapter")\n'
     for client in clients:
         (tmp_path / "client.py").write_text(program.replace(clients[0], client) + last)
