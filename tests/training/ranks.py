@@ -11,10 +11,12 @@ import sys
 import tempfile
 from itertools import count
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from support.e2e.waiting import wait_for
+from support.pretend_gpu import PretendGpu
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
@@ -22,8 +24,9 @@ from torch.nn.parallel import DistributedDataParallel
 from training import regression
 from training.regression import Counter, Learner, make_model
 
-from gradsharding.errors import UpdateError
+from gradsharding.errors import GradsShardingError, UpdateError
 from gradsharding.training import Site
+from gradsharding.training.ranks import join_ranks
 
 PATIENCE = 600
 
@@ -151,6 +154,60 @@ def leave_after_submit(name, invitation):
             next(site.rounds())
             site.submit(num_examples=None)  # the series needs a weight
     except UpdateError as error:
+        return [type(error).__name__, str(error)]
+    return None
+
+
+def recover(name, invitation):
+    """Put a NaN into rank 1's shards. Return the size of Adam's state and the head at each start."""
+    model = sharded(make_model())
+    learner = Learner(model, name, dist.get_rank(), dist.get_world_size())
+    starts = []
+    with Site(model, invitation, optimizer=learner.optimizer) as site:
+        for current in site.rounds():
+            starts.append([len(learner.optimizer.state), whole(model[2])])
+            learner.train(site, current)
+            if dist.get_rank() == 1:
+                model[2].bias.detach().to_local().fill_(torch.nan)
+                learner.optimizer.state[model[2].bias]["exp_avg"].to_local().fill_(torch.nan)
+    return starts
+
+
+def train_on_gpus(name, invitation, gpu_ranks):
+    """Take part in a series. Return the final model, and each broadcast's group, device and size."""
+    broadcast = dist.broadcast
+    routes = []
+
+    def record(tensor, source, group):
+        group_name = "default" if group is dist.group.WORLD else "own"
+        routes.append((group_name, tensor.device.type, tensor.nbytes))
+        broadcast(tensor, source, group)
+
+    model = make_model(name)
+    with PretendGpu() as gpu, mock.patch.object(dist, "broadcast", record):
+        if dist.get_rank() in gpu_ranks:
+            gpu.place(model)
+        with Site(model, invitation, overlap=True) as site:
+            for current in site.rounds():
+                model[0].weight.data += 1
+                current.should_stop()
+                site.submit(num_examples=1)
+    return {"final": whole(model), "routes": routes}
+
+
+def fail_to_read(device, **_):
+    """Share values that rank 0 cannot read. Return the error's type and message."""
+
+    def read():
+        raise UpdateError("the file has changed")
+
+    ranks = join_ranks()
+    try:
+        with PretendGpu():
+            ranks.meet([torch.zeros(1, device=device)])
+            ranks.share(read, (3,), torch.float32)
+    except GradsShardingError as error:
+        ranks.close(error)
         return [type(error).__name__, str(error)]
     return None
 

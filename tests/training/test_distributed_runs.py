@@ -223,6 +223,37 @@ def test_error_of_one_rank_ends_the_other_with_the_cause(start_series, north, fa
     assert errors == [["RankFailed", cause]]
 
 
+@pytest.mark.parametrize("gpu_ranks", [[0, 1], [0]], ids=["all", "one"])
+def test_model_travels_between_gpus_if_all_ranks_have_one(start_series, north, gpu_ranks):
+    series = start_series(make_model(), ["north"], 2)
+    north.start("train_on_gpus", series, gpu_ranks=gpu_ranks)
+    model_bytes = sum(tensor.nbytes for tensor in series.model(0).values())
+    for rank in results_of(north):
+        assert distance(rank["final"], series.model(2)) == 0
+        routes = {(group, device) for group, device, _ in rank["routes"]}
+        if gpu_ranks == [0]:
+            assert routes == {("own", "cpu")}
+            continue
+        assert routes == {("own", "cpu"), ("default", "cuda")}
+        between_gpus = sum(size for _, device, size in rank["routes"] if device == "cuda")
+        assert between_gpus >= 4 * model_bytes  # three global models and a snapshot
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_failed_read_leaves_no_rank_in_a_broadcast(start_series, north, device):
+    north.start("fail_to_read", start_series(Counter(), SITES, 1), device=device)
+    first, second = results_of(north)
+    assert first == ["UpdateError", "the file has changed"]
+    assert second == ["RankFailed", "rank 0 failed with UpdateError: the file has changed"]
+
+
+def test_all_ranks_recover_from_a_nan_in_the_shards_of_one(start_series, north):
+    series = start_series(make_model(), ["north"], 2, updates={"tensors": {"exclude": ["2.*"]}})
+    north.start("recover", series)
+    for first, second in results_of(north):
+        torch.testing.assert_close(second, first, rtol=0, atol=0)
+
+
 def test_ranks_that_make_different_calls_end(start_series, north):
     north.start("end_early", start_series(Counter(), SITES, 1), rank_0_skips_a_call=True)
     first, second = results_of(north)
