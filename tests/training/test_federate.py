@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import signal
 import threading
 from pathlib import Path
 from statistics import mean
@@ -82,6 +83,7 @@ def test_lone_site_trains_as_a_trainer_without_a_series(start_series, tmp_path, 
     assert_holds(trainer.model, series.model(2))
     torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
     assert not reports(caplog, "max_steps=")
+    assert not reports(caplog, "at step 0")
 
     losses = list(logged(plain, "loss").values())
     assert list(logged(trainer, "loss").values()) == pytest.approx(losses)
@@ -176,6 +178,7 @@ def test_crash_closes_the_site_and_a_checkpoint_resumes(start_series, tmp_path, 
     federate(trainer, steps=3, **series.arguments("north"))
     assert trainer.train(resume_from_checkpoint=True).global_step == 7
     assert optimizer_steps(trainer) == {7}
+    assert not reports(caplog, "at step 0")
     assert_holds(trainer.model, series.model(2))
 
 
@@ -251,7 +254,8 @@ def test_overlap_trains_the_next_round_before_its_model_exists(start_series, tmp
             south.append(in_thread(echo))
 
     trainer = make_trainer(tmp_path, max_steps=4, callbacks=[BeforeStep(start_south)])
-    federate(trainer, steps=2, num_examples=10**9, overlap=True, **series.arguments("north"))
+    overlap = {"overlap": True, "overlap_share": 1}
+    federate(trainer, steps=2, num_examples=10**9, **overlap, **series.arguments("north"))
 
     assert trainer.train().global_step == 4
     south[0].result(PATIENCE)
@@ -259,6 +263,61 @@ def test_overlap_trains_the_next_round_before_its_model_exists(start_series, tmp
     plain = make_trainer(tmp_path, tiny_gpt2(), max_steps=4)
     plain.train()
     torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
+
+
+def preemptible_trainer(folder):
+    """Return a Trainer that saves on SIGTERM, and a function that sends the signal."""
+    pytest.importorskip("transformers.trainer_jit_checkpoint")
+    trainer = make_trainer(folder, max_steps=10, enable_jit_checkpoint=True)
+    callbacks = trainer.callback_handler.callbacks
+    (manager,) = [each.jit_manager for each in callbacks if hasattr(each, "jit_manager")]
+    manager.kill_wait = 0
+
+    def terminate():
+        signal.raise_signal(signal.SIGTERM)
+        if threading.current_thread() is threading.main_thread():
+            wait_for("the Trainer's timer", lambda: manager.is_checkpoint_requested, PATIENCE)
+
+    return trainer, terminate
+
+
+def test_sigterm_while_waiting_for_other_sites_saves_and_leaves(start_series, tmp_path, caplog):
+    series = start_series(tiny_gpt2(), ["north", "south"], 2)
+    trainer, terminate = preemptible_trainer(tmp_path)
+
+    def terminate_after_the_upload():
+        wait_for("the update", lambda: series.has_update(1, "north"), PATIENCE)
+        terminate()
+
+    federate(trainer, steps=5, **series.arguments("north"))
+    sender = in_thread(terminate_after_the_upload)
+    assert trainer.train().global_step == 5
+    sender.result(PATIENCE)
+    assert checkpoints_in(tmp_path) == ["checkpoint-5"]
+    assert reports(caplog, "leaves the series")
+
+    # The restarted site waits before its first step.
+    resumed, terminate = preemptible_trainer(tmp_path)
+    federate(resumed, steps=5, **series.arguments("north"))
+    terminate()
+    assert resumed.train(resume_from_checkpoint=True).global_step == 5
+    assert optimizer_steps(resumed) == {5}
+    assert reports(caplog, "SIGTERM")
+
+
+@pytest.mark.parametrize(("rounds", "overlap", "last_step"), [(1, False, 2), (2, True, 7)])
+def test_sigterm_during_a_step_waits_only_for_the_upload(
+    start_series, tmp_path, rounds, overlap, last_step
+):
+    """Otherwise the site would wait for the final model, or for the one to merge."""
+    series = start_series(tiny_gpt2(), ["north", "south"], rounds)
+    trainer, terminate = preemptible_trainer(tmp_path)
+    trainer.add_callback(BeforeStep(lambda step: step == last_step and terminate()))
+    federate(trainer, steps=5, overlap=overlap, **series.arguments("north"))
+
+    assert trainer.train().global_step == last_step
+    assert len(checkpoints_in(tmp_path)) == 1
+    assert series.has_update(1, "north")
 
 
 def test_sft_trainer_trains_an_adapter(start_series, tmp_path):
@@ -400,6 +459,12 @@ def test_repeated_round_announces_the_steps_that_it_costs(tmp_path, caplog):
     assert "max_steps=8" in warning
 
 
+def test_joining_a_later_round_at_step_0_warns(tmp_path, caplog):
+    ScriptedSite(make_trainer(tmp_path), is_secure=False, numbers=(2, 3)).train(steps=1)
+    (warning,) = reports(caplog, "resume_from_checkpoint")
+    assert "round 2" in warning
+
+
 def test_loss_skips_batches_without_a_finite_one(tmp_path):
     trainer = make_trainer(tmp_path)
     losses = iter([1.0, 3.0, math.nan, 5.0, math.inf, math.nan])
@@ -442,6 +507,7 @@ def test_secure_series_rejects_state_that_escapes_a_reset(tmp_path, owner, name,
         ({"steps": 2.5}, TypeError, "steps.* 2.5"),
         ({"steps": "200"}, TypeError, "steps.* '200'"),
         ({"steps": True}, TypeError, "steps.* True"),
+        ({"steps": 2, "overlap_share": 40}, ValueError, "overlap_share.* 40"),
         ({"steps": 2, "num_examples": 0}, UpdateError, "num_examples is 0"),
     ],
 )

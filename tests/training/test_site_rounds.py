@@ -1,6 +1,9 @@
 """What a site does when a round does not go as usual: deadlines, missed rounds and restarts."""
 
+import gc
+import shutil
 import time
+import weakref
 from dataclasses import replace
 from itertools import islice
 
@@ -12,9 +15,11 @@ from training.live_series import PATIENCE, in_thread
 from training.regression import Counter, count, distance
 
 from gradsharding.api.pointer import Pointer, Validation
-from gradsharding.errors import SettingsError, UpdateError
+from gradsharding.documents.invitation import read_urls
+from gradsharding.errors import SettingsError, StoreRefused, UpdateError
 from gradsharding.training import Site
 from gradsharding.training.files import SiteFiles
+from gradsharding.training.messages import log
 
 SITES = ("north", "south")
 
@@ -125,6 +130,111 @@ def test_overlap_assigns_buffers_and_reports_metrics_as_of_submit(start_series):
     assert distance(model.state_dict(), series.model(2)) == 0
     series.wait()
     assert [result.metrics["loss"] for result in series.results] == [0.5, 0.5]
+
+
+@pytest.mark.parametrize(("options", "merged_at"), [({}, 4), ({"overlap_share": 0.75}, 7)])
+def test_overlap_waits_for_the_model_after_a_share_of_the_steps(
+    start_series, caplog, options, merged_at
+):
+    """South joins only at that step, so the model cannot arrive earlier."""
+    series = start_series(Counter(), SITES, 2)
+
+    def send_first_round():
+        other = Counter()
+        with Site(other, **series.arguments("south")) as site:
+            next(site.rounds())
+            count(other, 210.0)
+            site.submit(num_examples=1)
+
+    model = Counter()
+    values = []
+    with Site(model, overlap=True, **options, **series.arguments("north")) as site:
+        for current in islice(site.rounds(), 2):
+            for step in range(1, 11):
+                count(model, 1.0)
+                if (current.number, step) == (2, merged_at):
+                    south = in_thread(send_first_round)
+                assert not current.should_stop()
+                values.append(model.value[0].item())
+            site.submit(num_examples=1)
+    south.result(PATIENCE)
+
+    assert values == [*range(1, 10 + merged_at), *range(110 + merged_at, 121)]
+    assert "overlap=True" not in caplog.text
+
+
+@pytest.mark.parametrize("calls", [0, 1])
+def test_overlap_warns_once_if_the_loop_merges_only_after_its_steps(start_series, caplog, calls):
+    series = start_series(Counter(), ["north"], 3)
+    model = Counter()
+    with Site(model, overlap=True, **series.arguments("north")) as site:
+        for current in islice(site.rounds(), 3):
+            count(model, 1.0)
+            for _ in range(calls):
+                current.should_stop()
+            site.submit(num_examples=1)
+    assert caplog.text.count("should_stop()") == 1
+
+
+@pytest.mark.parametrize("share", [0, 1.5, float("nan"), "0.4", True])
+def test_invalid_overlap_share_is_rejected(share):
+    with pytest.raises(ValueError, match=f"overlap_share.*{share}"):
+        Site(Counter(), overlap=True, overlap_share=share)
+
+
+def test_argument_that_overrides_another_invitation_warns(
+    start_series, monkeypatch, caplog, tmp_path
+):
+    series = start_series(Counter(), SITES, 1)
+    north = series.invitation("north")
+    south = series.invitation("south")
+    for argument, variable, warnings in [
+        (north, south, 1),
+        (read_urls(north), south, 1),
+        (north, tmp_path / "missing.json", 1),
+        (None, north, 0),
+        (north, shutil.copy(north, tmp_path), 0),
+        (read_urls(north), north, 0),
+    ]:
+        caplog.clear()
+        monkeypatch.setenv("GRADSHARDING_INVITATION", str(variable))
+        Site(Counter(), argument, state_dir=tmp_path).close()
+        found = [text for text in caplog.messages if "GRADSHARDING_INVITATION" in text]
+        assert len(found) == warnings, (argument, variable)
+        assert all("'north'" in text for text in found)
+
+
+def test_name_and_rounds_reach_the_screen_without_logging(start_series, monkeypatch, capsys):
+    monkeypatch.setattr(log, "propagate", False)  # hides pytest's handlers
+    series = start_series(Counter(), ["north"], 1)
+    with Site(Counter(), **series.arguments("north")) as site:
+        next(site.rounds())
+    joined, first_round = capsys.readouterr().err.splitlines()
+    assert "'north'" in joined
+    assert "round 1 of 1" in first_round
+
+
+def test_cell_that_leaves_its_site_open_can_run_again(start_series):
+    series = start_series(Counter(), ["north"], 1, compression="Int8")
+
+    def run_cell(model):
+        site = Site(model, **series.arguments("north"))
+        next(site.rounds())
+        count(model, 1.0)
+        return site
+
+    dropped = weakref.ref(run_cell(Counter()))
+    gc.collect()
+    assert dropped() is None
+    earlier = run_cell(Counter())
+    with run_cell(Counter()) as site:
+        with pytest.raises(ValueError, match="replaced"):
+            earlier.submit(num_examples=1)
+        with pytest.raises(StoreRefused) as rejected:
+            in_thread(run_cell, Counter()).result(PATIENCE)
+        assert rejected.value.code == "Busy"
+        site.submit(num_examples=1)
+    assert series.has_update(1, "north")
 
 
 @pytest.mark.parametrize("overlap", [False, True])

@@ -1,7 +1,7 @@
 """Take part in a series from inside a PyTorch training process.
 
 ```python
-with Site(model, "north.json", optimizer=optimizer) as site:
+with Site(model, optimizer=optimizer) as site:  # reads GRADSHARDING_INVITATION
     for round in site.rounds():
         ...  # train
         site.submit(num_examples=812)

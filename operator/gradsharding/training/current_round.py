@@ -37,6 +37,7 @@ class Round:
         """Check whether to stop training and submit. Call it on every rank after each step.
 
         With overlap, this also merges the new global model into the live one when it arrives.
+        After ``overlap_share`` of the round's steps, it waits for that model.
 
         Returns:
             True if the deadline is near, or the round no longer accepts an update. All ranks get

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 _STOP_SECONDS = 20.0
 
 
+class Interrupted(Exception):
+    """The program has to stop, so every rank has left a wait. The site still has to be closed."""
+
+
 class Exchange:
     """The thread that owns a participant. It runs steps in order, and ends with the first error."""
 

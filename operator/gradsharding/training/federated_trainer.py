@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import SettingsError
 from gradsharding.formats.metadata.num_examples import written
-from gradsharding.training.setups import DEEPSPEED, FSDP1
+from gradsharding.training.pace import OVERLAP_SHARE, validate_overlap_share
+from gradsharding.training.setups import DEEPSPEED, FSDP1, check_optimizer
 from gradsharding.training.site import Site
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def federate(
     num_examples: int | None = None,
     on_round: Callable[[Round], object] | None = None,
     overlap: bool = False,
+    overlap_share: float = OVERLAP_SHARE,
     store: Access | None = None,
     pointer: str | None = None,
     client: str | None = None,
@@ -49,7 +51,7 @@ def federate(
 ) -> None:
     """Make ``trainer.train()`` take part in a series.
 
-        federate(trainer, "north.json", steps=200)
+        federate(trainer, steps=200)  # GRADSHARDING_INVITATION names the invitation
         trainer.train()  # ends with the series; the model is then the final global model
 
     Every rank calls it. Nothing is read or sent before ``train``, which opens a ``Site``, raises its
@@ -66,13 +68,15 @@ def federate(
 
     Raises:
         TypeError: ``trainer`` is not a Trainer, or ``steps`` is not an integer.
-        ValueError: ``steps`` is not positive, or the trainer is already federated.
+        ValueError: ``steps`` is not positive, ``overlap_share`` is out of range, or the trainer is
+            already federated.
         SettingsError: The trainer uses DeepSpeed, FSDP1 or a schedule-free optimizer, or the
             training set has no length and ``num_examples`` is not given.
         UpdateError: ``num_examples`` is invalid.
     """
     _validate_trainer(trainer)
     _validate_steps(steps)
+    validate_overlap_share(overlap_share)
 
     from gradsharding.training.trainer_callback import SeriesCallback, size_of
 
@@ -89,6 +93,7 @@ def federate(
         Site,
         urls=urls,
         overlap=overlap,
+        overlap_share=overlap_share,
         store=store,
         pointer=pointer,
         client=client,
@@ -137,3 +142,4 @@ def _validate_trainer(trainer: Trainer) -> None:
             "a schedule-free optimizer is not supported, because it would move each global model "
             "toward its own copy of the weights: choose another optim in the Trainer's arguments"
         )
+    check_optimizer(trainer.optimizer)

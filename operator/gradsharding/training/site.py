@@ -20,13 +20,15 @@ from gradsharding.client.series.federation import Federation
 from gradsharding.errors import ResourceError, SettingsError
 from gradsharding.formats.header import listed
 from gradsharding.training.current_round import Round
-from gradsharding.training.exchange import Exchange
-from gradsharding.training.messages import log, tell
+from gradsharding.training.exchange import Exchange, Interrupted
+from gradsharding.training.invitation import INVITATION_VARIABLE, announce
+from gradsharding.training.messages import log, report, tell
 from gradsharding.training.offer import Offer
-from gradsharding.training.pace import Pace
+from gradsharding.training.open_sites import OpenSite
+from gradsharding.training.pace import OVERLAP_SHARE, Pace, validate_overlap_share
 from gradsharding.training.participant import Participant
 from gradsharding.training.ranks import join_ranks
-from gradsharding.training.reset import RoundStart
+from gradsharding.training.reset import CarriedState
 from gradsharding.training.setups import check_setup
 from gradsharding.training.weights import Weights
 
@@ -42,7 +44,7 @@ if TYPE_CHECKING:
 _WAIT_SECONDS = 1.0
 """The longest that rank 0 waits for its thread before it contacts the other ranks again."""
 _STOP = "stop"
-_ARRIVED = "arrived"
+_MERGE = "merge"
 
 _OVERLAP_IS_NOT_SECURE = (
     "overlap=True cannot be used with secure aggregation, whose masks must cover the model that "
@@ -52,12 +54,17 @@ _OVERLAP_CANNOT_EVALUATE = (
     "overlap=True cannot be used with evaluation, because the live model is never the global one: "
     "remove overlap, or ask the series' owner to remove spec.evaluation"
 )
+_MERGES_LATE = (
+    "with overlap=True, this loop merges each global model only at the end of the next round, "
+    "which can ruin the accuracy: take several steps per round and call round.should_stop() after "
+    "each, or remove overlap"
+)
 
 
 class Site:
     """A training loop's part in a series. The model, its optimizer and its schedule stay in memory.
 
-        with Site(model, "north.json", optimizer=optimizer) as site:
+        with Site(model, optimizer=optimizer) as site:  # reads GRADSHARDING_INVITATION
             for round in site.rounds():
                 for batch in batches:
                     loss = step(model, batch)
@@ -69,13 +76,18 @@ class Site:
     each must make the same calls. Only rank 0 talks to the store and reads the access arguments.
     Under ``gradsharding simulate``, the trial's own take their place.
 
+    A new site closes one that the same thread has left open for the same series and name.
+
     Args:
         model: The module, with any of DistributedDataParallel, FSDP2, ``torch.compile`` and PEFT.
         urls: An invitation or URL file, as for ``Federation``. Without it and ``store``, the file
             that ``GRADSHARDING_INVITATION`` names.
-        optimizer: The optimizer, whose state is discarded as ``Round.reset_state`` describes.
+        optimizer: The optimizer. Its state is discarded after a NaN, and as ``Round.reset_state``
+            describes.
         scheduler: The learning rate scheduler, which a secure series may have to rewind.
         overlap: Keep training while an update is uploaded and aggregated.
+        overlap_share: With overlap, the share of a round's steps after which ``should_stop`` waits
+            for the global model. A round is taken to have as many steps as the previous one.
         store: The bucket that holds the pointer, for a site with credentials.
         pointer: The key of the series' pointer, with ``store``.
         client: The site's name, with ``store``.
@@ -91,9 +103,10 @@ class Site:
         is_secure: Whether the site has pinned a roster.
 
     Raises:
-        SettingsError: No series is specified, the model uses DeepSpeed or FSDP1, or ``overlap`` is
-            combined with secure aggregation.
+        SettingsError: No series is specified, the model uses DeepSpeed or FSDP1, the optimizer
+            keeps its own copy of the weights, or ``overlap`` is combined with secure aggregation.
         TypeError: The access arguments do not fit together.
+        ValueError: ``overlap_share`` is not above 0 and at most 1.
         ResourceError: The invitation, identity or fingerprint is invalid.
     """
 
@@ -105,6 +118,7 @@ class Site:
         optimizer: torch.optim.Optimizer | None = None,
         scheduler: torch.optim.lr_scheduler.LRScheduler | None = None,
         overlap: bool = False,
+        overlap_share: float = OVERLAP_SHARE,
         store: Access | None = None,
         pointer: str | None = None,
         client: str | None = None,
@@ -116,22 +130,31 @@ class Site:
         clock: Callable[[], float] = time.time,
     ) -> None:
         check_setup(model, optimizer)
+        validate_overlap_share(overlap_share)
         if os.environ.get("GRADSHARDING_TRIAL"):
             # Under `gradsharding simulate`, a script must not join the real series that it names.
             urls = store = pointer = client = state_dir = identity = roster = None
         if urls is None and store is None:
-            urls = os.environ.get("GRADSHARDING_INVITATION") or None
+            urls = os.environ.get(INVITATION_VARIABLE) or None
         state_dir = state_dir or os.environ.get("GRADSHARDING_STATE_DIR") or None
         identity = identity or os.environ.get("GRADSHARDING_IDENTITY") or None
         roster = roster or os.environ.get("GRADSHARDING_ROSTER") or None
         self._overlaps = overlap
+        self._overlap_share = overlap_share
+        self._warns_of_late_merge = overlap_share < 1
+        self._should_interrupt: Callable[[], bool] | None = None
+        """Set by ``federate``. If it is true on rank 0, a wait raises ``Interrupted``."""
+        self._entry: OpenSite | None = None
         self._exchange: Exchange | None = None
-        self._round_start = RoundStart(model, optimizer, scheduler)
         self._pace = Pace(clock)
         self._offer: Offer | None = None
         """The last global model that has arrived."""
         self._round: Round | None = None
         """The round that is being trained, until it is submitted."""
+        self._is_uploading = False
+        """Without overlap, whether ``submit`` has yet to see the end of its upload."""
+        self._started_early = False
+        """With overlap, whether the round started before its global model had arrived."""
         self._is_exchanging = False
         """With overlap, whether a snapshot is waiting for its global model."""
         self._has_gone_back = False
@@ -139,9 +162,10 @@ class Site:
         self._has_finished = False
         self._is_closed = False
         self._ranks = join_ranks()
+        self._carried = CarriedState(model, optimizer, scheduler, self._ranks)
         self._weights = Weights(model, self._ranks)
 
-        def connect() -> bool:
+        def connect() -> tuple[bool, list[str]]:
             is_secure = roster is not None
             if urls is None and store is None:
                 raise SettingsError(
@@ -170,10 +194,14 @@ class Site:
                 awaits_file=isinstance(urls, str | os.PathLike) and Path(urls).is_file(),
             )
             self._exchange = Exchange(participant)
-            return is_secure
+            announce(federation.client, urls)
+            folder = str(Path(state_dir).resolve()) if state_dir else ""
+            return is_secure, [folder, *federation.membership]
 
         with self._ending_on_error():
-            self.is_secure: bool = self._ranks.from_first("Site", connect)
+            is_secure, place = self._ranks.from_first("Site", connect)
+            self.is_secure: bool = is_secure
+            self._entry = OpenSite(place, self, self._exchange)
 
     def __enter__(self) -> Self:
         return self
@@ -197,10 +225,13 @@ class Site:
         """
         if self._is_closed:
             return
+        self._should_interrupt = None
         with self._ending_on_error():
             if self._is_exchanging:
                 # The last step is the wait for the next model, which is no longer needed.
                 self._await_result("close", but_last=1)
+            elif self._is_uploading:
+                self._await_result("close")
         self._end(None)
 
     @property
@@ -241,7 +272,10 @@ class Site:
                 self._round = self._next_round()
             if self._round is None:
                 self._has_finished = True
+                self._report("the series has finished, and its final model is loaded")
             else:
+                self._report(f"training round {self._round.number} of {self._round.rounds}")
+                self._started_early = self._is_exchanging
                 self._pace.start_round()
                 yield self._round
 
@@ -278,6 +312,7 @@ class Site:
             if self._has_gone_back:
                 self._tell("the series has gone back, so this site's last training is not sent")
                 return
+            self._warn_of_late_merge()
             started = time.monotonic()
             self._weights.save(offer, num_examples)
             self._pace.saving_seconds = time.monotonic() - started
@@ -286,8 +321,8 @@ class Site:
             if self._overlaps:
                 self._start(_fetch)
                 self._is_exchanging = True
-            elif self._await_result("submit"):
-                self._round_start.forget()
+            elif self._await_upload():
+                self._carried.confirm()
 
     def submit_evaluation(
         self, metrics: Mapping[str, Any], num_examples: float | None = None
@@ -342,8 +377,7 @@ class Site:
     def _enter(self, offer: Offer) -> Round | None:
         """Load a global model outright, and return its round unless it is the final one."""
         self._has_gone_back = False
-        if offer.reset_state:
-            self._round_start.reset()
+        self._carried.before_load(offer)
         shared_before = self._weights.shared
         self._weights.load(offer)
         if self.is_secure and shared_before and (changed := shared_before ^ self._weights.shared):
@@ -352,13 +386,9 @@ class Site:
                 f"round {offer.round} changes whether the series aggregates "
                 f"{listed(sorted(changed))}, which a secure series must not: contact its owner"
             )
+        self._carried.after_load(offer, self._weights.shared, is_secure=self.is_secure)
         if offer.is_final:
-            self._round_start.forget()  # no later update could suffer from the last round
-            log.info("loaded the final model, of round %d", offer.round)
             return None
-        if self.is_secure:
-            self._round_start.record(self._weights.shared)
-        log.info("round %d of %d", offer.round, offer.rounds)
         return Round(
             offer.round,
             offer.rounds,
@@ -374,7 +404,7 @@ class Site:
             return True
         with self._ending_on_error():
             news = self._ranks.from_first("should_stop", self._news)
-            if news == _ARRIVED:
+            if news == _MERGE:
                 self._merge()
                 news = self._ranks.from_first("should_stop", self._verdict)
             return bool(news == _STOP)
@@ -385,7 +415,8 @@ class Site:
         self._pace.record_step()
         is_idle = self._exchange.wait(0)
         if self._is_exchanging:
-            return _ARRIVED if is_idle else None
+            must_wait = self._pace.would_exceed(self._overlap_share)
+            return _MERGE if is_idle or must_wait else None
         return self._verdict()
 
     def _verdict(self) -> str | None:
@@ -403,8 +434,22 @@ class Site:
         offer = self._receive()
         # These two are loaded outright, once the training has stopped.
         if not offer.is_final and not self._has_gone_back:
+            self._carried.before_load(offer)
             self._weights.load(offer, merges=True)
+            self._carried.after_load(offer, self._weights.shared, is_secure=self.is_secure)
             log.info("merged the global model of round %d", offer.round)
+
+    def _warn_of_late_merge(self) -> None:
+        if self._warns_of_late_merge and self._started_early and not self._pace.sees_steps:
+            self._warns_of_late_merge = False
+            self._tell(_MERGES_LATE)
+
+    def _await_upload(self) -> bool:
+        """Return whether the round has taken the update. If interrupted, ``close`` waits instead."""
+        self._is_uploading = True
+        is_sent = self._await_result("submit")
+        self._is_uploading = False
+        return bool(is_sent)
 
     def _receive(self) -> Offer:
         offer = Offer(**self._await_result("rounds"))
@@ -422,14 +467,22 @@ class Site:
     def _await_result(self, call: str, *, but_last: int = 0) -> Any:
         """Return the result of the last step on every rank, without one long collective."""
 
-        def look() -> list[Any] | None:
+        def look() -> list[Any] | str | None:
             assert self._exchange is not None
+            if self._should_interrupt is not None and self._should_interrupt():
+                return _STOP
             has_finished = self._exchange.wait(_WAIT_SECONDS, but_last=but_last)
             return [self._exchange.result] if has_finished else None
 
         while (found := self._ranks.from_first(call, look)) is None:
             pass
+        if found == _STOP:
+            raise Interrupted
         return found[0]
+
+    def _report(self, message: str) -> None:
+        if self._ranks.is_first:
+            report(message)
 
     def _tell(self, message: str) -> None:
         if self._ranks.is_first:
@@ -437,7 +490,10 @@ class Site:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise ValueError("this Site is closed, or has ended with an error: create another one")
+            raise ValueError(
+                "this Site is closed, was replaced by a newer one, or has ended with an error: "
+                "create another one"
+            )
 
     @contextmanager
     def _ending_on_error(self) -> Iterator[None]:
@@ -445,6 +501,8 @@ class Site:
         self._check_open()
         try:
             yield
+        except Interrupted:
+            raise  # on all ranks, so they are still in step
         except BaseException as error:
             self._end(error)
             raise
@@ -453,12 +511,14 @@ class Site:
         if self._is_closed:
             return
         self._is_closed = True
+        if self._entry is not None:
+            self._entry.remove()
         try:
             self._ranks.close(error)
         finally:
             if self._exchange is not None:
                 self._exchange.close()
-            self._round_start.close()
+            self._carried.close()
 
 
 def _current_values(metrics: Mapping[str, Any]) -> dict[str, Any]:

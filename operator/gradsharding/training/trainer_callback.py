@@ -8,7 +8,7 @@ that event, so a checkpoint of that step holds the next global model.
 from __future__ import annotations
 
 import copy
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -16,7 +16,9 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
 from gradsharding.errors import SettingsError
+from gradsharding.training.exchange import Interrupted
 from gradsharding.training.messages import tell
+from gradsharding.training.preemption import Preemption
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -37,7 +39,7 @@ _COST_METRICS = (
 """The endings of the Trainer's and TRL's metrics that describe the run, and not the model."""
 
 
-class _AlreadyFinished(Exception):
+class _NothingToTrain(Exception):
     """Leaves ``train`` at once. The Trainer reads its stop flag only after it has taken a step."""
 
 
@@ -84,6 +86,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._ignored_keys = ignored_keys
         self._on_round = on_round
         self._open_site = ExitStack()
+        self._preemption = Preemption(trainer)
         self._round: Round | None = None
         """The round that was last entered, or None once the final model is loaded."""
         self._steps_taken = 0
@@ -116,7 +119,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         # Added only now, so that it comes last and sees the flags that other callbacks set.
         trainer.add_callback(self)
         try:
-            with self._open_site:
+            with self._open_site, self._preemption.watching():
                 return self._train_unless_finished(train)
         finally:
             trainer.remove_callback(self)
@@ -126,10 +129,8 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         try:
             return train()
-        except _AlreadyFinished:
-            self._warn(
-                "the series has already finished: its final model is loaded, without training"
-            )
+        except _NothingToTrain as cause:
+            self._warn(str(cause))
             trainer.callback_handler.on_train_end(trainer.args, trainer.state, trainer.control)
             if trainer.neftune_noise_alpha is not None:
                 trainer.neftune_hook_handle.remove()
@@ -146,20 +147,35 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._site = self._open_site.enter_context(site)
         if site.is_secure:
             _validate_for_secure_series(trainer)
+        site._should_interrupt = self._preemption.is_requested
         self._rounds = site.rounds()
-        self._load_next_model()
+        try:
+            self._load_next_model()
+        except Interrupted:
+            raise _NothingToTrain(
+                "SIGTERM arrived before the first step, so this site leaves without a new checkpoint"
+            ) from None
         if self._round is None:
-            raise _AlreadyFinished
+            raise _NothingToTrain(
+                "the series has already finished: its final model is loaded, without training"
+            )
+        if self._round.number > 1 and trainer.state.global_step == 0:
+            self._warn(
+                f"the Trainer joins round {self._round.number} at step 0, so its optimizer, learning "
+                "rate schedule and data start from the beginning: if this site has trained in the "
+                "series before, call trainer.train(resume_from_checkpoint=True)"
+            )
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         """End the round if it is complete, or if the deadline or the Trainer cuts it short."""
         assert self._round is not None
         is_leaving = self._trainer.control.should_training_stop
         self._steps_taken += 1
-        should_stop = self._round.should_stop()
-        self._postpone_secure_checkpoint()
-        if self._steps_taken == self._steps or should_stop or is_leaving:
-            self._end_round(self._round, is_leaving)
+        with self._leaving_if_interrupted():
+            should_stop = self._round.should_stop()
+            self._postpone_secure_checkpoint()
+            if self._steps_taken == self._steps or should_stop or is_leaving:
+                self._end_round(self._round, is_leaving)
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         """Postpone the checkpoint of ``save_strategy="epoch"`` in a secure round."""
@@ -168,13 +184,23 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, *_: Any, **__: Any) -> None:
         """Handle a stop between two steps, such as early stopping, and say if the series goes on."""
         if self._round is not None and self._steps_taken and not self._has_left:
-            self._end_round(self._round, is_leaving=True)
+            with self._leaving_if_interrupted():
+                self._end_round(self._round, is_leaving=True)
         if self._round is not None:
             self._warn(
                 f"the Trainer stopped at step {self._trainer.state.global_step}, so this site leaves "
                 f"the series in round {self._round.number} of {self._round.rounds}, and its "
                 "model is not the final global model"
             )
+
+    @contextmanager
+    def _leaving_if_interrupted(self) -> Iterator[None]:
+        """Save first, since time is short. Closing the site then completes any upload."""
+        try:
+            yield
+        except Interrupted:
+            self._has_left = True
+            self._preemption.save_and_stop()
 
     def _end_round(self, current: Round, is_leaving: bool) -> None:
         trainer = self._trainer

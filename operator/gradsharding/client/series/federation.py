@@ -203,6 +203,16 @@ class Federation:
         return self._access.store
 
     @property
+    def client(self) -> str:
+        """The name of this client's updates."""
+        return self._access.client
+
+    @property
+    def membership(self) -> tuple[str, ...]:
+        """An opaque value that identifies the series and this client's name."""
+        return tuple(self._access.identity)
+
+    @property
     def state_folder(self) -> Path:
         """This client's subfolder of ``state_dir``, as of the last ``poll``. It may not exist."""
         return self._setup.state_folder().path
