@@ -116,7 +116,12 @@ def _run_loop(folder: Path, learner: Learner, overlap: bool) -> None:
     optimizer = learner.new_optimizer()
     invitation = folder.with_suffix(".json")
     with Site(
-        learner.model, invitation, optimizer=optimizer, overlap=overlap, state_dir=folder
+        learner.model,
+        invitation,
+        optimizer=optimizer,
+        overlap=overlap,
+        overlap_share=1,
+        state_dir=folder,
     ) as site:
         for round_ in site.rounds():
             # Without should_stop, submit merges: one round late, whatever the machine's speed.

@@ -4,8 +4,9 @@
     python benchmarks/site_training.py --only share
     python benchmarks/site_training.py --quick
 
-The parts are `share` (how much of the time three sites train, with overlap, without it and with NVFlare; needs idle
-cores and `make nvflare`), `memory` (what `Site` adds to a process with a large model) and `loss` (DistilGPT2 on three
+The parts are `share` (how much of the time three sites train without overlap, and with NVFlare; needs idle
+cores and `make nvflare`), `overlap` (the same with overlap; needs idle cores),
+`memory` (what `Site` adds to a process with a large model) and `loss` (DistilGPT2 on three
 texts, with overlap, without it and with `join`). All need `make torch`. Each part replaces its own published figures,
 unless --quick or --output is given.
 """
@@ -19,6 +20,7 @@ import sys
 import tempfile
 import time
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +38,7 @@ NAME = "site_training"
 
 @dataclass(frozen=True)
 class Setting:
-    """The workloads of the three parts."""
+    """The workloads of the parts."""
 
     share_mib: int = 256
     training_seconds: float = 60
@@ -51,9 +53,9 @@ QUICK = Setting(
 )
 
 
-def _measure_share(setting: Setting, folder: Path) -> dict[str, Any]:
+def _measure_share(names: tuple[str, ...], setting: Setting, folder: Path) -> dict[str, Any]:
     systems = {}
-    for system in share.FULL_ROUNDS:
+    for system in names:
         systems[system] = share.measure(system, setting.share_mib, setting.training_seconds, folder)
         print(f"{system}: {json.dumps(systems[system])}", file=sys.stderr)
     return {"megabits": share.MEGABITS, "systems": systems}
@@ -77,7 +79,12 @@ def _measure_loss(setting: Setting, folder: Path) -> dict[str, Any]:
     return json.loads(output)
 
 
-PARTS = {"share": _measure_share, "memory": _measure_memory, "loss": _measure_loss}
+PARTS = {
+    "share": partial(_measure_share, ("waiting", "nvflare")),
+    "overlap": partial(_measure_share, ("overlap",)),
+    "memory": _measure_memory,
+    "loss": _measure_loss,
+}
 
 
 def main() -> int:

@@ -17,7 +17,7 @@ from suites.rounds.ours import UNCOMPRESSED, Series
 from suites.sites.pytorch import torch_command
 
 MEGABITS = 100
-FULL_ROUNDS = {"overlap": 4, "waiting": 2, "nvflare": 1}
+FULL_ROUNDS = {"overlap": 3, "waiting": 2, "nvflare": 1}
 """The rounds after the untimed one. Slow systems get few, to keep the run short."""
 
 
