@@ -25,11 +25,11 @@ from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.formats.header import listed
 from gradsharding.torch._tensors import identity
 from gradsharding.torch.state import state_of
-from gradsharding.training.local_values import LocalValues
+from gradsharding.training.carried.local_values import LocalValues
+from gradsharding.training.carried.optimizers import discard_state, groups_of, has_non_finite_state
+from gradsharding.training.carried.tensor_memory import count_non_finite, has_nan
 from gradsharding.training.messages import log, tell
-from gradsharding.training.optimizers import discard_state, groups_of, has_non_finite_state
 from gradsharding.training.setups import MASTER_WEIGHTS, steps_copies
-from gradsharding.training.tensor_memory import count_non_finite, has_nan
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -8,7 +8,11 @@ import torch
 
 from gradsharding.errors import SettingsError
 from gradsharding.torch._tensors import identity
-from gradsharding.training.optimizers import groups_of, nested_optimizers, stepped_parameters
+from gradsharding.training.carried.optimizers import (
+    groups_of,
+    nested_optimizers,
+    stepped_parameters,
+)
 
 DEEPSPEED = (
     "DeepSpeed is not supported, because it keeps its own copy of the weights: use FSDP2 "

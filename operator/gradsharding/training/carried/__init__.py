@@ -1,0 +1,1 @@
+"""Access to the state that a site carries between rounds. ``training/reset.py`` has the rules."""
