@@ -9,7 +9,7 @@ TOOLING := tests/docs/test_tutorials.py tests/unit/benchmarks tests/unit/cluster
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo bench bench-paper test tooling quick soak kernels kernels-sanitize kernels-arm64 docs torch training models jax flower nvflare tracking lint format lock images kind e2e e2e-kind fuzz chaos upgrade-test clean
+.PHONY: help demo bench bench-paper test tooling quick soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind e2e e2e-kind fuzz chaos upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -35,6 +35,7 @@ quick: .venv/ready $(KERNELS)  ## Run the fast tests that need no server
 soak: .venv/ready $(KERNELS)  ## Run the long and exhaustive tests that `make test` leaves out, and the property tests on random examples
 	$(BIN)/pytest -n 4 --dist loadgroup -m "(soak or hypothesis) and not cluster" --hypothesis-profile explore $(ARGS)
 	$(MAKE) models ARGS='-m soak'
+	$(MAKE) torch-oldest ARGS=
 
 kernels: .venv/ready  ## Compile the native kernels for x86-64 and arm64 (other targets do so when needed)
 	$(BIN)/python reducer_image/kernels/build.py --arch all
@@ -53,6 +54,10 @@ torch: .venv/ready .venv-torch/ready  ## Test gradsharding.torch with PyTorch (i
 
 training: .venv/ready $(KERNELS) .venv-torch/ready  ## Test gradsharding.training with tiny models, also under torchrun
 	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/training $(ARGS)
+
+# The pytest plugin that .venv registers for huggingface_hub does not exist in the older version.
+torch-oldest: .venv/ready $(KERNELS) .venv-torch-oldest/ready  ## Run the training tests with the oldest supported PyTorch and transformers (needs Python <= 3.13)
+	PYTHONPATH="$$(.venv-torch-oldest/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest -p no:huggingface_hub tests/training $(ARGS)
 
 models: .venv/ready $(KERNELS) .venv-torch/ready  ## Train, aggregate and run real models (downloads about 500 MB from the Hugging Face Hub once)
 	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/models $(ARGS)
@@ -84,7 +89,7 @@ format: .venv/ready  ## Apply ruff's fixes and formatting
 lock: .venv/ready  ## Upgrade the locked dependencies
 	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/dev.lock
 	$(BIN)/uv pip compile pyproject.toml --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/reducer.lock
-	for name in flower nvflare torch jax docs fuzz client; do \
+	for name in flower nvflare torch torch-oldest jax docs fuzz client; do \
 	  $(BIN)/uv pip compile requirements/$$name.in --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/$$name.lock || exit 1; \
 	done
 	for name in kernels tracking; do \
@@ -114,7 +119,7 @@ upgrade-test: .venv/ready  ## Upgrade from the last release in the middle of a r
 	$(BIN)/python tests/upgrade/run.py $(ARGS)
 
 clean:  ## Remove environments, caches and generated output
-	rm -rf .venv .venv-flower .venv-nvflare .venv-torch .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output
+	rm -rf .venv .venv-flower .venv-nvflare .venv-torch .venv-torch-oldest .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output
 
 # The directory is a prerequisite because removing a file changes it. Without kernels the demo still runs, and their tests fail.
 $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reducer_image/kernels/build.py .venv/ready
