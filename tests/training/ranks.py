@@ -22,6 +22,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from training import regression
+from training.cpu_fsdp import complete_cpu_backend
 from training.regression import Counter, Learner, make_model
 
 from gradsharding.errors import GradsShardingError, UpdateError
@@ -229,6 +230,7 @@ def isolate(rank):
 
 
 def main():
+    complete_cpu_backend()
     dist.init_process_group("gloo")
     isolate(dist.get_rank())
     for number in count(1):

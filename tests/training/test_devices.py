@@ -100,6 +100,7 @@ def test_bf16_site_trains_on_a_gpu(start_series, overlap, changes):
 
 def test_adapter_trains_on_a_gpu(start_series, tmp_path):
     model = peft.get_peft_model(network(), peft.LoraConfig(target_modules=["2"]))
+    model.eval()  # the adapter does not include the statistics
     model.save_pretrained(tmp_path)
     adapter = safetensors.torch.load_file(tmp_path / "adapter_model.safetensors")
     series = start_series(adapter, ["north"], 2)
