@@ -3,8 +3,8 @@
 import pytest
 import safetensors.torch
 import torch
+import transformers
 from training.trainers import VOCABULARY, make_trainer
-from transformers import Qwen3_5ForCausalLM, Qwen3_5TextConfig
 
 from gradsharding.training import Site, federate
 
@@ -56,8 +56,9 @@ def test_bf16_site_keeps_frozen_weights_exact_and_reports_an_untrained_round(
 
 def save_qwen(folder):
     """Save a tiny model with tensors that its class skips, and return all tensors."""
+    pytest.importorskip("transformers.models.qwen3_5")
     torch.manual_seed(0)
-    config = Qwen3_5TextConfig(
+    config = transformers.Qwen3_5TextConfig(
         vocab_size=VOCABULARY,
         hidden_size=16,
         intermediate_size=16,
@@ -67,7 +68,7 @@ def save_qwen(folder):
         layer_types=["full_attention"],
         use_cache=False,
     )
-    Qwen3_5ForCausalLM(config).save_pretrained(folder)
+    transformers.Qwen3_5ForCausalLM(config).save_pretrained(folder)
     file = folder / "model.safetensors"
     tensors = safetensors.torch.load(file.read_bytes())
     tensors["mtp.fc.weight"] = torch.randn(64, 64)
@@ -86,7 +87,9 @@ def save_qwen(folder):
 def test_trainer_carries_skipped_tensors(start_series, tmp_path, caplog, settings, overlap):
     initial = save_qwen(tmp_path / "initial")
     series = start_series(initial, ["north"], 2, **settings)
-    model = Qwen3_5ForCausalLM.from_pretrained(tmp_path / "initial", dtype=torch.bfloat16)
+    model = transformers.Qwen3_5ForCausalLM.from_pretrained(
+        tmp_path / "initial", dtype=torch.bfloat16
+    )
     trainer = make_trainer(tmp_path / "run", model, max_steps=4)
 
     federate(trainer, steps=2, overlap=overlap, **series.arguments("north"))
@@ -102,7 +105,9 @@ def test_trainer_carries_skipped_tensors(start_series, tmp_path, caplog, setting
 def test_secure_sites_carry_skipped_tensors(start_series, tmp_path, caplog):
     initial = save_qwen(tmp_path)
     series = start_series(initial, ["north", "south", "west"], 1, secure=True)
-    models = {name: Qwen3_5ForCausalLM.from_pretrained(tmp_path) for name in series.members}
+    models = {
+        name: transformers.Qwen3_5ForCausalLM.from_pretrained(tmp_path) for name in series.members
+    }
 
     def take_part(name):
         with Site(models[name], **series.arguments(name)) as site:

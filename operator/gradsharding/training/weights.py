@@ -25,7 +25,6 @@ from gradsharding.torch._blocks import is_sharded, own_blocks, relative, split_p
 from gradsharding.torch._frozen import check_adapter
 from gradsharding.torch._libraries import adapter_meaning, library_model
 from gradsharding.torch._loading import plan_load, reader_of
-from gradsharding.torch._naming import naming_of
 from gradsharding.torch._saving import plan_named_save
 from gradsharding.torch._sharded import local_parts
 from gradsharding.torch._tensors import identity, torch_dtype
@@ -183,9 +182,7 @@ class Weights:
 
         # The gathers use the model's process group, in which no rank may wait for a slow one.
         self._ranks.from_first("submit", lambda: None)
-        sketches = check_adapter(
-            state, naming_of(state, self._file_shapes), offer.include, offer.exclude
-        )
+        sketches = check_adapter(state, plan.naming, offer.include, offer.exclude)
         if not self._ranks.is_first:
             finish_gathers()
         self._ranks.from_first("submit", write)

@@ -11,11 +11,13 @@ from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.transfers.restored import restored_weights
 from gradsharding.client.sources.shards import OpenFiles
 from gradsharding.errors import UpdateError
+from gradsharding.model_files import floats
 from gradsharding.model_files.compressing import DeltaRules
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.masking import pair_tensors
 from gradsharding.model_files.overlay import overlay
 from gradsharding.model_files.reading import stored_tensors
+from gradsharding.model_files.writing import TensorToWrite, write_update
 from gradsharding.numpy import save_update
 from gradsharding.verification.verify import verify
 
@@ -97,6 +99,20 @@ def test_corrected_weight_takes_the_step_but_rounds_to_the_trainers_value(tmp_pa
         content = restored_weights(local, tensors, lambda _name: True, opened)
         body = b"".join(content.blocks(0, content.size, 7))  # a part may end inside a value
     expected = [1.5 + 2**-12, 2**-14, 0, -1e9, -np.inf, np.nan]
+    np.testing.assert_array_equal(safetensors.numpy.load(body)["w"], expected)
+
+
+def test_bf16_weights_are_corrected_at_ties_too(tmp_path):
+    special = np.array([1 + 2**-12, 1 + 2**-8, 1 + 3 * 2**-8, -3.4e38, np.inf], np.float32)
+    base = np.concatenate([special, INITIAL["frozen"].ravel()])
+    expected = base.astype(np.float64)
+    expected[0] += 0.5
+    trained = TensorToWrite("w", "BF16", base.shape, [floats.encoded(expected, "BF16")])
+    update = write_update(tmp_path / "trained.safetensors", [trained], 1)
+    tensors = stored_tensors(locate(as_file({"w": base}, tmp_path)).headers)
+    with local_update(update) as local, OpenFiles() as opened:
+        content = restored_weights(local, tensors, lambda _name: True, opened)
+        body = content.read(0, content.size)
     np.testing.assert_array_equal(safetensors.numpy.load(body)["w"], expected)
 
 

@@ -10,7 +10,8 @@ Deltas get the same corrections from ``encode_delta`` and ``pair_tensors``.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -27,10 +28,13 @@ from gradsharding_reducer.task import DTYPES
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from numpy.typing import NDArray
+
     from gradsharding.client.series.local_update import LocalUpdate
     from gradsharding.client.sources.shards import OpenFiles
     from gradsharding.model_files.spans import Tensor
-    from gradsharding_reducer.elements import Doubles
+
+    Floats = NDArray[Any]
 
 
 def restored_weights(
@@ -106,19 +110,33 @@ class _Widened(Content):
     def _tile(self, first: int, stop: int) -> memoryview:
         width = DTYPES[self._saved_dtype]
         data = self._source.read(self._offset + first * width, self._offset + stop * width)
+        stored_base = self._base.read_range(first, stop)
+        if (self._saved_dtype, self._base.dtype) == ("BF16", "F32"):
+            # The usual case is much faster without float64. BF16 is the upper half of an F32.
+            bits = np.left_shift(np.frombuffer(data, "<u2"), 16, dtype=np.uint32)
+            return _corrected(bits.view(np.float32), stored_base.view("<f4"), _nearest_bf16).data
         weights = floats.decoded(memoryview(data), self._saved_dtype)
-        base = floats.decoded(self._base.read_range(first, stop).data, self._base.dtype)
-        return floats.encoded(_corrected(weights, base, self._saved_dtype), self.dtype)
+        base = floats.decoded(stored_base.data, self._base.dtype)
+        rounded = partial(floats.rounded, dtype=self._saved_dtype)
+        return floats.encoded(_corrected(weights, base, rounded), self.dtype)
 
 
-def _corrected(weights: Doubles, base: Doubles, dtype: str) -> Doubles:
+def _nearest_bf16(values: Floats) -> Floats:
+    """Round F32 values to the precision of BF16, with ties to even."""
+    bits = values.view(np.uint32)
+    is_odd = (bits >> 16) & 1
+    nearest: NDArray[Any] = (bits + 0x7FFF + is_odd) & 0xFFFF0000
+    return nearest.view(np.float32)
+
+
+def _corrected(weights: Floats, base: Floats, rounded: Callable[[Floats], Floats]) -> Floats:
     """Return the base plus the trainer's step, where that still rounds to the trainer's value.
 
     A value that has shrunk is more precise than the base's error, which could make a variance
     negative or a pruned weight nonzero. It stays as it is.
     """
-    loaded = floats.rounded(base, dtype)
-    with np.errstate(invalid="ignore"):
+    loaded = rounded(base)
+    with np.errstate(all="ignore"):
         stepped = base + (weights - loaded)
     stepped = np.where(weights == loaded, base, stepped)  # an infinity, as in a mask, has no step
-    return np.where(floats.rounded(stepped, dtype) == weights, stepped, weights)
+    return np.where(rounded(stepped) == weights, stepped, weights)
