@@ -30,7 +30,7 @@ from transformers import EarlyStoppingCallback
 
 from gradsharding.errors import SettingsError, UpdateError
 from gradsharding.training import Round, Site, federate
-from gradsharding.training.trainer_callback import SeriesCallback
+from gradsharding.training.trainer.callback import SeriesCallback
 
 
 class Crash(Exception):

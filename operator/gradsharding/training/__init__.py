@@ -9,8 +9,8 @@ with Site(model, optimizer=optimizer) as site:  # reads GRADSHARDING_INVITATION
 
 Start reading at ``site``. It runs on every rank, and keeps the ranks in step through ``ranks``.
 Only rank 0 talks to the store: ``exchange`` runs the steps of ``participant`` in a thread, and
-``weights`` moves values between their files and the model. ``federated_trainer`` and
-``trainer_callback`` let Hugging Face's Trainer drive a site.
+``weights`` moves values between their files and the model. The package ``trainer`` lets
+Hugging Face's Trainer drive a site.
 """
 
 from importlib.util import find_spec
@@ -22,7 +22,7 @@ if find_spec("torch") is None:
 
 from gradsharding.training.current_round import Round
 from gradsharding.training.errors import RankFailed, SeriesFailed
-from gradsharding.training.federated_trainer import federate
 from gradsharding.training.site import Site
+from gradsharding.training.trainer.federating import federate
 
 __all__ = ["RankFailed", "Round", "SeriesFailed", "Site", "federate"]

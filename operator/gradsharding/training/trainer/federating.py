@@ -78,7 +78,7 @@ def federate(
     _validate_steps(steps)
     validate_overlap_share(overlap_share)
 
-    from gradsharding.training.trainer_callback import SeriesCallback, size_of
+    from gradsharding.training.trainer.callback import SeriesCallback, size_of
 
     if num_examples is None:
         num_examples = size_of(trainer.train_dataset)

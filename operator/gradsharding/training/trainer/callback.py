@@ -18,7 +18,7 @@ from transformers.trainer_utils import TrainOutput
 from gradsharding.errors import SettingsError
 from gradsharding.training.exchange import Interrupted
 from gradsharding.training.messages import tell
-from gradsharding.training.preemption import Preemption
+from gradsharding.training.trainer.preemption import Preemption
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
