@@ -6,6 +6,7 @@ from statistics import mean
 
 import pytest
 import torch
+import transformers
 from training.live_series import PATIENCE
 from training.torchrun import Torchrun, wait_for_success
 from training.trainers import VOCABULARY, evaluations_of, header_of
@@ -30,20 +31,22 @@ def test_two_ranks_end_with_the_final_model(start_series, tmp_path):
     tiny_llama(seed=1).save_pretrained(tmp_path / "own")
     initial = tiny_llama(seed=0)
     evaluation = {"deadlineSeconds": PATIENCE}
-    fsdp2 = start_series(initial, ["north"], 2, evaluation=evaluation)
-    ddp = start_series(initial, ["north"], 2, evaluation=evaluation)
-    arguments = json.dumps({"fsdp2": fsdp2.arguments("north"), "ddp": ddp.arguments("north")})
+    kinds = ["ddp", "fsdp2"]
+    if not transformers.__version__.startswith("4."):
+        kinds.append("presharded")  # by from_pretrained, instead of by the Trainer
+    started = {kind: start_series(initial, ["north"], 2, evaluation=evaluation) for kind in kinds}
+    arguments = json.dumps({kind: series.arguments("north") for kind, series in started.items()})
 
     script = Path(__file__).with_name("federate_ranks.py")
     with Torchrun(script, arguments, folder=tmp_path) as job:
         wait_for_success(job)
 
-    assert torch.load(tmp_path / "fsdp2-0.pt")["is_sharded"]
     assert torch.load(tmp_path / "ddp-0.pt")["wrapper"] == "DistributedDataParallel"
-    for kind, series in (("fsdp2", fsdp2), ("ddp", ddp)):
+    for kind, series in started.items():
         final = series.model(2)
         for rank in (0, 1):
             result = torch.load(tmp_path / f"{kind}-{rank}.pt")
+            assert result["is_sharded"] == (kind != "ddp")
             torch.testing.assert_close(dict(result["tensors"]), final, rtol=0, atol=0)
         saved = LlamaForCausalLM.from_pretrained(tmp_path / kind / "final")
         torch.testing.assert_close(dict(saved.state_dict()), final, rtol=0, atol=0)
@@ -51,4 +54,4 @@ def test_two_ranks_end_with_the_final_model(start_series, tmp_path):
         assert metrics == pytest.approx({"loss": mean(result["losses"][2:])})
         losses = {scores["metrics"]["loss"] for scores in evaluations_of(series)}
         assert len(losses) == 3
-    torch.testing.assert_close(fsdp2.model(2), ddp.model(2), rtol=0, atol=1e-4)
+        torch.testing.assert_close(final, started["ddp"].model(2), rtol=0, atol=1e-4)
