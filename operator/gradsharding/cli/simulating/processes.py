@@ -1,6 +1,7 @@
 """Start the processes of a trial with their logs, and stop them together with all their workers."""
 
 import os
+import re
 import secrets
 import subprocess
 import sys
@@ -26,7 +27,8 @@ It also makes ``Site`` prefer the trial's invitation to the one in its arguments
 _GRACE_SECONDS = 3.0
 _TAIL_BYTES = 8 << 10
 _TAIL_LINES = 20
-_WARNING = b"warning: "
+_WARNING = re.compile(rb"^warning: |:\d+: ModelWarning: ")
+"""What precedes a warning of our commands, or one that Python prints for a training script."""
 
 
 class Launch(NamedTuple):
@@ -76,8 +78,8 @@ class LoggedProcess:
             file.seek(self._scanned)
             while (line := file.readline()).endswith(b"\n"):
                 self._scanned += len(line)
-                if line.startswith(_WARNING):
-                    warnings.append(line.removeprefix(_WARNING).decode(errors="replace").strip())
+                if label := _WARNING.search(line):
+                    warnings.append(line[label.end() :].decode(errors="replace").strip())
         return warnings
 
     def tail(self) -> str:
