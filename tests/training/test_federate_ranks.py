@@ -51,7 +51,8 @@ def test_two_ranks_end_with_the_final_model(start_series, tmp_path):
         saved = LlamaForCausalLM.from_pretrained(tmp_path / kind / "final")
         torch.testing.assert_close(dict(saved.state_dict()), final, rtol=0, atol=0)
         metrics = json.loads(header_of(series, 2)["gradsharding.metrics"])
-        assert metrics == pytest.approx({"loss": mean(result["losses"][2:])})
+        # transformers 4 rounds the losses that it logs.
+        assert metrics == pytest.approx({"loss": mean(result["losses"][2:])}, abs=1e-4)
         losses = {scores["metrics"]["loss"] for scores in evaluations_of(series)}
         assert len(losses) == 3
         torch.testing.assert_close(final, started["ddp"].model(2), rtol=0, atol=1e-4)
