@@ -6,6 +6,7 @@ Update this module when an internal name moves. The other files must not need to
 import importlib
 import json
 import typing
+from types import SimpleNamespace
 
 
 def command_tree():
@@ -77,6 +78,48 @@ def recorded_roster(key_file, roster):
     from gradsharding.client.secure.ledger import Ledger
 
     return Ledger(key_file).accepted(roster, roster.fingerprint)
+
+
+def collection_time(store, key):
+    """Return the start and the extension in a round's stored deadline."""
+    from gradsharding.rounds.state.deadline import read_collection_time
+
+    found = read_collection_time(store, SimpleNamespace(deadline=key))
+    return found.started, found.outage_seconds
+
+
+def expiry_marks(store, pointer_key):
+    """Return when each expired member was invited, and when its lapse was noticed."""
+    from gradsharding.members.expiry import read_marks
+
+    marks = read_marks(store, pointer_key)
+    return {name: (mark.invited, mark.since) for name, mark in marks.items()}
+
+
+def notice_key(prefix, member):
+    from gradsharding.secure.phases import notice_key
+
+    return notice_key(prefix, member)
+
+
+def accepts_notice(roster, number, member, body):
+    from gradsharding.secure.phases import ProtocolError
+    from gradsharding.secure.transcript import Transcript
+
+    try:
+        Transcript(roster, number).check_notice(member, body)
+    except ProtocolError:
+        return False
+    return True
+
+
+def is_pinned(invitation_file):
+    """Return whether a site's records forbid plain updates with this invitation."""
+    from gradsharding.client import Invitation
+    from gradsharding.client.series.access.pin_record import PinRecord
+
+    invitation = Invitation.from_json(invitation_file.read_bytes(), invitation_file.name)
+    return PinRecord(invitation_file, invitation, None).is_pinned()
 
 
 def free_port():

@@ -40,25 +40,31 @@ def late_series():
     )
 
 
-def secure_series(public_keys):
+def secure_series(public_keys, **terms):
     members = [
         {"name": name, "publicKey": key, "weight": len(name)} for name, key in public_keys.items()
     ]
-    return with_members(members, secureAggregation={"id": "frozen", "range": 8})
+    return with_members(members, secureAggregation={"id": "frozen", "range": 8, **terms})
 
 
 @contextmanager
-def running(*command):
-    with subprocess.Popen(command, env=CREDENTIALS) as process:
+def running(*command, **variables):
+    with subprocess.Popen(command, env=CREDENTIALS | variables) as process:
         try:
             yield process
         finally:
             process.kill()
 
 
+def user_folder(sites):
+    """Return the per-user state folder of the sites in this folder."""
+    return sites.with_name(f"{sites.name}-user") / "gradsharding"
+
+
 def running_sites(python, folder, last_round, fingerprint):
     pinned = [fingerprint] if fingerprint else []
-    return running(python, HERE / "sites.py", folder, str(last_round), *pinned)
+    command = [python, HERE / "sites.py", folder, str(last_round), *pinned]
+    return running(*command, XDG_STATE_HOME=str(user_folder(folder).parent))
 
 
 class Recording:
@@ -90,6 +96,28 @@ class Recording:
         self.store.put("base.safetensors", update(9))
         self.file.write_text(on_store(series, self.store.endpoint))
 
+    def define_secure(self):
+        """Give each member a key, define a secure series, and return the public keys."""
+        public_keys = {}
+        for member in MEMBERS:
+            answer = self.command("keygen", "-o", self.sites / member / "site.key")
+            public_keys[member] = answer["public_key"]
+        self.define(secure_series(public_keys))
+        return public_keys
+
+    def model_digest(self):
+        """Read the initial model's digest as a site does, in a run that is then forgotten."""
+        before = self.store.save()
+        self.invite(MEMBERS[0])
+        invitation = self.sites / MEMBERS[0] / "invitation.json"
+        with self.runner():
+            self.wait_for_round(1)
+            answer = self.command("roster", "--urls", invitation)
+        invitation.unlink()
+        self.store.restore(before)
+        self.documents.clear()
+        return answer["model"]["digest"]
+
     def invite(self, member, *options):
         file = self.sites / member / "invitation.json"
         self.command("invite", self.file, member, "-o", file, *options)
@@ -107,33 +135,44 @@ class Recording:
     def _pointer(self):
         return json.loads(self.store.get(POINTER))
 
-    def play(self, fingerprint=None):
-        """Save the store and the sites' files after round 1, and the model that round 2 gives."""
-        with self.runner() as runner:
-            self._take_part(1, fingerprint)
-            self.wait_for_round(2)
-            with self.store.lock:
-                self.states["second-round-open"] = self.store.save()
-            files = {
-                file.relative_to(self.sites).as_posix(): file.read_bytes()
-                for file in self.sites.rglob("*")
-                if file.is_file()
-            }
-            saved_at = int(time.time())
-            self._take_part(2, fingerprint)
-            assert runner.wait(PATIENCE) == 0
+    def wait_for_key(self, pattern):
+        deadline = time.monotonic() + PATIENCE
+        while not any(re.fullmatch(pattern, document["key"]) for document in self.documents):
+            assert time.monotonic() < deadline, pattern
+            time.sleep(0.05)
+
+    def save(self, state):
+        """Save the store under this name, and return the recording with the sites' files."""
+        with self.store.lock:
+            self.states[state] = self.store.save()
+        files = {
+            file.relative_to(self.sites).as_posix(): file.read_bytes()
+            for file in self.sites.rglob("*")
+            if file.is_file()
+        }
         return {
             "resource": self.file.read_text(),
             "endpoint": self.store.endpoint,
-            "saved_at": saved_at,
-            "fingerprint": fingerprint,
+            "saved_at": int(time.time()),
             "files": files,
+            "user_files": {
+                file.name: file.read_bytes() for file in user_folder(self.sites).glob("*.pin")
+            },
             "states": self.states,
             "documents": self.documents,
-            "final": self.store.save(),
         }
 
-    def _take_part(self, last_round, fingerprint):
+    def play(self, fingerprint=None):
+        """Save the store and the sites' files after round 1, and the model that round 2 gives."""
+        with self.runner() as runner:
+            self.take_part(1, fingerprint)
+            self.wait_for_round(2)
+            saved = self.save("second-round-open")
+            self.take_part(2, fingerprint)
+            assert runner.wait(PATIENCE) == 0
+        return saved | {"fingerprint": fingerprint, "final": self.store.save()}
+
+    def take_part(self, last_round, fingerprint=None):
         with running_sites(self.release.python, self.sites, last_round, fingerprint) as sites:
             assert sites.wait(PATIENCE) == 0
 
@@ -148,15 +187,17 @@ def record_late(release):
         return recording.play() | {"replaced": invitations[0]}
 
 
-def record_secure(release):
-    """Record pointer version 4, key files with their round records, and two secure rounds."""
+def record_secure(release, pins_model=False):
+    """Record key files with their round records, and two secure rounds.
+
+    The pointer has version 4. With ``pins_model`` it has version 5, and the roster version 2.
+    """
     with ReplayStore() as store:
-        recording = Recording(release, store, "secure")
-        public_keys = {}
-        for member in MEMBERS:
-            answer = recording.command("keygen", "-o", recording.sites / member / "site.key")
-            public_keys[member] = answer["public_key"]
-        recording.define(secure_series(public_keys))
+        recording = Recording(release, store, "pinned" if pins_model else "secure")
+        public_keys = recording.define_secure()
+        if pins_model:
+            digest = recording.model_digest()
+            recording.define(secure_series(public_keys, modelDigest=digest))
         for member in MEMBERS:
             recording.invite(member)
         fingerprint = recording.command("roster", recording.file)["fingerprint"]
@@ -184,3 +225,18 @@ def as_of_now(body, saved, endpoint):
     text = body.decode().replace(saved["endpoint"], endpoint)
     text = re.sub(r"(?<=[: ])[0-9]{10}\b", shift_unix_time, text)
     return re.sub(r"(?<=X-Amz-Date=)\w+", shift_signing_time, text).encode()
+
+
+def restore_into(store, folder, saved, state):
+    """Restore a state of the store, the sites' folders in ``sites/``, and ``series.yaml``."""
+    store.restore(state)
+    for key, found in store.objects.items():
+        if key.startswith(POINTER) or key.endswith("/deadline.json"):
+            found["body"] = as_of_now(found["body"], saved, store.endpoint)
+    for name, body in saved["files"].items():
+        file = folder / "sites" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        is_invitation = file.name == "invitation.json"
+        file.write_bytes(as_of_now(body, saved, store.endpoint) if is_invitation else body)
+    resource = saved["resource"].replace(saved["endpoint"], store.endpoint)
+    (folder / "series.yaml").write_text(resource)

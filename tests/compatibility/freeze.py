@@ -2,7 +2,8 @@
 
 Usage: PYTHONPATH=tests .venv/bin/python -m compatibility.freeze COMMIT
 
-Add the printed digest to ``test_frozen.py``. A release that is already frozen is never rewritten.
+It needs the environment of ``make torch``. Add the printed digest to ``test_frozen.py``, and make the
+release ``LATEST`` in ``test_rounds.py``. A release that is already frozen is never rewritten.
 """
 
 import json
@@ -14,7 +15,7 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-from compatibility import client_state, federations, frozen
+from compatibility import client_state, federations, frozen, series_records, trial
 from compatibility.replay_store import ReplayStore
 from compatibility.scenarios import (
     CREDENTIALS,
@@ -50,6 +51,15 @@ except ImportError:
     from gradsharding.rounds.spec import load_round
 print(load_round(sys.stdin.read(), "sample").digest())
 """
+TRAINING_API = """
+import json, sys
+from pathlib import Path
+sys.path += sys.argv[2:]
+import surface
+name = "gradsharding.training"
+names = surface.names_of(name, surface.syntax_trees(Path(sys.argv[1]))[name])
+print(json.dumps(surface.python_api({name: names}), indent=1, sort_keys=True))
+"""
 
 
 class Release:
@@ -69,6 +79,7 @@ class Release:
 
     def execute(self, *arguments, stdin=None):
         environment = CREDENTIALS | {"PATH": os.environ["PATH"], "TASK_LOG": str(self.task_log)}
+        environment["XDG_STATE_HOME"] = str(self.scratch / "user")
         return subprocess.run(
             [self.python, *arguments], input=stdin, env=environment, capture_output=True, text=True
         )
@@ -143,6 +154,14 @@ def spec_digests(release):
     }
 
 
+def training_api(release):
+    """Describe the one documented module that cannot be imported without PyTorch."""
+    (packages,) = frozen.ROOT.glob(".venv-torch/lib/*/site-packages")
+    described = release.execute("-c", TRAINING_API, release.root, frozen.HERE, packages)
+    assert described.returncode == 0, described.stderr
+    return described.stdout
+
+
 def freeze(release):
     api = release.execute(frozen.HERE / "surface.py", release.root)
     assert api.returncode == 0, api.stderr
@@ -163,6 +182,13 @@ def freeze(release):
         for name, record_federation in federations.RECORDERS.items():
             print(name, flush=True)
             files[f"federations/{name}.json"] = frozen.dumps(record_federation(release))
+    if "gradsharding simulate" in commands:
+        files["training-api.json"] = training_api(release)
+        files["trial.json"] = frozen.dumps(trial.record(release))
+        pinned = federations.record_secure(release, pins_model=True)
+        files["federations/pinned.json"] = frozen.dumps(pinned)
+        files["federations/steered.json"] = frozen.dumps(series_records.record_steered(release))
+        files["federations/absent.json"] = frozen.dumps(series_records.record_absent(release))
     files["servers.json"] = frozen.dumps(run_with_servers(release.python, release.scratch))
     with ReplayStore() as store:
         files["session.json"] = frozen.dumps(

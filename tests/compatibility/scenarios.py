@@ -31,6 +31,10 @@ def update(seed, elements=64, poisoned=False, **metadata):
     return len(header).to_bytes(8, "little") + header + values.tobytes()
 
 
+def tensor_data(body):
+    return body[8 + int.from_bytes(body[:8], "little") :]
+
+
 def updates(count, elements=64, prefix="updates/"):
     return {f"{prefix}{n}.safetensors": update(n, elements) for n in range(count)}
 

@@ -29,7 +29,8 @@ import yaml
 SOURCES = ("operator", "reducer_image")
 PACKAGES = ("gradsharding", "gradsharding_reducer")
 
-# The modules of docs/reference/python.md, and the package itself.
+# The modules of docs/reference/python.md, and the package itself. gradsharding.training needs
+# PyTorch, so tests/training/test_released_api.py checks it.
 DOCUMENTED = (
     "gradsharding", "gradsharding.api.pointer", "gradsharding.client", "gradsharding.errors",
     "gradsharding.flower", "gradsharding.formats.serialize", "gradsharding.jax",

@@ -11,20 +11,36 @@ from compatibility.federations import (
     PATIENCE,
     POINTER,
     as_of_now,
+    restore_into,
     running,
     running_sites,
 )
 from compatibility.frozen import HERE, load, releases_with
+from compatibility.scenarios import tensor_data
 from compatibility.superset import restricted
 from support.earlier_release import export
+from support.sweeps import soak
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.client import Federation, Invitation, MemberRemoved
 
 LATE = "federations/late.json"
 SECURE = "federations/secure.json"
+PINNED = "federations/pinned.json"
+POINTER_VERSIONS = {LATE: 3, SECURE: 4, PINNED: 5}
 
-pytestmark = pytest.mark.parametrize("release", releases_with(SECURE))
+
+def recorded(*names):
+    return [(release, name) for name in names for release in releases_with(name)]
+
+
+def each_once(*names):
+    """Run each series for one release, and leave the other releases to `make soak`."""
+    cases = []
+    for name in names:
+        *others, last = recorded(name)
+        cases += [last, *(soak(*case) for case in others)]
+    return cases
 
 
 def assert_nothing_lost(rewritten, stored):
@@ -41,39 +57,20 @@ def pointers_of(saved):
     return [found["body"] for found in saved["documents"] if found["key"] == POINTER]
 
 
-def tensor_data(body):
-    return body[8 + int.from_bytes(body[:8], "little") :]
-
-
 @pytest.fixture
 def restore(store, tmp_path):
-    """Restore a state of the store, the sites' folders in ``sites/``, and ``series.yaml``."""
-
-    def restored(saved, state):
-        store.restore(saved["states"][state])
-        for key, found in store.objects.items():
-            if key.startswith(POINTER):
-                found["body"] = as_of_now(found["body"], saved, store.endpoint)
-        for name, body in saved["files"].items():
-            file = tmp_path / "sites" / name
-            file.parent.mkdir(parents=True, exist_ok=True)
-            is_invitation = file.name == "invitation.json"
-            file.write_bytes(as_of_now(body, saved, store.endpoint) if is_invitation else body)
-        resource = saved["resource"].replace(saved["endpoint"], store.endpoint)
-        (tmp_path / "series.yaml").write_text(resource)
-
-    return restored
+    return lambda saved, state: restore_into(store, tmp_path, saved, saved["states"][state])
 
 
-@pytest.mark.parametrize(("name", "version"), [(LATE, 3), (SECURE, 4)])
-def test_pointers_open_without_loss(release, name, version):
+@pytest.mark.parametrize(("release", "name"), recorded(LATE, SECURE, PINNED))
+def test_pointers_open_without_loss(release, name):
     pointers = pointers_of(load(release, name))
-    assert {json.loads(body)["version"] for body in pointers} == {version}
+    assert {json.loads(body)["version"] for body in pointers} == {POINTER_VERSIONS[name]}
     for body in pointers:
         assert_nothing_lost(Pointer.from_json(body, POINTER).to_json(), body)
 
 
-@pytest.mark.parametrize("name", [LATE, SECURE])
+@pytest.mark.parametrize(("release", "name"), recorded(LATE, SECURE, PINNED))
 def test_invitations_and_access_documents_open_without_loss(release, name):
     saved = load(release, name)
     for member in MEMBERS:
@@ -83,6 +80,7 @@ def test_invitations_and_access_documents_open_without_loss(release, name):
             assert_nothing_lost(adapter.reserialized_access(body), body)
 
 
+@pytest.mark.parametrize("release", releases_with(LATE))
 def test_replaced_invitation_stays_revoked(release, restore, store, tmp_path):
     saved = load(release, LATE)
     restore(saved, "second-round-open")
@@ -92,12 +90,13 @@ def test_replaced_invitation_stays_revoked(release, restore, store, tmp_path):
         Federation(urls=file, state_dir=tmp_path / "state").poll()
 
 
+@pytest.mark.parametrize("release", releases_with(LATE))
 def test_evaluations_open_without_loss(release):
     for body in documents_under(load(release, LATE), f"{POINTER}.evaluations/"):
         assert_nothing_lost(adapter.reserialized_evaluation(body), body)
 
 
-@pytest.mark.parametrize("name", [LATE, SECURE])
+@pytest.mark.parametrize(("release", "name"), recorded(LATE, SECURE, PINNED))
 def test_plans_keep_their_bytes(release, name):
     documents = load(release, name)["documents"]
     plans = [found["body"] for found in documents if found["key"].endswith("/plan.json")]
@@ -105,8 +104,9 @@ def test_plans_keep_their_bytes(release, name):
     assert [adapter.reserialized("plan", body) for body in plans] == plans
 
 
-def test_key_files_keep_their_keys_and_round_records(release, restore, tmp_path):
-    saved = load(release, SECURE)
+@pytest.mark.parametrize(("release", "name"), recorded(SECURE, PINNED))
+def test_key_files_keep_their_keys_and_round_records(release, name, restore, tmp_path):
+    saved = load(release, name)
     restore(saved, "second-round-open")
     roster = Pointer.from_json(pointers_of(saved)[0], POINTER).roster
     assert roster.fingerprint == saved["fingerprint"]
@@ -117,16 +117,17 @@ def test_key_files_keep_their_keys_and_round_records(release, restore, tmp_path)
         assert [adapter.may_enter(file, roster, number) for number in (1, 2)] == [False, True]
 
 
-def test_finished_secure_round_verifies(release, store, cli, tmp_path):
-    saved = load(release, SECURE)
+@pytest.mark.parametrize(("release", "name"), recorded(SECURE, PINNED))
+def test_finished_secure_round_verifies(release, name, store, cli, tmp_path):
+    saved = load(release, name)
     store.restore(saved["final"])
     (tmp_path / "series.yaml").write_text(saved["resource"])
     status, answer = cli(["verify", tmp_path / "series.yaml", "--endpoint", store.endpoint])
     assert status == 0, answer
 
 
-@pytest.mark.parametrize(("name", "weighting"), [(LATE, "NumExamples"), (SECURE, "Roster")])
-def test_report_traces_the_final_model(release, name, weighting, store, cli, tmp_path):
+@pytest.mark.parametrize(("release", "name"), recorded(LATE, SECURE))
+def test_report_traces_the_final_model(release, name, store, cli, tmp_path):
     saved = load(release, name)
     store.restore(saved["final"])
     (tmp_path / "series.yaml").write_text(saved["resource"])
@@ -135,6 +136,7 @@ def test_report_traces_the_final_model(release, name, weighting, store, cli, tmp
     first, final = answer["ancestry"]["rounds"]
     assert (first["parent"], final["parent"], answer["ancestry"]["gap"]) == (None, 1, None)
     assert final["sha256"] == json.loads(store.get(POINTER))["model"]["sha256"]
+    weighting = "NumExamples" if name == LATE else "Roster"
     assert (final["weighting"], final["trainer_settings"]) == (weighting, {})
     assert set(answer["ancestry"]["totals"]) == set(MEMBERS)
     for member in final["members"].values():
@@ -142,11 +144,11 @@ def test_report_traces_the_final_model(release, name, weighting, store, cli, tmp
         assert (member["examples"] is None) == (name == SECURE)
 
 
-@pytest.mark.parametrize(("name", "state"), [(LATE, "second-round-open"), (SECURE, "revealed")])
-def test_series_continues_to_the_same_model(release, name, state, restore, store, tmp_path):
+@pytest.mark.parametrize(("release", "name"), each_once(LATE, SECURE, PINNED))
+def test_series_continues_to_the_same_model(release, name, restore, store, tmp_path):
     """In ``revealed``, the runner first has to unmask the round that the release's sites masked."""
     saved = load(release, name)
-    restore(saved, state)
+    restore(saved, "second-round-open" if name == LATE else "revealed")
 
     command = [sys.executable, "-m", "gradsharding", "run", tmp_path / "series.yaml"]
     with (
@@ -166,8 +168,11 @@ def test_series_continues_to_the_same_model(release, name, state, restore, store
             assert_nothing_lost(store.get(key), json.dumps(scores))
 
 
-def test_sites_of_the_release_and_of_today_share_a_secure_round(release, restore, store, tmp_path):
-    saved = load(release, SECURE)
+@pytest.mark.parametrize(("release", "name"), each_once(SECURE, PINNED))
+def test_sites_of_the_release_and_of_today_share_a_secure_round(
+    release, name, restore, store, tmp_path
+):
+    saved = load(release, name)
     restore(saved, "second-round-open")
     source = export(tmp_path / "release", "operator", "reducer_image", release=release)
     old_folder = tmp_path / "old-sites"

@@ -14,7 +14,7 @@ from support.sweeps import soak
 from gradsharding.api.spec import load_round
 from gradsharding.client import Federation, Store
 
-LATEST = "db02e346"
+LATEST = "68a5aed1"
 FINISHED = [one for one in SCENARIOS if outline(*one)["exit"] == 0]
 FAILED = [one for one in SCENARIOS if one not in FINISHED]
 INTERRUPTED = [(*one, point) for one in SCENARIOS for point in outline(*one)["interrupted"]]
@@ -36,7 +36,9 @@ def shared_out(cases):
         release = min(candidates, key=turns.__getitem__)
         turns[release] += 1
         regular.add((release, *situation))
-    assert {case[0] for case in regular} == set(RELEASES)
+    # There may be more releases than situations.
+    for release in set(RELEASES) - {case[0] for case in regular}:
+        regular.add(next(case for case in cases if case[0] == release))
     return [case if case in regular else soak(*case) for case in cases]
 
 
