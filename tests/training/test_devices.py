@@ -1,7 +1,5 @@
 """Tensors must be on the right device, which these tests check without a GPU."""
 
-from math import nan
-
 import peft
 import pytest
 import safetensors.torch
@@ -30,24 +28,21 @@ def network(seed="initial", dtype=torch.float32):
     return randomized(model, seed).to(dtype)
 
 
-def train_on_gpu(series, name, model, ruined_round=None, **options):
-    """Take one step per round. In ``ruined_round``, the batch is NaN and nothing is submitted."""
+def train_on_gpu(series, name, model, **options):
+    """Take one step per round."""
     with PretendGpu() as gpu:
         gpu.place(model)
         optimizer = torch.optim.Adam(model.parameters(), foreach=False)
         inputs = torch.randn(8, WIDTH, generator=generator(name)).to(next(model.parameters()))
         with Site(model, optimizer=optimizer, **options, **series.arguments(name)) as site:
             for current in site.rounds():
-                is_ruined = current.number == ruined_round
                 optimizer.zero_grad()
-                loss = model(inputs * nan if is_ruined else inputs).square().mean()
+                loss = model(inputs).square().mean()
                 loss.backward()
                 optimizer.step()
                 current.should_stop()
-                if not is_ruined:
-                    site.submit(num_examples=8, metrics={"loss": loss})
+                site.submit(num_examples=8, metrics={"loss": loss})
         assert all(tensor.is_cuda for tensor in model.state_dict().values())
-    return model.state_dict()
 
 
 @pytest.mark.parametrize(
@@ -109,15 +104,14 @@ def test_adapter_trains_on_a_gpu(start_series, tmp_path):
 
 
 def test_secure_site_undoes_a_round_on_a_gpu(start_series):
-    updates = LOCAL_NORM | {"minCount": 3}
-    series = start_series(network(), [*EXAMPLES, "east"], 2, secure=True, updates=updates)
-
-    def take_part(name):
-        return train_on_gpu(series, name, network(), ruined_round=1 if name == "east" else None)
-
-    east = series.run_sites(take_part)["east"]
-    assert east["1.num_batches_tracked"] == 1
-    assert east["2.weight"].equal(series.model(2)["2.weight"])
+    series = start_series(network(), EXAMPLES, 1, secure=True, updates=LOCAL_NORM)
+    with PretendGpu() as gpu:
+        model = gpu.place(network())
+        with Site(model, **series.arguments("north")) as site:
+            next(site.rounds())
+            model(torch.ones(8, WIDTH, device=GPU))
+            assert model[1].running_mean.any()
+    assert distance(model.state_dict(), network().state_dict()) == 0
 
 
 @pytest.fixture
