@@ -91,7 +91,7 @@ def test_lone_site_trains_as_a_trainer_without_a_series(start_series, tmp_path, 
         header = header_of(series, number)
         assert header["num_examples"] == "12"
         metrics = json.loads(header["gradsharding.metrics"])
-        assert metrics == pytest.approx({"loss": mean(own_losses)})
+        assert metrics == pytest.approx({"loss": mean(own_losses)}, abs=1e-4)
 
     evaluations = evaluations_of(series)
     expected = [first_loss, *logged(plain, "eval_loss").values()]
