@@ -204,3 +204,24 @@ def test_missing_tensor_that_may_be_trained_is_still_rejected(start, compression
     series.download(client)
     with pytest.raises(UpdateError, match=r"missing 1 of 6 tensors: .pool\.attn\.bias"):
         client.upload(INITIAL, num_examples=1)
+
+
+def test_urls_that_were_sized_for_narrow_weights_still_take_them(start, monkeypatch):
+    limit = INITIAL["frozen"].nbytes * 3 // 4
+    monkeypatch.setattr("gradsharding.client.connection.url_access.MAX_PUT_BYTES", limit)
+    series = start()
+    client = series.client()
+    tensors = loaded(series, client)
+    tensors["head"] += 1
+    client.upload(tensors, num_examples=1)
+    assert stored(series, update_key(1))["frozen"].dtype == np.float16
+    (message,) = series.messages
+    assert "--up-to" in message
+
+
+def test_excluded_entry_is_not_read_and_does_not_prevent_the_correction(start):
+    series = start(tensors={"exclude": ["local.*"]})
+    client = series.client()
+    tensors = loaded(series, client) | {"local.labels": np.array(["cat", "dog"])}
+    client.upload(tensors, num_examples=1)
+    assert np.array_equal(stored(series, update_key(1))["frozen"], INITIAL["frozen"])

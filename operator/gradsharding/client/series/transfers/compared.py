@@ -11,6 +11,7 @@ from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.training_check import check_training
 from gradsharding.client.series.transfers.downloaded_base import selection_of
 from gradsharding.client.series.transfers.restored import restored_weights
+from gradsharding.client.series.transfers.selected import selected_arrays
 from gradsharding.client.sources.conversion import needs_conversion
 from gradsharding.client.sources.shards import OpenFiles
 from gradsharding.errors import UpdateError
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
     from gradsharding.client.transfer.sending import Uploaded
     from gradsharding.model_files.reading import StoredTensor
 
+_NO_ROOM = (
+    "this site cannot correct what its trainer lost when it loaded the model, because its URLs do "
+    "not accept an update of the model's size: request URLs issued with a larger --up-to"
+)
+
 
 def send_compared(
     delivery: Delivery,
@@ -35,11 +41,16 @@ def send_compared(
     last_wait: LastWait,
 ) -> Uploaded:
     """Warn if an update is untrained, restore what loading ``base`` has lost, and upload it."""
+    has_base = pointer.validation is not None and pointer.validation.has_base
+    selection = selection_of(pointer)
+    if not isinstance(update, str | os.PathLike):
+        update = selected_arrays(update, selection)
     opening = local_update(
         update,
         options.get("num_examples"),
         weighted=options.get("weighted", True),
-        snapshot=options.get("snapshot", False),
+        # Without a base, these values are only inspected, so they need no copy.
+        snapshot=has_base and options.get("snapshot", False),
     )
     with ExitStack() as stack:
         try:
@@ -48,12 +59,13 @@ def send_compared(
             # ``upload`` accepts more, such as a file of any name, and explains the rest itself.
             return delivery.send_selected(pointer, update, None, options)
         check_training(local, base, pointer, last_wait)
-        has_base = pointer.validation is not None and pointer.validation.has_base
         if has_base and not local.holds_deltas(pointer.content):
             opened = stack.enter_context(OpenFiles())
-            restored = restored_weights(local, base, selection_of(pointer).takes, opened)
+            restored = restored_weights(local, base, selection.takes, opened)
             if restored is not None:
-                return delivery.send(pointer, restored, None, options, local.warnings)
+                if delivery.has_room_for(pointer, restored):
+                    return delivery.send(pointer, restored, None, options, local.warnings)
+                last_wait.warn_once(_NO_ROOM)
         if isinstance(update, str | os.PathLike) and needs_conversion(Path(update)):
             assert isinstance(local.weights, Path)  # send that, instead of converting again
             return delivery.send_selected(pointer, local.weights, None, options, local.warnings)

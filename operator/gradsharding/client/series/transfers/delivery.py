@@ -11,6 +11,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.connection.operations import IgnoreDenied
 from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.series.model_check import check_against_model, read_model_header
@@ -19,7 +20,7 @@ from gradsharding.client.series.rejections import rejection_of
 from gradsharding.client.transfer.folder import stored_etag
 from gradsharding.client.transfer.single_put import is_damaged
 from gradsharding.client.upload import Uploaded, suffix_of, upload
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.update_key import update_key
 
@@ -78,6 +79,15 @@ class Delivery:
             self._served = pointer
             self._participation.record_upload(pointer, usable[0])
         return bool(usable)
+
+    def has_room_for(self, pointer: Pointer, content: Content) -> bool:
+        """Check the size of an update against the limit of this site's URLs, if it uses any."""
+        store = self._access.store.other(pointer.bucket)
+        try:
+            store.cut(self._key_for(pointer, content), content.size, PART_BYTES)
+        except UpdateError:
+            return False
+        return True
 
     def send_selected(
         self,

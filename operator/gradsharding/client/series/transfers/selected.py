@@ -15,11 +15,22 @@ from gradsharding.formats.metadata.frozen import with_selected_sketches
 from gradsharding.formats.selection import check_selected
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
+
+    from numpy.typing import ArrayLike
 
     from gradsharding.client.sources.content import Content, Update
     from gradsharding.errors import ModelWarning
     from gradsharding.formats.selection import TensorPatterns
+
+
+def selected_arrays(
+    arrays: Mapping[str, ArrayLike], patterns: TensorPatterns
+) -> dict[str, ArrayLike]:
+    """Select tensors in memory, without reading the others."""
+    # ``upload`` explains a name that is not a string.
+    names = [name for name in arrays if not isinstance(name, str) or patterns.takes(name)]
+    return {name: arrays[name] for name in names}
 
 
 @contextmanager
@@ -34,11 +45,10 @@ def selected_tensors(
         UpdateError: The update is invalid, or the patterns select none of its tensors.
     """
     if not isinstance(update, str | os.PathLike):
-        # ``upload`` explains a name that is not a string.
-        names = [name for name in update if not isinstance(name, str) or patterns.takes(name)]
-        if not names:
+        selected = selected_arrays(update, patterns)
+        if not selected:
             check_selected(())
-        yield {name: update[name] for name in names}, ()
+        yield selected, ()
         return
     if Path(update).suffix == ".npy":  # its only tensor is selected, or the update is rejected
         yield update, ()
