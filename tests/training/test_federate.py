@@ -265,10 +265,10 @@ def test_overlap_trains_the_next_round_before_its_model_exists(start_series, tmp
     torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
 
 
-def preemptible_trainer(folder):
+def preemptible_trainer(folder, **settings):
     """Return a Trainer that saves on SIGTERM, and a function that sends the signal."""
     pytest.importorskip("transformers.trainer_jit_checkpoint")
-    trainer = make_trainer(folder, max_steps=10, enable_jit_checkpoint=True)
+    trainer = make_trainer(folder, max_steps=10, enable_jit_checkpoint=True, **settings)
     callbacks = trainer.callback_handler.callbacks
     (manager,) = [each.jit_manager for each in callbacks if hasattr(each, "jit_manager")]
     manager.kill_wait = 0
@@ -318,6 +318,30 @@ def test_sigterm_during_a_step_waits_only_for_the_upload(
     assert trainer.train().global_step == last_step
     assert len(checkpoints_in(tmp_path)) == 1
     assert series.has_update(1, "north")
+
+
+@pytest.mark.parametrize("is_signaled_late", [False, True])
+def test_sigterm_saves_once_whenever_it_reaches_a_rank(start_series, tmp_path, is_signaled_late):
+    """Saving is a collective, and a rank's own signal may follow the save that rank 0 asked for."""
+    series = start_series(tiny_gpt2(), ["north", "south"], 2)
+    trainer, terminate = preemptible_trainer(tmp_path, save_strategy="epoch")
+    saves = []
+
+    def save(*_, **__):
+        saves.append(trainer.state.global_step)
+        if is_signaled_late:
+            terminate()
+
+    def terminate_after_the_upload():
+        wait_for("the update", lambda: series.has_update(1, "north"), PATIENCE)
+        terminate()
+
+    trainer._save_checkpoint = save
+    federate(trainer, steps=1, **series.arguments("north"))
+    sender = in_thread(terminate_after_the_upload)
+    trainer.train()
+    sender.result(PATIENCE)
+    assert saves == [1]
 
 
 def test_sft_trainer_trains_an_adapter(start_series, tmp_path):

@@ -178,7 +178,10 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
                 self._end_round(self._round, is_leaving)
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
-        """Postpone the checkpoint of ``save_strategy="epoch"`` in a secure round."""
+        """Postpone the checkpoint of ``save_strategy="epoch"`` in a secure round, or skip it."""
+        if self._preemption.has_saved:
+            # The Trainer would skip it only on the ranks whose SIGTERM came late.
+            self._trainer.control.should_save = False
         self._postpone_secure_checkpoint()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:

@@ -20,7 +20,7 @@ class Preemption:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._has_saved = False
+        self.has_saved = False
         self._manager: Any = None
         for callback in trainer.callback_handler.callbacks:
             self._manager = getattr(callback, "jit_manager", self._manager)
@@ -34,8 +34,12 @@ class Preemption:
         save = self._manager.execute_jit_checkpoint
 
         def recorded_save() -> None:
-            save()
-            self._has_saved = True
+            # Each rank has its own timer, which may fire after all have saved at rank 0's request.
+            # Saving again would leave that rank alone in a collective.
+            self._manager.is_checkpoint_requested = False
+            if not self.has_saved:
+                save()
+            self.has_saved = True
 
         self._manager.execute_jit_checkpoint = recorded_save
         try:
@@ -47,12 +51,12 @@ class Preemption:
         """Check whether this process was told to stop."""
         if self._manager is None:
             return False
-        return self._has_saved or bool(self._manager.is_checkpoint_requested)
+        return self.has_saved or bool(self._manager.is_checkpoint_requested)
 
     def save_and_stop(self) -> None:
         """Do what the Trainer does if the request arrives during a step."""
         control = self._trainer.control
-        if not self._has_saved:
+        if not self.has_saved:
             control.should_save = False
             self._manager.execute_jit_checkpoint()
         control.should_training_stop = True
