@@ -344,6 +344,7 @@ def test_sigterm_saves_once_whenever_it_reaches_a_rank(start_series, tmp_path, i
     assert saves == [1]
 
 
+@pytest.mark.filterwarnings("ignore:Could not find a config file")  # older PEFT, for a new model
 def test_sft_trainer_trains_an_adapter(start_series, tmp_path):
     from datasets import Dataset
     from tokenizers import Tokenizer, models
