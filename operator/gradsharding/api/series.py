@@ -44,7 +44,7 @@ from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import Roster
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import DELTAS, WEIGHTS
+from gradsharding_reducer.task import DELTAS, WEIGHTS, canonical_json
 
 KIND = "AggregationSeries"
 NUMBER = "{round}"
@@ -180,12 +180,18 @@ class SeriesSpec:
     late_updates: LateUpdates | None = None
     evaluation: EvaluationSpec | None = None
     secure: SecureAggregation | None = None
-    trainer_settings: Mapping[str, Any] | None = field(default=None, hash=False)
+    trainer_settings: Mapping[str, Any] | None = field(default=None, compare=False)
     """The settings for trainers in the rounds that open from now on."""
     discarded_rounds: tuple[int, ...] = ()
     """The rounds whose models, and all that descend from them, no longer count. It is sorted."""
     restarts: Restarts = field(default=NO_RESTARTS, compare=False)
     """The restarts recorded in the store. They are not part of the resource."""
+    _settings_json: bytes = field(init=False, repr=False)
+    """Stands for ``trainer_settings`` in comparisons, because Python takes 1 and True for equal."""
+
+    def __post_init__(self) -> None:
+        settings = dict(self.trainer_settings or {})
+        object.__setattr__(self, "_settings_json", canonical_json(settings))
 
     @property
     def roster(self) -> Roster | None:
@@ -234,6 +240,10 @@ class SeriesSpec:
         number = None if self.initial_model is None else self.round_of(self.initial_model)
         return number if number is not None and number < self.first_round else None
 
+    def round_name(self, number: int) -> str:
+        """Return the name of a round's resource."""
+        return f"{self.name}-{number}"
+
     def output_key(self, number: int) -> str:
         """Return the key of a round's model, even outside the series' range."""
         return str(self.template["output"]["key"]).replace(NUMBER, str(number))
@@ -251,6 +261,10 @@ class SeriesSpec:
         # The text after the placeholder may start with a digit too.
         numbers = (int(digits[:length]) for length in range(len(digits), 0, -1))
         return next((number for number in numbers if self.output_key(number) == key), None)
+
+    def model_number(self, key: str) -> int | None:
+        """Return the round that wrote a model, or ``first_round - 1`` for the initial model."""
+        return self.first_round - 1 if key == self.initial_model else self.round_of(key)
 
     def updates_location(self, number: int) -> tuple[str, str]:
         """Return the bucket and prefix of a round's updates, even outside the series' range."""
@@ -297,7 +311,7 @@ class SeriesSpec:
         return {
             "apiVersion": API_VERSION,
             "kind": ROUND_KIND,
-            "metadata": {"name": f"{self.name}-{number}"},
+            "metadata": {"name": self.round_name(number)},
             "spec": spec,
         }
 

@@ -96,6 +96,8 @@ class EvaluationKeeper:
             if number < self._next_unread:
                 self._reset()  # the round ran again or the series went back, so later models are void
             self._read_before(number)
+            if number >= pointer.round and not pointer.has_ended:
+                return  # sites evaluate nothing during a pause, so their time must not run yet
             opened = ModelEvaluations(number, model, self._clock(), self._members())
             stored = self._write(opened, unless=lambda found: found.model == model)
             if stored is not None and stored.model == model:
@@ -212,9 +214,7 @@ class EvaluationKeeper:
         """Return the number of the model that a pointer offers for evaluation."""
         if not self._is_enabled or pointer is None or not (pointer.evaluation and pointer.model):
             return None
-        if pointer.model.key == self.series.initial_model:
-            return self.series.first_round - 1
-        return self.series.round_of(pointer.model.key)
+        return self.series.model_number(pointer.model.key)
 
     @contextmanager
     def _recording_failure(self) -> Iterator[None]:

@@ -97,12 +97,16 @@ class AccessKeeper:
         """The key that signs, or empty if its expiration is known and so schedules the renewal."""
         self._key_since = 0.0
         self._is_located = self._updates.name == self._home.name
+        self._series = series
+        self._listed_at = clock()
         self.update(series)
 
     def update(self, series: SeriesSpec) -> None:
         """Adopt a changed list of members. Without a list, every invitation is revoked."""
+        # Restarts come from the store, so they do not show that this runner's list is current.
+        if series != self._series:
+            self._listed_at = self._clock()
         self._series = series
-        self._listed_at = self._clock()
         self._members = {member.name for member in series.members or ()}
 
     def announce(self, pointer: Pointer) -> None:

@@ -70,6 +70,12 @@ def is_planned(output: Bucket, keys: Keys) -> bool:
     return has_plan and not _all_failed(output, keys.folder)
 
 
+def has_closed(output: Bucket, keys: Keys) -> bool:
+    """Return whether this round has a plan or has failed. Raises StoreError."""
+    listed = output.list(keys.folder)
+    return any(info.key.endswith(("/plan.json", "/outcome.json")) for info in listed)
+
+
 _BASE_INPUT_FAILURES = frozenset({Reason.BASE_UNUSABLE, Reason.STATE_UNUSABLE})
 
 

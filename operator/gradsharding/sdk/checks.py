@@ -14,7 +14,7 @@ from gradsharding.sdk.session.connections import CheckTarget
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.round_choice import any_round
 from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.pointer_writer import PointerWriter
+from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.store import Bucket
 from gradsharding.store.checks import FACTS, Bench, Broken, Fact, Finding, Result, Untried, examine
 from gradsharding.store.checks.bench import LIFETIME
@@ -187,7 +187,7 @@ def _pointer_check(series: SeriesSpec, name: str, output: Bucket, updates: Bucke
         if bucket is None:
             raise Untried(f"the pointer's bucket {name!r} holds neither updates nor outputs")
         try:
-            PointerWriter(series, output, bucket).read()
+            PointerWriter(series, bucket).read()
         except ResourceError as error:
             raise Broken(str(error)) from None
 

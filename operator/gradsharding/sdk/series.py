@@ -25,6 +25,7 @@ from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.results import RoundResult, SeriesResult
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
+from gradsharding.series.edits import members_of
 from gradsharding.series.session import SeriesSession
 from gradsharding.store import Bucket
 
@@ -54,8 +55,8 @@ def run_series(
 
     KeyboardInterrupt stops the reducers and is re-raised; call again to resume. Callbacks run on
     the calling thread while the series continues. If one raises, the series stops in the same way.
-    If `resource` is a path, edits of `members`, `rounds`, `suspend`, `trainerSettings`,
-    `discardedRounds` and `best.patience` in that file apply while the series runs.
+    If `resource` is a path, edits of that file apply while the series runs, except for those of
+    `template.store`, `pointer` and Secrets.
 
     Args:
         resource: The path of an AggregationSeries file, or the same document as a mapping.
@@ -140,7 +141,7 @@ def execute_series(
                 timing,
                 unusable,
                 noise_secret=noise_secret,
-                members=lambda: series_run.series.members,
+                members=lambda: members_of(series_run.series, spec),
                 opened=series_run.opened,
             )
 

@@ -1,22 +1,8 @@
-"""Drive a series in this process with the state machine that the operator uses.
+"""Run a series in this process, as a loop around the step that the operator takes too.
 
-``next_action`` decides what comes next, and ``SeriesSession`` does the work in the store, in
-threads. This module adds what the operator gets from Kubernetes: it runs the round, counts its
-attempts, and follows edits of the spec. The attempts are kept in memory and the progress in the
-store, so a new run resumes the series, and gives a failed round all its attempts again.
-
-Two tasks accompany a round. One publishes a changed deadline, and Aggregating as soon as the round
-stops collecting. The other applies edits and renews the members' access; a store error there does
-not fail the round.
-The invariants are:
-
-- The tasks end before the next round starts. After a round, the renewing task is awaited and not
-  cancelled, since its thread would keep running and could undo a later edit.
-- An edit is applied before the pointer names a new model, so a removed member gets no URL for it.
-- A round that has a plan is not published as collecting again, because it accepts no more updates.
-- A round that waits for expired members is published without a deadline, and is not run yet.
-- A suspension lets the running round end, and holds the next one.
-- A round is cancelled only after the store has recorded that it is abandoned.
+This module adds what the operator gets from Kubernetes: it runs the round, counts its attempts, and
+follows edits of the spec. The attempts are kept in memory and the progress in the store, so a new
+run resumes the series, and gives a failed round all its attempts again.
 """
 
 from __future__ import annotations
@@ -29,38 +15,20 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
-from gradsharding.api.pointer import SeriesState
-from gradsharding.api.restarts import Restart
-from gradsharding.api.series import SeriesSpec
-from gradsharding.api.spec import RoundSpec, cli_uid
-from gradsharding.documents.manifest import Manifest
+from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, StoreError, StoreUnreachable
 from gradsharding.execution.store_retries import Sleep, retry_until_reachable
-from gradsharding.planning.inputs.metrics import format_metrics
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.membership import describe_members
-from gradsharding.rounds.results import is_planned
-from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
-from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
+from gradsharding.sdk.series_messages import SeriesMessages
 from gradsharding.sdk.session.results import ResultLog, RoundResult, round_result
 from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.actions import (
-    Abandon,
-    CreateRound,
-    Fail,
-    Finish,
-    Hold,
-    OwnedRound,
-    RetryRound,
-    Wait,
-    next_action,
-)
+from gradsharding.series.actions import OwnedRound
 from gradsharding.series.maintenance import SeriesSummary
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 from gradsharding.series.session import SeriesSession
+from gradsharding.series.stepping.step import Decision, DeleteRound, SeriesStepper, StartRound
 
 T = TypeVar("T")
 
@@ -73,10 +41,9 @@ POLL_SECONDS = 0.5
 _SETTLE_POLLS = 10
 """Limits the wait for an edit, so that a file that keeps changing cannot stall the series."""
 
-_ACCESS_RETRY_SECONDS = 5.0
-
-_HOLD_POLLS = 20
-"""A series that is held looks at the store again after this many polls, as that costs requests."""
+_RUNNING_SECONDS = 30.0
+_IDLE_SECONDS = 10.0
+_ERROR_RETRY_SECONDS = 5.0
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
 
@@ -119,10 +86,18 @@ class SeriesRun:
         self._notify = notify
         self._on_round = on_round
         self._sleep = sleep
-        self._hold_message = ""
-        self._announced_restart: Restart | None = None
-        if file is not None:
-            file.check_discards = session.check_discards
+        self._stepper = SeriesStepper(
+            session, in_process=True, running_seconds=_RUNNING_SECONDS, idle_seconds=_IDLE_SECONDS
+        )
+        self._messages = SeriesMessages(notify)
+        self._round: OwnedRound | None = None
+        self._attempt: asyncio.Task[RoundResult] | None = None
+        self._recorded = (-1, 1)
+        self._deadline: float | None = None
+        """The running round's deadline, as of the last step that it asked for."""
+        self._changed = asyncio.Event()
+        """Set when the running round has news for the next step."""
+        self._is_failing = False
 
     async def run(self) -> SeriesEnd:
         """Run until the series ends or a round stops it. Cancellation leaves it resumable.
@@ -130,318 +105,157 @@ class SeriesRun:
         Once the store has responded, outages are retried as they are within a round. Raises
         StoreError, ResourceError, and RoundFailed if the platform is unusable.
         """
+        session = self._session
         if self.series.suspend:
             raise ResourceError(_SUSPENDED)
-        await asyncio.to_thread(self._session.check_discards, self.series)
-        with closing(ResultLog()) as results:
-            while True:
-                await self._run(results)
-                await self._publish(*self._session.final_state())
-                if (stop := self._session.progress.stop) is not None:
-                    self._notify(stop.describe())
-                ended = self.series
-                await self._await_evaluations()
-                if self._is_reopened(ended):
-                    continue
-                summary = await self._maintain()
-                await self._await_edit()  # the final pruning can take long
-                await self._call_store(self._session.renew_access)
-                if not self._is_reopened(ended):
-                    break
-            rounds = results.read()
-        progress = self._session.progress
-        failure = None if progress.current is None else rounds[-1]
-        return SeriesEnd(progress, rounds, failure, summary)
-
-    def _is_reopened(self, ended: SeriesSpec) -> bool:
-        """Return whether an edit since the series ended may have given it more to do."""
-        if self._session.has_new_discards:
-            return True
-        if self._session.progress.current is not None:  # it has failed
-            return False
-        return self.series.last_round > ended.last_round or self.series.best != ended.best
-
-    async def _run(self, results: ResultLog) -> None:
-        """Run rounds until none is left, or a failed one stops the series."""
-        session = self._session
+        await asyncio.to_thread(session.check_discards, self.series)
         await asyncio.to_thread(session.read_pointer)
-        progress = await asyncio.to_thread(session.refresh)
-        self._announce_restart()
-        _, self.round_number = session.final_state()
-        # The operator keeps these two in Kubernetes. Here they last for one run, so running the
-        # series again gives a failed round a full set of attempts.
-        owned: dict[int, OwnedRound] = {}
-        recorded = (-1, 1)
-        guard = SpinGuard(immediate=1)
-        while True:
-            match next_action(self.series, progress, owned, recorded):
-                case CreateRound(number, tries):
-                    spec = await self._call_store(partial(session.start_round, resume=True))
-                    if await self._await_members(number, tries, spec):
-                        # The wait may have been long, so the spec and the progress may be outdated.
-                        progress = await self._refresh()
-                        continue
-                    owned = {number: OwnedRound(number, cli_uid(spec), tries, None)}
-                case Wait(running):
-                    result = await self._attempt(running, spec, results)
-                    if result is None:
-                        progress = await self._refresh()
-                        continue
-                    end = RoundEnd.SUCCEEDED if result.succeeded else RoundEnd.FAILED
-                    owned = {running.number: replace(running, end=end)}
-                    # A member that is being removed must get no URL for the new model.
-                    await self._await_edit()
-                    progress = await self._refresh()
-                    # No retry limit bounds a round that succeeds without its manifest appearing.
-                    advanced = progress.current != running.number or not result.succeeded
-                    if pause := guard.delay(0.0, advanced):
-                        await self._sleep(pause)
-                case RetryRound(failed, tries):
-                    owned = {}
-                    recorded = (failed.number, tries)
-                case Abandon():
-                    owned = {}  # its attempt has been cancelled
-                case Hold() as hold:
-                    await self._hold(hold)
-                    progress = await self._refresh()
-                case Fail() | Finish():
-                    return
-
-    async def _refresh(self) -> SeriesProgress:
-        progress = await self._call_store(self._session.refresh)
-        self._announce_restart()
-        return progress
-
-    def _announce_restart(self) -> None:
-        """Say once that the series has gone back, unless a later round has already succeeded."""
-        restart = self._session.series.restarts.latest
-        if restart is None or restart == self._announced_restart:
-            return
-        self._announced_restart = restart
-        last = self._session.progress.last_successful_round
-        if last is None or last < restart.round:
-            self._notify(restart.describe())
-
-    async def _hold(self, hold: Hold) -> None:
-        """Serve the members for a while, or until the file changes."""
-        session = self._session
-        message = f"paused: round {hold.number} will not start while spec.suspend is true"
-        if hold.cause is not None:
-            message = f"warning: {Reason.MODEL_MISSING}: {hold.cause}"
-        await self._call_store(session.publish_best)
-        await self._maintain()
-        if message != self._hold_message:
-            self._notify(message)
-            self._hold_message = message
-        held = self.series
-        for _ in range(_HOLD_POLLS):
-            await self._call_store(session.renew_access)
-            await self._sleep(POLL_SECONDS)
-            await self._apply_edit()
-            if self.series is not held:
-                return
-
-    async def _await_members(self, number: int, tries: int, spec: RoundSpec) -> bool:
-        """Wait while too many invitations have expired for a round. Returns whether it waited."""
-        session = self._session
-        await self._call_store(session.renew_access)
-        if session.shortage(number, spec) is None:
-            return False
-        keys = Keys(spec.output.key, cli_uid(spec))
-        if await self._call_store(partial(is_planned, session.output, keys)):
-            return False  # it needs no more updates
-        self.round_number = number
-        await self._publish(SeriesState.COLLECTING, number, None, tries, spec)
-        await self._maintain()
-        announced = None
-        waiting = self.series
-        while self.series is waiting and (shortage := session.shortage(number, spec)) is not None:
-            if shortage != announced:
-                self._notify(shortage)
-                announced = shortage
-            await self._sleep(POLL_SECONDS)
-            await self._apply_edit()
-            await self._call_store(session.renew_access)
-        return True
-
-    async def _await_evaluations(self) -> None:
-        """Wait until the last evaluations are frozen and publish the best, unless reopened."""
-        session = self._session
-        ended = self.series
-        goal = self.series.evaluation
-        state, number = session.final_state()
-        if goal is None or state is not SeriesState.FINISHED:
-            return
-        announced: tuple[str, ...] = ()
-        while True:
-            await self._call_store(session.renew_access)
-            if (awaited := session.awaited_evaluations) is None:
-                break
-            if awaited and awaited != announced:
-                limit = _format_duration(goal.deadline_seconds)
-                names = describe_members(awaited)
-                announced = awaited
-                self._notify(f"waiting for the evaluation of {names}, for at most {limit} in all")
-            await self._sleep(POLL_SECONDS)
-            await self._apply_edit()
-            if self._is_reopened(ended):
-                return
-        await self._publish(state, number)
-
-    async def _maintain(self) -> SeriesSummary:
-        """Apply retention, and report a new best round and new warnings."""
-        old = self._session.summary or SeriesSummary()
-        new = await asyncio.to_thread(self._session.maintain)
-        goal = self.series.best
-        best = new.best
-        if goal is not None and best is not None and best != old.best:
-            value = best.describe(goal.metric)
-            self._notify(f"best so far: {value} {best.source}, for the model {best.model}")
-        for warning in new.warnings:
-            if warning not in old.warnings:
-                self._notify(f"warning: {warning.code}: {warning.message}")
-        return new
-
-    async def _attempt(
-        self, running: OwnedRound, spec: RoundSpec, results: ResultLog
-    ) -> RoundResult | None:
-        """Run the current round once. Returns None if it is abandoned."""
-        number = self.round_number = running.number
-        last = self.series.last_round
-        mean = results.mean_seconds
-        estimate = (
-            "" if mean is None else f", about {_format_duration((last - number + 1) * mean)} left"
-        )
-        self._notify(f"round {number} of {last}{estimate}")
-        keys = Keys(spec.output.key, running.uid)
-        output = self._session.output
-        self.opened = time.time()
-        deadline = None
-        # A round that already has a plan accepts no more updates.
-        if not await self._call_store(partial(is_planned, output, keys)):
-            stored = await self._call_store(partial(read_collection_time, output, keys))
-            collection = stored or CollectionTime(self.opened)
-            deadline = collection.deadline(spec.updates.deadline_seconds)
-            await self._publish(SeriesState.COLLECTING, number, deadline, running.tries, spec)
-        await self._maintain()
-        started = time.time()
-        finished = await self._run_and_serve(running, spec, deadline)
-        if finished is None:
-            return None
-        result = round_result(spec, finished, time.time() - started, number)
-        results.add(result)
-        if result.succeeded and result.metrics:
-            shares = Manifest(result.manifest).partial_coverage
-            metrics = format_metrics(result.metrics, shares, result.member_coverage)
-            self._notify(f"round {number}: clients reported {metrics}")
-        if not result.succeeded:
-            left = self.series.tries - running.tries
-            noun = "attempt" if left == 1 else "attempts"
-            retries = f", {left} more {noun}" if left else ""
-            self._notify(f"round {number} failed{retries}: {result.reason}: {result.message}")
-        self._on_round(result)
-        return result
-
-    async def _run_and_serve(
-        self, running: OwnedRound, spec: RoundSpec, deadline: float | None
-    ) -> Finished | None:
-        """Run the round next to ``_serve``, and cancel it if an edit abandons it."""
-        ended = asyncio.Event()
-        working = asyncio.ensure_future(self._run_and_publish(running, spec, deadline))
-        serving = asyncio.ensure_future(self._serve(running.number, spec, ended))
-        try:
-            await asyncio.wait([working, serving], return_when=asyncio.FIRST_COMPLETED)
-            finished = working.result() if working.done() else None
-            # Cancelling would leave its thread running, which could undo a later edit.
-            ended.set()
-            await serving
-            return finished
-        finally:
-            working.cancel()
-            serving.cancel()
-            await asyncio.gather(working, serving, return_exceptions=True)
-
-    async def _run_and_publish(
-        self, running: OwnedRound, spec: RoundSpec, announced: float | None
-    ) -> Finished:
-        """Run the round, and update the pointer when its deadline moves and when it closes."""
-        number = running.number
-        is_closed = False
-        deadlines: asyncio.Queue[float | None] = asyncio.Queue()  # None ends the collection
-
-        async def publish_changes() -> None:
-            while (deadline := await deadlines.get()) is not None:
-                await self._publish(SeriesState.COLLECTING, number, deadline, running.tries, spec)
-            await self._publish(SeriesState.AGGREGATING, number)
-
-        def watch(step: Step) -> None:
-            nonlocal announced, is_closed
-            if step.rejections is not None:
-                self._report_rejections(RoundRejections(number, step.rejections))
-            if step.deadline is not None and step.deadline != announced:
-                announced = step.deadline
-                deadlines.put_nowait(announced)
-            if step.phase is not RoundPhase.COLLECTING and not is_closed:
-                is_closed = True
-                deadlines.put_nowait(None)
-
-        publishing = asyncio.ensure_future(publish_changes())
-        try:
-            finished = await self._retry(
-                lambda: self._run_round(spec, self._session.pointer.unusable, watch)
-            )
-            if is_closed:
-                await publishing
-            return finished
-        finally:
-            publishing.cancel()
-            await asyncio.gather(publishing, return_exceptions=True)
-
-    def _report_rejections(self, rejections: RoundRejections) -> None:
-        """Name each new rejection once, and leave it to the session to tell its member."""
-        known = self._session.rejections
-        for update in rejections.updates:
-            if known is None or update not in known.updates:
-                self._notify(f"round {rejections.round} rejects {update.key!r}: {update.cause}")
-        self._session.rejections = rejections
-
-    async def _serve(self, number: int, spec: RoundSpec, ended: asyncio.Event) -> None:
-        """Apply edits and renew the members' access, until the round has ended or is abandoned."""
-        session = self._session
-        is_failing = False
-        while not ended.is_set():
-            await self._apply_edit()
+        with closing(ResultLog()) as results:
             try:
-                task = "apply spec.discardedRounds"
-                if session.has_new_discards:
-                    await asyncio.to_thread(session.refresh, {spec.name})
-                if number in session.progress.dropped:
+                await self._loop(results)
+            finally:
+                await self._forget_round()
+            rounds = results.read()
+        failure = None if session.progress.current is None else rounds[-1]
+        return SeriesEnd(session.progress, rounds, failure, session.summary or SeriesSummary())
+
+    async def _loop(self, results: ResultLog) -> None:
+        lost_writes = SpinGuard(immediate=2)
+        # No retry limit bounds a round that succeeds without its manifest appearing.
+        reruns = SpinGuard(immediate=1)
+        while True:
+            self._changed.clear()
+            if self._attempt is not None and self._attempt.done():
+                self._record(self._attempt.result(), results)
+                # A member that is being removed must get no URL for the new model.
+                await self._await_edit()
+            decision = await self._step()
+            position = decision.position
+            if position is not None:
+                assert position.number is not None
+                self._recorded = (position.number, position.tries)
+                self._messages.show(self.series, position)
+                if position.ended is not None:
+                    if await self._await_edit():  # the final pruning can take long
+                        continue
                     return
-                task = "renew the members' access"
-                delay = min(POLL_SECONDS, await asyncio.to_thread(session.renew_access))
-                is_failing = False
-            except (StoreError, ResourceError) as error:  # the round itself may still succeed
-                if not is_failing:
-                    self._notify(f"warning: cannot {task}, retrying: {error}")
-                delay = _ACCESS_RETRY_SECONDS
-                is_failing = True
+            pause = lost_writes.delay(0.0, progressed=position is not None or decision.delay > 0)
+            match decision.command:
+                case StartRound() as start:
+                    self._start(start, results.mean_seconds)
+                    await self._wait(decision.delay)
+                case DeleteRound(round_):
+                    await self._forget_round()
+                    pause = reruns.delay(0.0, progressed=round_.end is not RoundEnd.SUCCEEDED)
+                case None:
+                    await self._wait(decision.delay)
+            if pause:
+                await self._sleep(pause)
+
+    async def _step(self) -> Decision:
+        def step() -> Awaitable[Decision]:
+            rounds = {} if self._round is None else {self._round.number: self._round}
+            return asyncio.to_thread(self._stepper.step, self.series, rounds, self._recorded)
+
+        try:
+            decision = await self._retry(step)
+        except (StoreError, ResourceError) as error:
+            if self._attempt is None:
+                raise
+            if not self._is_failing:  # the round itself may still succeed
+                task = "update the pointer or renew the members' access"
+                self._notify(f"warning: cannot {task}, retrying: {error}")
+            self._is_failing = True
+            return Decision(None, _ERROR_RETRY_SECONDS)
+        self._is_failing = False
+        return decision
+
+    async def _wait(self, seconds: float) -> None:
+        """Serve the members until the next step is due, the round has news or the file changes."""
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0:
             with suppress(TimeoutError):
-                await asyncio.wait_for(ended.wait(), delay)
-
-    async def _apply_edit(self) -> None:
-        if self._file is not None:
-            await asyncio.to_thread(self._file.reread, self.round_number)
-            if self._file.series is not self.series:
-                self.series = self._file.series
-                await asyncio.to_thread(self._session.update, self.series)
-
-    async def _await_edit(self) -> None:
-        """Apply an edit, and wait for one that was saved a moment ago to settle."""
-        for _ in range(_SETTLE_POLLS):
-            await self._apply_edit()
-            if self._file is None or self._file.is_settled:
+                async with asyncio.timeout(min(left, POLL_SECONDS)):
+                    await self._changed.wait()
+            if await self._apply_edit() or self._changed.is_set():
                 return
+            if self._is_failing:
+                continue
+            rejections = None if self._round is None else self._round.rejections
+            try:
+                await asyncio.to_thread(self._session.renew_access, rejections)
+            except (StoreError, ResourceError):
+                return  # the step tries again, and reports it
+
+    def _start(self, start: StartRound, mean_seconds: float | None) -> None:
+        assert start.round.opened is not None
+        pointer = self._session.pointer.stored
+        self.round_number = start.round.number
+        self.opened = start.round.opened
+        self._round = start.round
+        self._deadline = None if pointer is None else pointer.deadline
+        self._messages.started(self.series, self.round_number, mean_seconds)
+        self._attempt = asyncio.create_task(self._run_attempt(start))
+        self._attempt.add_done_callback(lambda _attempt: self._changed.set())
+
+    async def _run_attempt(self, start: StartRound) -> RoundResult:
+        started = time.time()
+        run_round = partial(self._run_round, start.spec, start.unusable, self._watch)
+        finished = await self._retry(run_round)
+        return round_result(start.spec, finished, time.time() - started, start.round.number)
+
+    def _watch(self, step: Step) -> None:
+        """Follow the running round, and ask for a step if the pointer has to change."""
+        round_ = self._round
+        assert round_ is not None
+        if step.rejections is not None:
+            known = () if round_.rejections is None else round_.rejections.updates
+            for update in step.rejections:
+                if update not in known:
+                    self._notify(f"round {round_.number} rejects {update.key!r}: {update.cause}")
+            round_ = replace(round_, rejections=RoundRejections(round_.number, step.rejections))
+        if step.deadline not in (None, self._deadline):
+            self._deadline = step.deadline
+            self._changed.set()
+        if round_.is_collecting and step.phase is not RoundPhase.COLLECTING:
+            round_ = replace(round_, is_collecting=False)
+            self._changed.set()
+        self._round = round_
+
+    def _record(self, result: RoundResult, results: ResultLog) -> None:
+        assert self._round is not None
+        end = RoundEnd.SUCCEEDED if result.succeeded else RoundEnd.FAILED
+        self._round = replace(self._round, end=end, is_collecting=False)
+        self._attempt = None
+        results.add(result)
+        self._messages.ended(result, self.series.tries - self._round.tries)
+        self._on_round(result)
+
+    async def _forget_round(self) -> None:
+        if self._attempt is not None:
+            self._attempt.cancel()
+            await asyncio.gather(self._attempt, return_exceptions=True)
+        self._attempt = None
+        self._round = None
+
+    async def _apply_edit(self) -> bool:
+        """Reread the file, and return whether the spec has changed."""
+        if self._file is None:
+            return False
+        await asyncio.to_thread(self._file.reread)
+        has_changed = self._file.series is not self.series
+        self.series = self._file.series
+        return has_changed
+
+    async def _await_edit(self) -> bool:
+        """Like ``_apply_edit``, but wait for an edit that was saved a moment ago to settle."""
+        for _ in range(_SETTLE_POLLS):
+            if await self._apply_edit():
+                return True
+            if self._file is None or self._file.is_settled:
+                break
             await self._sleep(POLL_SECONDS)
+        return False
 
     async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation with backoff while the store is unreachable."""
@@ -450,30 +264,3 @@ class SeriesRun:
             self._notify(f"waiting for the store: {error}")
 
         return await retry_until_reachable(operation, sleep=self._sleep, tell=report)
-
-    async def _call_store(self, operation: Callable[[], T]) -> T:
-        return await self._retry(lambda: asyncio.to_thread(operation))
-
-    async def _publish(
-        self,
-        state: SeriesState,
-        number: int,
-        deadline: float | None = None,
-        attempt: int | None = None,
-        collecting: RoundSpec | None = None,
-    ) -> None:
-        write = partial(self._session.publish, state, number, deadline, attempt, collecting)
-        guard = SpinGuard(immediate=1)
-        while not await self._call_store(write):
-            stored = self._session.pointer.stored
-            ahead = number + 1 if state is SeriesState.FINISHED else number
-            if stored is not None and stored.round >= ahead:
-                return  # another process is running the series and updating the pointer
-            if pause := guard.delay(0.0):
-                await self._sleep(pause)
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -13,7 +13,7 @@ from gradsharding.members.keeper import AccessKeeper, Issued
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.state.rejections import RoundRejections
-from gradsharding.series.pointer_writer import PointerWriter
+from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.store import Bucket
 
 
@@ -36,12 +36,13 @@ class MemberServices:
             series, (updates, output, pointer), lambda: self._evaluations.open_models, clock
         )
         # Reading through the session's writer would defeat the condition of its next write.
-        self._reader = PointerWriter(series, output, pointer)
+        self._reader = PointerWriter(series, pointer)
         self._updates = updates
         self._due = 0.0
 
     def update(self, series: SeriesSpec) -> None:
         """Adopt a changed spec, and make the next ``renew`` apply it."""
+        self._series = series
         self._keeper.update(series)
         self._evaluations.series = series
         self._due = 0.0
@@ -128,7 +129,8 @@ class MemberServices:
         """Call ``put`` to replace ``stored``, once the members have the URLs that ``new`` needs."""
         position = (new.round, new.model, new.best)
         is_unmoved = stored is not None and (stored.round, stored.model, stored.best) == position
-        is_closing = new.state is SeriesState.AGGREGATING and is_unmoved
+        was_open = stored is not None and not stored.has_ended
+        is_closing = new.state is SeriesState.AGGREGATING and is_unmoved and was_open
         # A runner that has fallen behind must not set the documents back. Its write will fail.
         if is_closing or self._reader.read() != stored:
             return put()

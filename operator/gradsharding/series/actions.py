@@ -10,20 +10,41 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gradsharding.api.series import SeriesSpec
+from gradsharding.api.spec import RoundSpec
+from gradsharding.reason import Reason
+from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 
 
 @dataclass(frozen=True, slots=True)
 class OwnedRound:
-    """A round that the series has created.
+    """A round that the series has created, as its runner last saw it.
 
-    ``end`` is None while it runs. ``tries`` counts the attempts of its number, including this one.
+    Attributes:
+        number: The round's number.
+        uid: Names the round's folder in the store.
+        tries: The attempts of its number, including this one.
+        end: None while it runs.
+        spec: The spec that it runs with, which may predate an edit. None if that is unknown.
+        is_collecting: Whether it still accepts updates.
+        opened: The Unix time at which it began to collect, or None while it is suspended.
+        rejections: The members' rejected updates, or None until it has listed its updates.
+        awaited: The members that it waits for.
+        blocked_by: The reason why it cannot proceed, if any.
+        message: Its activity, or the reason and message that it ended with.
     """
 
     number: int
     uid: str
     tries: int
     end: RoundEnd | None
+    spec: RoundSpec | None = None
+    is_collecting: bool = False
+    opened: float | None = None
+    rejections: RoundRejections | None = None
+    awaited: tuple[str, ...] = ()
+    blocked_by: Reason | None = None
+    message: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.expected_model import ExpectedModel
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.secure.model_digest import model_digest
-from gradsharding.series.pointer_writer import initial_config
+from gradsharding.series.pointer.contents import initial_config
 from gradsharding.series.records import read_record
 from gradsharding.store import Bucket
 

@@ -48,11 +48,7 @@ class Ranker:
     def best_round(self) -> int | None:
         """The round that produced the best model, or ``firstRound - 1`` for the initial model."""
         best = self.tracker.best
-        if best is None:
-            return None
-        if best.model == self._series.initial_model:
-            return self._series.first_round - 1
-        return self._series.round_of(best.model)
+        return None if best is None else self._series.model_number(best.model)
 
     @property
     def first_pending(self) -> int | None:

@@ -1,17 +1,12 @@
-"""The store operations of a running series, shared by the operator and the SDK.
-
-A runner reads the pointer, refreshes the progress, and asks ``next_action`` what to do. It then
-starts the round, publishes its state and applies retention through the session. Only running a
-round, and waiting and retrying, differ between the runners.
-"""
+"""The store operations of a running series. ``stepping/step`` puts them in order."""
 
 import logging
 import math
-import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Pointer, SeriesState
@@ -28,7 +23,9 @@ from gradsharding.series.maintenance import Maintenance, SeriesSummary
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.patience import decide_stop
 from gradsharding.series.pinned_model import check_model_digest, unpinned_warnings
-from gradsharding.series.pointer_writer import PointerWriter, model_after
+from gradsharding.series.pointer.contents import ContentsReader, model_after
+from gradsharding.series.pointer.desired import Announcement, Contents, desired_pointer
+from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.series.progress import EarlyStop, SeriesProgress
 from gradsharding.series.quorum import describe_shortage
 from gradsharding.series.ranking import Ranker
@@ -51,11 +48,15 @@ class SeriesBlocked(ResourceError):
         self.reason = reason
 
 
-class SeriesSession:
-    """One version of a series' spec and its open buckets. ``pointer`` is None if it has no pointer.
+class PointerChanged(Exception):
+    """Another process has written the pointer, so whatever was observed before is out of date."""
 
-    Methods block, and may raise StoreError and SeriesBlocked. All state is derived from the store,
-    so a new session continues where any other one stopped.
+
+class SeriesSession:
+    """A series on its open buckets. ``pointer`` is None if it has no pointer. Not thread-safe.
+
+    Methods block, and may raise StoreError and SeriesBlocked. The progress is derived from the
+    store, so a new session continues where any other one stopped.
     """
 
     def __init__(
@@ -67,196 +68,117 @@ class SeriesSession:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.series = series
-        """The spec, with the restarts that the last ``refresh`` found."""
+        """The spec, with the restarts that were last read."""
         self.output = output
-        self.pointer = PointerWriter(series, output, pointer)
+        self.clock = clock
+        self.pointer = PointerWriter(series, pointer)
         self.summary: SeriesSummary | None = None
         """The result of the last ``maintain``."""
-        self.rejections: RoundRejections | None = None
-        """Set by the runner, from any thread. ``renew_access`` passes them on to the members."""
+        self.has_rival = False
+        """Whether another runner wrote the pointer after this one's start, last edit and last write."""
         self._updates = updates
-        self._lock = threading.RLock()
-        self._has_new_range = False
-        self._has_new_discards = False
-        self._has_read_restarts = False
+        self._pointer_bucket = pointer
+        self._expected: list[Pointer | None] = []
+        """The pointer that was last read or written, and any whose write got no response."""
         self._discards = Discards(output)
         self._obsolete = ObsoleteUpdates(updates, clock)
-        self._progress: SeriesProgress | None = None
-        """Does not reflect ``_stop``, so that it can advance again once that is lifted."""
         self._stop: EarlyStop | None = None
-        self._outcomes = RoundOutcomes(series, output)
-        self._ranker = Ranker(series, output, pointer)
-        self._maintenance = Maintenance(series, updates, output, pointer, self._ranker)
         self._initial_model: tuple[int | None, tuple[ModelWarning, ...]] = (None, ())
         """The last successful round when the initial model was checked, and the warnings."""
-        self._ignored_model: tuple[ModelWarning, ...] | None = None
-        """The warning about the rounds that this session found, or None until it has looked."""
-        self._pointer_bucket = pointer
-        self._clock = clock
         self._access: MemberServices | None = None
         self._shortage: str | None = None
         """The last result of ``shortage``, which is logged only when it changes."""
-        self._open_access()
+        self._adopt(series)
+
+    def _adopt(self, series: SeriesSpec) -> None:
+        """Forget what was derived from another spec or other restarts."""
+        old = self.series
+        home = self._pointer_bucket
+        self.series = series
+        self._progress: SeriesProgress | None = None
+        """Does not reflect ``_stop``, so that it can advance again once that is lifted."""
+        self._ignored_model: tuple[ModelWarning, ...] | None = None
+        """The warning about the rounds that this session found, or None until it has looked."""
+        self._contents = ContentsReader(series, self.output)
+        self._ranker = Ranker(series, self.output, home)
+        self._maintenance = Maintenance(series, self._updates, self.output, home, self._ranker)
+        if series.members is None or home is None:
+            self._access = None
+        elif self._access and (series.template, series.evaluation) == (
+            old.template,
+            old.evaluation,
+        ):
+            self._access.update(series)  # new services would sign every document again
+        else:
+            from gradsharding.series.access import MemberServices  # loads the client library
+
+            self._access = MemberServices(series, self._updates, self.output, home, self.clock)
+
+    def _adopt_restarts(self, restarts: Restarts) -> bool:
+        """Adopt the stored restarts, and return whether they are new."""
+        if restarts == self.series.restarts:
+            return False
+        self._adopt(replace(self.series, restarts=restarts))
+        return True
+
+    def update(self, series: SeriesSpec) -> None:
+        """Adopt an edit that needs no new connection; see ``edits``. No requests."""
+        if series != self.series:
+            self.has_rival = False
+            self._adopt(replace(series, restarts=self.series.restarts))
+
+    def check_discards(self, series: SeriesSpec) -> None:
+        """Raise ResourceError if ``observe`` would ignore an entry of a spec's ``discardedRounds``."""
+        self._discards.check(series)
+
+    def read_pointer(self) -> bool:
+        """Check that the pointer is this series' own; return whether another process wrote it."""
+        with _blocked_as(Reason.POINTER_TAKEN):
+            stored = self.pointer.read()
+        expected = self._expected
+        self._expected = [stored]
+        if stored is None or stored in expected:
+            return False
+        self.has_rival = bool(expected)
+        self._progress = None
+        return True
+
+    def serve_members(self) -> float:
+        """Read the restarts, which decide what members may access, and call ``renew_access``."""
+        try:
+            with _blocked_as(Reason.OUTPUT_EXISTS):
+                self._adopt_restarts(read_restarts(self.series, self.output))
+        except (SeriesBlocked, StoreRefused):
+            self.renew_access()  # a blocked series still revokes
+            raise
+        return self.renew_access()
+
+    def observe(self, running: Collection[int] = ()) -> SeriesProgress:
+        """Advance past the rounds that have ended, and go back or finish early if the spec says so.
+
+        ``running`` has the numbers of the rounds being run, whose earlier failures do not count.
+        """
+        self.serve_members()
+        names = {self.series.round_name(number) for number in running}
+        with _blocked_as(Reason.OUTPUT_EXISTS):
+            while True:
+                progress = RoundOutcomes(self.series, self.output).progress(self._progress, names)
+                if not self._adopt_restarts(self._discards.apply(self.series, progress)):
+                    break
+            missing = self._discards.missing_model(self.series, progress)
+            self._progress = replace(progress, missing_model=missing)
+            self._stop = decide_stop(
+                self.series, self.output, self._progress, self._count_unimproved
+            )
+        return self.progress
 
     @property
     def progress(self) -> SeriesProgress:
-        """The result of the last ``refresh``."""
+        """The result of the last ``observe``."""
         assert self._progress is not None
         if self._stop is None:
             return self._progress
         return replace(self._progress, current=None, stop=self._stop)
-
-    @property
-    def has_new_discards(self) -> bool:
-        """Whether ``discardedRounds`` has changed, so that ``refresh`` may drop the running round."""
-        return self._has_new_discards
-
-    def check_discards(self, series: SeriesSpec) -> None:
-        """Raise ResourceError if ``refresh`` would ignore an entry of a spec's ``discardedRounds``."""
-        self._discards.check(series)
-
-    def update(self, series: SeriesSpec) -> None:
-        """Adopt a spec that differs only in what may change while a round runs. No requests.
-
-        Call it before the ``publish`` that follows a commit, so that a member that was removed gets
-        no URL for the new model. A change of ``rounds`` or ``discardedRounds`` takes effect at the
-        next ``refresh``.
-        """
-        with self._lock:
-            if series == self.series:
-                return
-            self._has_new_range |= series.rounds != self.series.rounds
-            self._has_new_discards |= series.discarded_rounds != self.series.discarded_rounds
-            self._adopt(replace(series, restarts=self.series.restarts))
-
-    def _adopt(self, series: SeriesSpec) -> None:
-        self.series = self.pointer.series = series
-        self._outcomes = RoundOutcomes(series, self.output)
-        self._maintenance = Maintenance(
-            series, self._updates, self.output, self._pointer_bucket, self._ranker
-        )
-        if self._access is None:
-            self._open_access()
-        else:
-            self._access.update(series)
-
-    def _adopt_restarts(self, restarts: Restarts) -> bool:
-        """Forget what was derived from other restarts, and return whether these are new."""
-        if restarts == self.series.restarts:
-            return False
-        series = replace(self.series, restarts=restarts)
-        self._ranker = Ranker(series, self.output, self._pointer_bucket)
-        self._ignored_model = None
-        self._has_new_range = True
-        self._adopt(series)
-        return True
-
-    def renew_access(self) -> float:
-        """Serve invitations, revoke removed members, renew URLs and freeze evaluations, if due.
-
-        Returns the seconds until the next call is due, which are infinite without members. An
-        earlier call makes no request, unless the spec or ``rejections`` have changed. It needs no
-        ``refresh``, and may run in another thread than the other methods.
-        """
-        with self._lock, _blocked_as(Reason.POINTER_TAKEN):
-            if self._access is None:
-                return math.inf
-            if not self._has_read_restarts:  # they decide which patches and updates count
-                with suppress(SeriesBlocked, StoreRefused):  # ``refresh`` reports it
-                    self._read_restarts()
-            self._access.pass_on(self.rejections)
-            delay = self._access.renew()
-            self._list_obsolete_updates()
-            return delay
-
-    def _list_obsolete_updates(self) -> None:
-        """Add to the pointer the updates for rounds before a restart that have arrived since."""
-        stored = self.pointer.stored
-        if stored is not None and stored.state is SeriesState.COLLECTING:
-            self.pointer.obsolete = self._obsolete.etags(self.series, stored.round)
-            self.pointer.write_obsolete()
-
-    @property
-    def awaited_evaluations(self) -> tuple[str, ...] | None:
-        """The members whose evaluations are outstanding, or None once all are frozen.
-
-        ``renew_access`` keeps it current. Publish again afterwards, for the best model.
-        """
-        with self._lock:
-            return None if self._access is None else self._access.awaited_evaluations
-
-    @property
-    def expired_members(self) -> tuple[str, ...]:
-        """The members that need a new invitation. ``renew_access`` keeps it current."""
-        with self._lock:
-            return () if self._access is None else self._access.expired.names
-
-    def shortage(self, number: int, spec: RoundSpec) -> str | None:
-        """Explain why a round must wait for expired members, or return None. No requests.
-
-        ``spec`` comes from ``start_round``. Call ``renew_access`` first, and while waiting.
-        """
-        if self._access is None:
-            return None
-        with self._lock:
-            locked_out = self._access.expired.locked_out_of(number)
-            shortage = describe_shortage(self.series, number, spec, locked_out)
-            if shortage is not None and shortage != self._shortage:
-                _log.info("series %s: %s", self.series.name, shortage)
-            self._shortage = shortage
-            return shortage
-
-    def _open_access(self) -> None:
-        """Start serving access documents, if the series has members and a pointer."""
-        if self.series.members is None or self._pointer_bucket is None:
-            return
-        from gradsharding.series.access import MemberServices  # loads the client library
-
-        self._access = MemberServices(
-            self.series, self._updates, self.output, self._pointer_bucket, self._clock
-        )
-        self.pointer.around_write = self._write_pointer
-
-    def _write_pointer(self, stored: Pointer | None, new: Pointer, put: Callable[[], bool]) -> bool:
-        assert self._access is not None
-        with self._lock:
-            return self._access.write_pointer(stored, new, put)
-
-    def read_pointer(self) -> bool:
-        """Check that the pointer is this series' own; return whether another process changed it."""
-        known = self.pointer.stored
-        with self._lock, _blocked_as(Reason.POINTER_TAKEN):
-            is_changed = self.pointer.read() != known
-            if is_changed:
-                self._has_read_restarts = False  # that process may have gone back
-            return is_changed
-
-    def refresh(self, running: Collection[str] = ()) -> SeriesProgress:
-        """Advance past the rounds that have ended, and go back or finish early if the spec says so.
-
-        ``running`` names the rounds being run.
-        """
-        with self._lock, _blocked_as(Reason.OUTPUT_EXISTS):
-            was_read = self._has_read_restarts
-            if not was_read:
-                self._read_restarts()
-            known = None if self._has_new_range else self._progress
-            progress = self._outcomes.progress(known, running)
-            has_moved = known is None or known.current != progress.current
-            # Another process may have gone back during the round, whose model then does not count.
-            if has_moved and was_read and self._read_restarts():
-                progress = self._outcomes.progress(None, running)
-            if has_moved or self._has_new_discards or self._discards.awaits(self.series, progress):
-                while self._adopt_restarts(self._discards.apply(self.series, progress)):
-                    progress = self._outcomes.progress(None, running)
-            missing = self._discards.missing_model(self.series, progress)
-            self._progress = replace(progress, missing_model=missing)
-            self._has_new_range = False
-            self._has_new_discards = False
-            self._stop = decide_stop(
-                self.series, self.output, self._progress, self._count_unimproved
-            )
-            return self.progress
 
     def _count_unimproved(self) -> int:
         if self._access is not None:  # else the count would depend on when they were last polled
@@ -264,13 +186,6 @@ class SeriesSession:
         self._ranker.catch_up(self.progress.last_successful_round)
         # A record that cannot be read may hold an improvement.
         return 0 if self._ranker.problems else self._ranker.tracker.unimproved
-
-    def _read_restarts(self) -> bool:
-        """Adopt the stored restarts, and return whether they have changed."""
-        with _blocked_as(Reason.OUTPUT_EXISTS):
-            is_changed = self._adopt_restarts(read_restarts(self.series, self.output))
-        self._has_read_restarts = True
-        return is_changed
 
     def reset_if_manifest_deleted(self) -> None:
         """Forget the progress if the manifest of its last successful round was deleted."""
@@ -286,7 +201,7 @@ class SeriesSession:
         with _blocked_as(Reason.MODEL_MISSING):
             model = model_after(self.series, self.output, self.progress.last_successful_round)
         if self._access is not None and model is not None:
-            with self._lock, _blocked_as(Reason.INVALID_SPEC):
+            with _blocked_as(Reason.INVALID_SPEC):
                 self._access.check_size(model.bytes)
         assert self.progress.current is not None
         with _blocked_as(Reason.INVALID_SPEC):
@@ -296,61 +211,102 @@ class SeriesSession:
         self._maintenance.claim_prefix(self.progress)
         return replace(spec, best_metric=self.series.best_metric)
 
-    def publish(
-        self,
-        state: SeriesState,
-        number: int,
-        deadline: float | None = None,
-        attempt: object = None,
-        collecting: RoundSpec | None = None,
-    ) -> bool:
-        """Write the pointer, unless another process has changed it; see ``PointerWriter.write``."""
-        with self._lock, _blocked_as(Reason.MODEL_MISSING):
-            is_open = state in (SeriesState.COLLECTING, SeriesState.AGGREGATING)
-            if is_open and number in self.progress.dropped:
-                return self.publish_best()  # it was abandoned while its runner was reporting on it
-            if state is SeriesState.COLLECTING:
-                self.pointer.obsolete = self._obsolete.etags(self.series, number)
-            before = self.progress.last_successful_round
-            self._rank_for_pointer()
-            return self.pointer.write(state, number, before, deadline, attempt, collecting)
+    def renew_access(self, rejections: RoundRejections | None = None) -> float:
+        """Serve invitations, revoke removed members, renew URLs and freeze evaluations, if due.
 
-    def publish_best(self) -> bool:
-        """Update the pointer's best model, for a series that starts no round.
-
-        If the series has gone back, this also closes the pointer's round and names the remaining
-        model, so that no site trains or downloads a discarded one meanwhile.
+        Returns the seconds until the next call is due, which are infinite without members. An
+        earlier call makes no request, unless the spec or the collecting round's ``rejections`` have
+        changed. A runner may therefore call it between steps as often as it likes.
         """
-        with self._lock:
-            self._rank_for_pointer()
-            stored = self.pointer.stored
-            restart = self.series.restarts.latest
-            has_model = self.progress.missing_model is None
-            if stored and restart and stored.round < restart.round and has_model:
-                is_finished = stored.state is SeriesState.FINISHED
-                state = SeriesState.FINISHED if is_finished else SeriesState.AGGREGATING
-                with _blocked_as(Reason.MODEL_MISSING):
-                    return self.pointer.write(
-                        state, stored.round, self.progress.last_successful_round
-                    )
-            return self.pointer.write_best()
+        if self._access is None:
+            return math.inf
+        self._access.pass_on(rejections)
+        with _blocked_as(Reason.POINTER_TAKEN):
+            return self._access.renew()
 
-    def _rank_for_pointer(self) -> None:
+    @property
+    def awaited_evaluations(self) -> tuple[str, ...] | None:
+        """The members whose evaluations are outstanding, or None once all are frozen."""
+        return None if self._access is None else self._access.awaited_evaluations
+
+    @property
+    def expired_members(self) -> tuple[str, ...]:
+        """The members that need a new invitation. ``renew_access`` keeps it current."""
+        return () if self._access is None else self._access.expired.names
+
+    def shortage(self, number: int, spec: RoundSpec) -> str | None:
+        """Explain why a round must wait for expired members, or return None. No requests."""
+        if self._access is None:
+            return None
+        locked_out = self._access.expired.locked_out_of(number)
+        shortage = describe_shortage(self.series, number, spec, locked_out)
+        if shortage is not None and shortage != self._shortage:
+            _log.info("series %s: %s", self.series.name, shortage)
+        self._shortage = shortage
+        return shortage
+
+    def awaited_replacements(self) -> tuple[str, ...]:
+        """Return the ETags of the updates that the pointer asks their sites to replace."""
+        stored = self.pointer.stored
+        if stored is None:
+            return ()
+        # A site that trains the remaining model again may well send the same bytes.
+        obsolete = self._obsolete.etags(self.series, stored.round)
+        return tuple(etag for etag in stored.unusable if etag not in obsolete)
+
+    def publish(self, announcement: Announcement) -> None:
+        """Announce a round with the newest model that counts. Raises PointerChanged."""
+        stored = self.pointer.stored
+        before = self.progress.last_successful_round
+        best_round = None
         if self._access is not None:  # only members are offered the best model
-            self._ranker.catch_up(self.progress.last_successful_round)
-            self.pointer.best_round = self._ranker.best_round
+            self._ranker.catch_up(before)
+            best_round = self._ranker.best_round
+        obsolete: tuple[str, ...] = ()
+        if announcement.state is SeriesState.COLLECTING:
+            obsolete = self._obsolete.etags(self.series, announcement.number)
+        with _blocked_as(Reason.MODEL_MISSING):
+            try:
+                contents = self._contents.read(announcement, stored, before, best_round, obsolete)
+            except ResourceError:
+                if stored is None or announcement.state is not SeriesState.AGGREGATING:
+                    raise
+                # A round must close even if the model is missing. No site starts on the old one
+                # then, but a released site that is downloading it would fail if none were named.
+                best = self._contents.best(best_round, stored)
+                contents = replace(Contents.of(stored), best=best)
+            self._write_pointer(announcement, contents)
 
-    def final_state(self) -> tuple[SeriesState, int]:
-        """Return the state and round to publish once ``next_action`` is Fail or Finish."""
-        if self.progress.current is not None:
-            return SeriesState.FAILED, self.progress.current
-        state = SeriesState.FINISHED if self.progress.succeeded else SeriesState.FAILED
-        return state, self.series.last_round if self._stop is None else self._stop.round
+    def mark_deleted(self) -> None:
+        """Mark a deleted series as Failed, unless it has ended or another process has written."""
+        stored = self.pointer.stored
+        if stored is None or stored.has_ended or self.pointer.read() != stored:
+            return
+        with suppress(PointerChanged):
+            self._write_pointer(Announcement(SeriesState.FAILED, stored.round), Contents.of(stored))
+
+    def _write_pointer(self, announcement: Announcement, contents: Contents) -> None:
+        stored = self.pointer.stored
+        desired = desired_pointer(self.series, announcement, contents, stored)
+        if self._pointer_bucket is None or desired == stored:
+            return
+        if desired.config != contents.config:
+            _log.warning(
+                "series %s: sites get the initial model without its %d config files, whose names "
+                "do not fit in the pointer",
+                self.series.name,
+                len(contents.config),
+            )
+        write = partial(self.pointer.write, desired)
+        self._expected.append(desired)
+        is_written = self._access.write_pointer(stored, desired, write) if self._access else write()
+        if not is_written:
+            raise PointerChanged
+        self._expected = [desired]
+        self.has_rival = False
 
     def maintain(self) -> SeriesSummary:
         """Apply retention, and update the metrics and best round. Errors become warnings."""
-        if self._has_new_discards:  # retention must not delete the model that is about to remain
-            return self.summary or SeriesSummary()
         offered = self.pointer.stored and self.pointer.stored.best
         summary = self._maintenance.after(self.progress, offered.key if offered else None)
         last = self.progress.last_successful_round

@@ -39,7 +39,7 @@ class Watcher:
         with self._runtime.cluster_hint(any_round(self._file.series)):
             pointer = self._reader.pointer()
             first = self._file.series.first_round
-            self._file.reread(first if pointer is None else pointer.round)
+            self._file.reread()
             series = self._file.series
             # In a cluster, the series can be extended without an edit of the file.
             if pointer is not None and pointer.rounds > series.last_round:

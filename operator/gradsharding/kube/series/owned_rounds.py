@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gradsharding.api.sections import DEFAULT_DEADLINE_SECONDS
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import BEST_METRIC, RoundSpec, parse_round
@@ -18,8 +17,6 @@ from gradsharding.kube.rounds.status import (
     owner_of,
     parse_time,
 )
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.deadline import CollectionTime
 from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
 from gradsharding.series.actions import OwnedRound
 from gradsharding.series.progress import RoundEnd
@@ -32,7 +29,7 @@ TRIES = "gradsharding.dev/try"
 RESOURCE_FIELDS = ("apiVersion", "kind", "metadata", "spec")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RoundObject(OwnedRound):
     """A round that the series has created, with its Kubernetes object."""
 
@@ -43,91 +40,79 @@ class RoundObject(OwnedRound):
         """The object's name."""
         return str(self.body["metadata"]["name"])
 
-    @property
-    def end_message(self) -> str:
-        """The reason and message of the Succeeded condition."""
-        found = _succeeded(self.body)
-        return f"{found.get('reason', '')}: {found.get('message', '')}".strip(": ")
 
-    @property
-    def is_collecting(self) -> bool:
-        """Whether the round still accepts updates."""
-        planned = find_condition(self.body.get("status", {}), "Planned").get("status") == "True"
-        return self.end is None and not planned
-
-    @property
-    def spec(self) -> RoundSpec | None:
-        """The spec that the round runs with, or None if it is invalid.
-
-        It may differ from the series' template: the round may predate a change of the series or
-        an upgrade, and the API server drops fields that an outdated CRD does not have.
-        """
-        try:
-            return parse_round({key: self.body[key] for key in RESOURCE_FIELDS})
-        except ResourceError:
-            return None
-
-    @property
-    def blocked_by(self) -> Reason | None:
-        """The reason why the round is blocked, or None."""
-        return blocked_by(self.body.get("status", {}))
-
-    @property
-    def activity(self) -> str:
-        """The activity of a running round. Accepted updates change it only in a secure round."""
-        if self.blocked_by:
-            return f"AggregationRound {self.name} is blocked: {_succeeded(self.body)['message']}"
-        if not self.is_collecting:
-            return f"AggregationRound {self.name} is aggregating updates"
-        message = f"AggregationRound {self.name} is collecting updates"
-        if SECURE in self.body["spec"] and (phase := _succeeded(self.body).get("message")):
-            return f"{message}: {phase}"
-        updates = self.body.get("status", {}).get("updates", {})
-        if rejected := updates.get("rejected"):
-            message += f"; {rejected} rejected"
-            if first := updates.get("firstRejection"):
-                message += f", first {first}"
-        return message
-
-    @property
-    def awaited(self) -> tuple[str, ...]:
-        """The members that the round is waiting for."""
-        return tuple(self.body.get("status", {}).get("updates", {}).get("awaited", ()))
-
-    @property
-    def rejections(self) -> RoundRejections | None:
-        """The members' rejected updates, or None until the round has listed its updates."""
-        updates = self.body.get("status", {}).get("updates", {})
-        if "found" not in updates:
-            return None
-        rows = updates.get("rejections", ())
-        rejected = tuple(RejectedUpdate(row["key"], row["etag"], row["cause"]) for row in rows)
-        return RoundRejections(self.number, rejected)
-
-    def deadline(self, now: float, stored: CollectionTime | None = None) -> float | None:
-        """Return the collection deadline in Unix seconds, or None while suspended.
-
-        ``stored`` is the round's record, which it writes once it waits for updates.
-        """
-        if self.body["spec"].get("suspend"):
-            return None
-        created = parse_time(self.body["metadata"]["creationTimestamp"])
-        since = collecting_since(self.body.get("status", {}), created, now)
-        seconds = self.body["spec"]["updates"].get("deadlineSeconds", DEFAULT_DEADLINE_SECONDS)
-        return (stored or CollectionTime(since)).deadline(float(seconds))
-
-
-def owned_rounds(bodies: Sequence[Mapping[str, Any]], owner: str) -> dict[int, RoundObject]:
+def owned_rounds(
+    bodies: Sequence[Mapping[str, Any]], owner: str, now: float
+) -> dict[int, RoundObject]:
     """Return the rounds owned by the series with UID ``owner``, by number."""
     found = {}
     for body in bodies:
-        meta = body["metadata"]
-        number = meta.get("labels", {}).get(NUMBER_LABEL, "")
+        number = body["metadata"].get("labels", {}).get(NUMBER_LABEL, "")
         if number.isdecimal() and owner_of(body) == owner:
-            tries = meta.get("annotations", {}).get(TRIES, "")
-            count = int(tries) if tries.isdecimal() else 1
-            found[int(number)] = RoundObject(int(number), meta["uid"], count, _end(body), body)
+            found[int(number)] = _round_object(int(number), body, now)
     return found
+
+
+def _round_object(number: int, body: Mapping[str, Any], now: float) -> RoundObject:
+    meta = body["metadata"]
+    status = body.get("status", {})
+    annotation = meta.get("annotations", {}).get(TRIES, "")
+    tries = int(annotation) if annotation.isdecimal() else 1
+    if (end := _end(body)) is not None:
+        found = _succeeded(body)
+        message = f"{found.get('reason', '')}: {found.get('message', '')}".strip(": ")
+        return RoundObject(number, meta["uid"], tries, end, message=message, body=body)
+    is_collecting = find_condition(status, "Planned").get("status") != "True"
+    opened = collecting_since(status, parse_time(meta["creationTimestamp"]), now)
+    updates = status.get("updates", {})
+    return RoundObject(
+        number,
+        meta["uid"],
+        tries,
+        end=None,
+        spec=_spec(body),
+        is_collecting=is_collecting,
+        opened=None if body["spec"].get("suspend") else opened,
+        rejections=_rejections(number, updates),
+        awaited=tuple(updates.get("awaited", ())),
+        blocked_by=blocked_by(status),
+        message=f"AggregationRound {meta['name']} is {_activity(body, is_collecting)}",
+        body=body,
+    )
+
+
+def _spec(body: Mapping[str, Any]) -> RoundSpec | None:
+    """Parse the round's own spec: the API server drops fields that an outdated CRD does not have."""
+    try:
+        return parse_round({key: body[key] for key in RESOURCE_FIELDS})
+    except ResourceError:
+        return None
+
+
+def _activity(body: Mapping[str, Any], is_collecting: bool) -> str:
+    """Describe a running round. Accepted updates change the text only in a secure round."""
+    status = body.get("status", {})
+    if blocked_by(status):
+        return f"blocked: {_succeeded(body)['message']}"
+    if not is_collecting:
+        return "aggregating updates"
+    message = "collecting updates"
+    if SECURE in body["spec"] and (phase := _succeeded(body).get("message")):
+        return f"{message}: {phase}"
+    updates = status.get("updates", {})
+    if rejected := updates.get("rejected"):
+        message += f"; {rejected} rejected"
+        if first := updates.get("firstRejection"):
+            message += f", first {first}"
+    return message
+
+
+def _rejections(number: int, updates: Mapping[str, Any]) -> RoundRejections | None:
+    if "found" not in updates:
+        return None
+    rows = updates.get("rejections", ())
+    rejected = tuple(RejectedUpdate(row["key"], row["etag"], row["cause"]) for row in rows)
+    return RoundRejections(number, rejected)
 
 
 def members_due(series: Mapping[str, Any], round_: Mapping[str, Any]) -> list[Any] | None:

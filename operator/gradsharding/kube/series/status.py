@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -18,39 +18,11 @@ from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.state.warnings import warnings_in
 
 if TYPE_CHECKING:
-    from gradsharding.api.restarts import Restart
     from gradsharding.errors import ModelWarning
     from gradsharding.series.maintenance import SeriesSummary
-    from gradsharding.series.progress import SeriesProgress
+    from gradsharding.series.stepping.position import SeriesPosition
 
 Json = dict[str, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class SeriesPosition:
-    """The observed position of a series.
-
-    ``ended`` is None while it runs, otherwise whether it succeeded. ``progress`` is None if the
-    store was not queried.
-    """
-
-    reason: Reason
-    message: str
-    ended: bool | None = None
-    suspended: bool = False
-    number: int | None = None
-    tries: int = 1
-    last_round: int | None = None
-    progress: SeriesProgress | None = None
-    event: str = ""
-    """The type of Event to post once: Normal, Warning, or empty if the rounds' Events suffice."""
-    summary: SeriesSummary | None = None
-    awaited: tuple[str, ...] = ()
-    """The members that the running round is waiting for."""
-    expired: tuple[str, ...] | None = None
-    """The members that need a new invitation, or None if the store was not queried."""
-    restart: Restart | None = None
-    """The last time that the series went back."""
 
 
 def project(

@@ -7,10 +7,11 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from gradsharding.api.series import CANNOT_CHANGE, BestSpec, SeriesSpec, load_series
-from gradsharding.errors import ResourceError, StoreError
+from gradsharding.api.series import SeriesSpec, load_series
+from gradsharding.errors import ResourceError
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.sdk.session.resources import Resource, read_text
+from gradsharding.series.edits import check_edit, needs_new_connection, on_same_connection
 
 SETTLE_SECONDS = 1.0
 """The time for which an edit must stay unchanged. An editor may remove the file or write only a
@@ -18,9 +19,8 @@ part of it for a moment, and a truncated list of members would revoke invitation
 
 
 class SeriesFile:
-    """Rereads the fields that can change while a series runs, unless it is a mapping or a pipe.
+    """Rereads the resource of a running series, unless it is a mapping or a pipe.
 
-    A secure series' threshold, range and model digest follow the file too, as its roster does.
     ``notify`` receives what an edit changed, and ``warn`` why it did not take effect.
     """
 
@@ -34,8 +34,6 @@ class SeriesFile:
     ) -> None:
         self.series = series
         """The spec that runs, with the edits so far."""
-        self.check_discards: Callable[[SeriesSpec], None] = lambda _series: None
-        """Set by a runner. Raises ResourceError for entries that it cannot apply, and StoreError."""
         self._notify = notify
         self._warn = warn
         self._clock = clock
@@ -62,8 +60,8 @@ class SeriesFile:
         """Whether the last read found nothing that a later one has to confirm."""
         return self._seen == self._handled
 
-    def reread(self, started: int) -> None:
-        """Apply an edit that has settled. ``started`` is the number of the latest round."""
+    def reread(self) -> None:
+        """Apply an edit that has settled."""
         if not self._is_followed:
             return
         try:
@@ -78,62 +76,29 @@ class SeriesFile:
         text, problem = seen
         if not problem:
             try:
-                self._apply(load_series(text, self._name), started)
+                self._apply(load_series(text, self._name))
             except ResourceError as error:
                 problem = str(error)
-            except StoreError:
-                return  # the next call checks the edit again
         self._handled = seen
         if problem:
             self._warn(f"the edit is ignored, and the series continues as before: {problem}")
 
-    def _apply(self, edited: SeriesSpec, started: int) -> None:
-        """Take over what can change while the series runs. Raises ResourceError and StoreError."""
+    def _apply(self, edited: SeriesSpec) -> None:
+        """Take over what can change while the series runs. Raises ResourceError."""
         old = self.series
-        if (edited.name, edited.pointer) != (old.name, old.pointer):
-            raise ResourceError(f"{self._name} now has another series name or pointer")
-        if (edited.secure and edited.secure.id) != (old.secure and old.secure.id):
-            raise ResourceError(f"{self._name}: spec.secureAggregation.id {CANNOT_CHANGE}")
-        new = replace(
-            old,
-            rounds=edited.rounds,
-            suspend=edited.suspend,
-            trainer_settings=edited.trainer_settings,
-            discarded_rounds=edited.discarded_rounds,
-            best=_with_patience(old.best, edited.best),
-            secure=edited.secure,
-        )
-        if old.members is not None and edited.members is not None:
-            new = replace(new, members=edited.members)
-        if new.last_round < started:
-            raise ResourceError(
-                f"{self._name}: spec.rounds must be at least {started - new.first_round + 1}, "
-                f"because round {started} has started; got {new.rounds}"
-            )
-        # The members may be valid only together with another edit, such as that of the method.
-        new.round(new.first_round, None)
-        if new.discarded_rounds != old.discarded_rounds:
-            self.check_discards(new)
+        check_edit(old, edited)
+        if edited.pointer != old.pointer:  # other fields may be valid only with the new one
+            raise ResourceError(f"{self._name} now has another spec.pointer, which needs a restart")
+        new = on_same_connection(old, edited)
         if new != old:
+            new.round(new.first_round, None)  # the template may be valid only with the new store
             self.series = new
-        if changes := _changes(old, new):
-            self._notify(f"{self._name} changed: {changes}")
-        if new != edited or not new.secrets.matches(edited.secrets):
+            self._notify(f"{self._name} changed: {_changes(old, new) or 'the edit applies'}")
+        if needs_new_connection(old, edited):
             self._warn(
-                f"{self._name} has edits that need a restart: only rounds, suspend, "
-                "trainerSettings, discardedRounds, best.patience and the entries of members can "
-                "change while the series runs"
+                f"{self._name} has edits that need a restart: spec.template.store and Secrets "
+                "cannot change while the series runs"
             )
-
-
-def _with_patience(old: BestSpec | None, edited: BestSpec | None) -> BestSpec | None:
-    """Take over the patience, unless it was meant for another ranking than the one that runs."""
-    if old is None:
-        return None
-    if edited is None:
-        return replace(old, patience=None)
-    is_same_ranking = (edited.metric, edited.mode) == (old.metric, old.mode)
-    return edited if is_same_ranking else old
 
 
 def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
@@ -149,10 +114,13 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         changes.append(f"rounds is now {new.rounds}")
     if new.suspend != old.suspend:
         changes.append(f"suspend is now {str(new.suspend).lower()}")
-    if new.trainer_settings != old.trainer_settings:
+    if new.template != old.template:
+        changes.append("the new template applies from the next round")
+    if replace(old, trainer_settings=new.trainer_settings) != old:
         changes.append("the new trainerSettings apply from the next round")
     if new.discarded_rounds != old.discarded_rounds:
         changes.append(f"discardedRounds is now {list(new.discarded_rounds)}")
     if new.best is not None and new.best != old.best:
-        changes.append(f"best.patience is now {new.best.patience or 'unset'}")
+        ranking = f"best is now the {new.best.mode} of {new.best.metric!r}"
+        changes.append(f"{ranking}, and best.patience is {new.best.patience or 'unset'}")
     return "; ".join(changes)

@@ -40,8 +40,6 @@ class Discards:
     def __init__(self, output: Bucket) -> None:
         self._output = output
         self._problems: tuple[str, ...] = ()
-        self._found: Restart | None = None
-        """The restart whose model is known to exist."""
         self._missing: tuple[Restart | None, str] | None = None
         """The restart whose model was missing, and the explanation, which takes many requests."""
         self._maintained: Restart | None = None
@@ -55,11 +53,6 @@ class Discards:
         progress = RoundOutcomes(series, self._output).progress(None)
         if problems := review_discards(series, self._output, progress).problems:
             raise ResourceError(problems[0])
-
-    def awaits(self, series: SeriesSpec, progress: SeriesProgress) -> bool:
-        """Return whether an entry waits for the current round to start. No requests."""
-        number = progress.current
-        return number in series.discarded_rounds and number not in series.restarts.entries
 
     def apply(self, series: SeriesSpec, progress: SeriesProgress) -> Restarts:
         """Record the new entries, and return what is stored, which may be another runner's work."""
@@ -82,10 +75,7 @@ class Discards:
         """Explain that the model which the series went back to is gone, or return None."""
         restart = series.restarts.latest
         key = remaining_model(series, progress)
-        if key is None or restart == self._found:
-            return None
-        if self._output.stat(key) is not None:
-            self._found = restart
+        if key is None or self._output.stat(key) is not None:
             return None
         if self._missing is None or self._missing[0] != restart:
             self._missing = restart, describe_missing_model(series, self._output, key)

@@ -17,6 +17,12 @@ POLL_SECONDS = 5.0
 _MAX_LISTED = 50_000
 
 
+def obsolete_rounds(series: SeriesSpec, number: int) -> list[int]:
+    """List the rounds whose late updates a restart keeps out of a round."""
+    counted = series.earlier_rounds(number)
+    return [earlier for earlier in series.rounds_in_reach(number) if earlier not in counted]
+
+
 class ObsoleteUpdates:
     """Lists the updates from before a restart. Makes no request for other rounds. Not thread-safe."""
 
@@ -29,8 +35,7 @@ class ObsoleteUpdates:
 
     def etags(self, series: SeriesSpec, number: int) -> tuple[str, ...]:
         """Return the ETags that a restart keeps out of a round. Raises StoreError."""
-        counted = series.earlier_rounds(number)
-        rounds = [earlier for earlier in series.rounds_in_reach(number) if earlier not in counted]
+        rounds = obsolete_rounds(series, number)
         if rounds != self._rounds or self._clock() >= self._due:
             self._etags = self._list(series, rounds)
             self._rounds = rounds

@@ -1,0 +1,45 @@
+"""Decide how an edit of its spec applies to a running series. No I/O.
+
+A step adopts every valid edit, except for one that needs a new connection to the store. The
+operator then opens a new session, and ``run`` has to be restarted.
+"""
+
+from dataclasses import replace
+
+from gradsharding.api.members import Member
+from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
+from gradsharding.api.spec import RoundSpec
+from gradsharding.errors import ResourceError
+from gradsharding.series.records import immutable_fields
+
+
+def check_edit(running: SeriesSpec, edited: SeriesSpec) -> None:
+    """Raise ResourceError for an edit that the API server rejects in a cluster."""
+    if edited.name != running.name:
+        raise ResourceError(f"metadata.name {CANNOT_CHANGE}")
+    old = immutable_fields(running)
+    new = immutable_fields(edited)
+    for path in IMMUTABLE:
+        if old.get(path) != new.get(path):
+            raise ResourceError(f"spec.{path} {CANNOT_CHANGE}")
+
+
+def on_same_connection(running: SeriesSpec, edited: SeriesSpec) -> SeriesSpec:
+    """Return the edited spec with the store, the pointer and the Secrets that are in use."""
+    template = {name: value for name, value in edited.template.items() if name != "store"}
+    if "store" in running.template:
+        template["store"] = running.template["store"]
+    return replace(edited, template=template, pointer=running.pointer, secrets=running.secrets)
+
+
+def needs_new_connection(running: SeriesSpec, edited: SeriesSpec) -> bool:
+    """Return whether a session cannot adopt all of an edit."""
+    has_same_secrets = running.secrets.matches(edited.secrets)
+    return on_same_connection(running, edited) != edited or not has_same_secrets
+
+
+def members_of(series: SeriesSpec, round_: RoundSpec) -> tuple[Member, ...] | None:
+    """Return the members of a collecting round, which follow its series' list where they can."""
+    if series.members is None or round_.updates.max_count is not None:
+        return round_.members
+    return series.members

@@ -1,0 +1,1 @@
+"""Advance a series, for the operator and for ``run``. Start with ``step``."""

@@ -1,0 +1,121 @@
+"""Describe where a series stands, for a runner to show. No I/O."""
+
+from dataclasses import dataclass
+
+from gradsharding.api.restarts import Restart
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
+from gradsharding.reason import Reason
+from gradsharding.rounds.collection.membership import describe_members
+from gradsharding.series.actions import Hold, OwnedRound, RetryRound
+from gradsharding.series.maintenance import SeriesSummary
+from gradsharding.series.progress import SeriesProgress
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesPosition:
+    """The observed position of a series.
+
+    ``ended`` is None while it runs, otherwise whether it succeeded. ``progress`` is None if the
+    store was not queried.
+    """
+
+    reason: Reason
+    message: str
+    ended: bool | None = None
+    suspended: bool = False
+    number: int | None = None
+    tries: int = 1
+    last_round: int | None = None
+    progress: SeriesProgress | None = None
+    event: str = ""
+    """The type of Event to post once: Normal, Warning, or empty if the rounds' Events suffice."""
+    summary: SeriesSummary | None = None
+    awaited: tuple[str, ...] = ()
+    """The members whose updates, or else final evaluations, the series is waiting for."""
+    expired: tuple[str, ...] | None = None
+    """The members that need a new invitation, or None if the store was not queried."""
+    restart: Restart | None = None
+    """The last time that the series went back."""
+
+
+def running(round_: OwnedRound) -> SeriesPosition:
+    """Describe a series that waits for its round."""
+    phase = Reason.COLLECTING if round_.is_collecting else Reason.AGGREGATING
+    return SeriesPosition(
+        round_.blocked_by or phase,
+        round_.message,
+        number=round_.number,
+        tries=round_.tries,
+        event="Warning" if round_.blocked_by else "",
+        awaited=round_.awaited,
+    )
+
+
+def retrying(retry: RetryRound) -> SeriesPosition:
+    """Describe the upcoming attempt at a failed round."""
+    failed = retry.failed
+    message = f"retrying round {failed.number} after {failed.message}"
+    return SeriesPosition(
+        Reason.COLLECTING, message, number=failed.number, tries=retry.tries, event="Warning"
+    )
+
+
+def abandoning(round_: OwnedRound) -> SeriesPosition:
+    """Describe a series that stops its round in order to go back."""
+    message = f"abandoning round {round_.number} because of spec.discardedRounds"
+    return SeriesPosition(Reason.AGGREGATING, message, number=round_.number, tries=round_.tries)
+
+
+def held(hold: Hold) -> SeriesPosition:
+    """Describe a series that is paused, or whose model is missing."""
+    if hold.cause is not None:
+        return SeriesPosition(Reason.MODEL_MISSING, hold.cause, number=hold.number, event="Warning")
+    message = f"round {hold.number} will not start while spec.suspend is true"
+    return SeriesPosition(Reason.SUSPENDED, message, number=hold.number)
+
+
+def overtaken(number: int) -> SeriesPosition:
+    """Describe a runner that leaves the series to another one."""
+    message = (
+        f"another runner has moved the series past round {number}, so this one waits: stop one of "
+        "them, or give both the same spec"
+    )
+    return SeriesPosition(Reason.POINTER_TAKEN, message, number=number, event="Warning")
+
+
+def stopped(failed: OwnedRound) -> SeriesPosition:
+    """Describe a series that a failed round has stopped. The remedy depends on the runner."""
+    return SeriesPosition(
+        Reason.ROUND_FAILED,
+        f"round {failed.number}: {failed.message}",
+        ended=False,
+        number=failed.number,
+        tries=failed.tries,
+        event="Warning",
+    )
+
+
+def finished(series: SeriesSpec, progress: SeriesProgress) -> SeriesPosition:
+    """Describe a series that has no round left."""
+    number = series.last_round if progress.stop is None else progress.stop.round
+    message = f"{progress.succeeded} of {series.rounds} rounds succeeded"
+    if progress.skipped:
+        message += f"; failed and skipped: {len(progress.skipped)}"
+    if progress.dropped:
+        message += f"; discarded or abandoned: {len(progress.dropped)}"
+    if progress.stop is not None:
+        message += f"; {progress.stop.describe()}"
+    if progress.succeeded:
+        return SeriesPosition(Reason.FINISHED, message, ended=True, number=number, event="Normal")
+    if progress.dropped:
+        message = ALL_DISCARDED
+    elif series.secure is not None:
+        message += f". {MORE_ROUNDS}"
+    return SeriesPosition(Reason.ROUND_FAILED, message, ended=False, number=number, event="Warning")
+
+
+def evaluating(final: SeriesPosition, awaited: tuple[str, ...]) -> SeriesPosition:
+    """Describe a series whose rounds are done, but whose best model may still change."""
+    whose = describe_members(awaited) if awaited else "the final model"
+    message = f"{final.message}; waiting for the evaluation of {whose}"
+    return SeriesPosition(Reason.COLLECTING, message, number=final.number, awaited=awaited)

@@ -1,0 +1,328 @@
+"""Take one step of a series: observe the store, decide, and write the pointer.
+
+A runner supplies the spec and the rounds that it knows, shows the resulting position, and then
+carries out the command. It steps again after the delay, or as soon as the spec or a round changes.
+A runner may stop at any request, and several may run at once. The invariants are:
+
+- The pointer is read before everything else, and written at most once, on the condition that it is
+  unchanged. If another process has written it, the step ends, since the rounds may be stale too.
+- An edit is adopted and access is renewed before the progress is determined. A removed member
+  therefore gets no URL for a new model, and a blocked series still revokes.
+- A round is stopped only after the store has recorded that it is abandoned.
+- Retention runs after the pointer is written and the spec's discards are applied.
+- The pointer says Collecting only while its round can use an update. A round that waits for expired
+  members is published without a deadline, and is not run yet.
+- The pointer returns to an earlier round only because of this runner's own start or edit. A runner
+  that another one has overtaken leaves it alone.
+"""
+
+import math
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.api.series import SeriesSpec
+from gradsharding.api.spec import RoundSpec, cli_uid
+from gradsharding.errors import StoreError
+from gradsharding.reason import Reason
+from gradsharding.rounds.results import has_closed, is_planned
+from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
+from gradsharding.rounds.state.keys import Keys
+from gradsharding.series.actions import (
+    Abandon,
+    Action,
+    CreateRound,
+    Fail,
+    Finish,
+    Hold,
+    OwnedRound,
+    RetryRound,
+    Wait,
+    attempt_to_record,
+    next_action,
+)
+from gradsharding.series.going_back import obsolete_updates
+from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.session import PointerChanged, SeriesBlocked, SeriesSession
+from gradsharding.series.stepping import position as positions
+from gradsharding.series.stepping.position import SeriesPosition
+
+Rounds = Mapping[int, OwnedRound]
+
+
+@dataclass(frozen=True, slots=True)
+class StartRound:
+    """Run ``round`` with ``spec``. It waits for replacements of the ``unusable`` ETags."""
+
+    round: OwnedRound
+    spec: RoundSpec
+    unusable: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteRound:
+    """Stop the round if it runs, and forget it."""
+
+    round: OwnedRound
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The result of a step.
+
+    Attributes:
+        position: Where the series stands, or None if there is nothing new to show.
+        delay: The seconds until the next step, which are infinite once the series has succeeded.
+        command: The work for the runner, after it has recorded the position's attempt.
+        renewal: The seconds until the members need ``renew_access``, which a step calls too.
+    """
+
+    position: SeriesPosition | None
+    delay: float
+    command: StartRound | DeleteRound | None = None
+    renewal: float = math.inf
+
+
+_AGAIN = Decision(None, 0.0)
+
+
+class SeriesStepper:
+    """Advances the series of a session.
+
+    Args:
+        session: The series, its buckets and the clock.
+        in_process: Whether rounds run in this process, where their UIDs follow from their specs.
+            Such a round can be resumed, and is announced by the step that starts it.
+        running_seconds: The delay while a round runs.
+        idle_seconds: The delay while the series waits for the user.
+    """
+
+    def __init__(
+        self,
+        session: SeriesSession,
+        *,
+        in_process: bool,
+        running_seconds: float,
+        idle_seconds: float,
+    ) -> None:
+        self.session = session
+        self._in_process = in_process
+        self._running_seconds = running_seconds
+        self._idle_seconds = idle_seconds
+        self._lock = threading.Lock()
+        """Makes ``leave`` wait for the thread of a cancelled step."""
+
+    def step(self, spec: SeriesSpec, rounds: Rounds, recorded: tuple[int, int]) -> Decision:
+        """Take one step. Raises StoreError and SeriesBlocked, after which it is safe to retry.
+
+        ``recorded`` is the number and attempt of the last position that had a number.
+        """
+        with self._lock:
+            try:
+                return self._step(spec, rounds, recorded)
+            except PointerChanged:
+                return _AGAIN
+            except SeriesBlocked as error:
+                if error.reason is Reason.MODEL_MISSING:
+                    with suppress(StoreError):  # retried by the next step
+                        self.session.reset_if_manifest_deleted()
+                raise
+
+    def serve_finished(self, spec: SeriesSpec) -> float:
+        """Only renew the members' access, and return the delay. No deleted model is recomputed."""
+        with self._lock:
+            self.session.update(spec)
+            return self.session.serve_members()
+
+    def leave(self) -> None:
+        """Tell the sites that the series was deleted."""
+        with self._lock:
+            self.session.mark_deleted()
+
+    def _step(self, spec: SeriesSpec, rounds: Rounds, recorded: tuple[int, int]) -> Decision:
+        session = self.session
+        session.update(spec)
+        if session.read_pointer():
+            return _AGAIN
+        progress = session.observe([number for number in rounds if rounds[number].end is None])
+        action = next_action(session.series, progress, rounds, recorded)
+        decision = self._take(action, rounds)
+        rejections = action.running.rejections if isinstance(action, Wait) else None
+        renewal = session.renew_access(rejections)
+        position = decision.position
+        if position is not None:
+            assert position.number is not None
+            _, tries = attempt_to_record(position.number, position.tries, recorded)
+            position = replace(
+                position,
+                tries=tries,
+                progress=progress,
+                restart=session.series.restarts.latest,
+                summary=session.summary,
+                expired=session.expired_members,
+            )
+        return replace(decision, position=position, renewal=renewal)
+
+    def _take(self, action: Action, rounds: Rounds) -> Decision:
+        session = self.session
+        match action:
+            case CreateRound(number) if self._is_overtaken(number, rounds):
+                return Decision(positions.overtaken(number), self._running_seconds)
+            case CreateRound():
+                return self._start(action, rounds)
+            case RetryRound(failed):
+                return Decision(positions.retrying(action), 0.0, DeleteRound(failed))
+            case Wait(running):
+                return self._wait(running, rounds)
+            case Abandon(running):
+                self._close_past_round(rounds)
+                position = positions.abandoning(running)
+                return Decision(position, self._running_seconds, DeleteRound(running))
+            case Hold():
+                self._close(rounds)
+                session.maintain()
+                return Decision(positions.held(action), self._idle_seconds)
+            case Fail(failed):
+                return self._end(positions.stopped(failed), rounds)
+            case Finish():
+                return self._end(positions.finished(session.series, session.progress), rounds)
+
+    def _start(self, due: CreateRound, rounds: Rounds) -> Decision:
+        session = self.session
+        series = session.series
+        number = due.number
+        try:
+            spec = session.start_round(resume=self._in_process)
+        except SeriesBlocked:
+            self._close_past_round(rounds)
+            raise
+        if number in series.discarded_rounds and number not in series.restarts.entries:
+            return _AGAIN  # it has a record now, so the next step abandons it before sites train
+        keys = Keys(spec.output.key, cli_uid(spec))
+        is_collecting = not (self._in_process and is_planned(session.output, keys))
+        if is_collecting and session.shortage(number, spec) is not None:
+            return self._await_members(due, spec)
+        round_ = OwnedRound(
+            number, cli_uid(spec), due.tries, None, spec, is_collecting, opened=session.clock()
+        )
+        if not self._in_process:
+            self._close_past_round(rounds)  # the cluster may refuse to create the next one
+            return Decision(None, 0.0, StartRound(round_, spec))
+        decision = self._announce(round_)
+        return replace(decision, command=StartRound(round_, spec, session.awaited_replacements()))
+
+    def _await_members(self, due: CreateRound, spec: RoundSpec) -> Decision:
+        """Let sites deliver to a round that is not started yet, so that its deadline does not run."""
+        session = self.session
+        session.publish(Announcement(SeriesState.COLLECTING, due.number, None, due.tries, spec))
+        session.maintain()
+        delay = session.renew_access()
+        shortage = session.shortage(due.number, spec)
+        if shortage is None:  # publishing has found updates for the round
+            return _AGAIN
+        position = SeriesPosition(
+            Reason.MEMBERS_EXPIRED, shortage, number=due.number, tries=due.tries, event="Warning"
+        )
+        return Decision(position, min(delay, self._running_seconds))
+
+    def _wait(self, running: OwnedRound, rounds: Rounds) -> Decision:
+        session = self.session
+        progress = session.progress
+        number = running.number
+        has_no_model = number == progress.current or number in progress.skipped
+        if has_no_model and self._is_overtaken(number, rounds):
+            return Decision(None, self._running_seconds, DeleteRound(running))
+        if number != progress.current:  # the runner's view lags behind the store
+            session.maintain()
+            return Decision(positions.running(running), self._running_seconds)
+        stored = session.pointer.stored
+        is_reopening = stored is not None and stored.round == number and not stored.collects(number)
+        if (
+            running.is_collecting
+            and is_reopening
+            and has_closed(session.output, self._keys(running))
+        ):
+            running = replace(running, is_collecting=False)  # another runner noticed it first
+        return self._announce(running)
+
+    def _announce(self, running: OwnedRound) -> Decision:
+        """Publish the state of the current round."""
+        session = self.session
+        stored = session.pointer.stored
+        number = running.number
+        delay = self._running_seconds
+        if running.is_collecting:
+            attempt = (running.uid, running.tries)
+            deadline = self._deadline(running)
+            state = SeriesState.COLLECTING
+            session.publish(Announcement(state, number, deadline, attempt, running.spec))
+            if obsolete_updates.obsolete_rounds(session.series, number):
+                delay = min(delay, obsolete_updates.POLL_SECONDS)
+        elif stored is None or stored.round <= number:
+            session.publish(Announcement(SeriesState.AGGREGATING, number))
+        session.maintain()
+        return Decision(positions.running(running), delay)
+
+    def _deadline(self, running: OwnedRound) -> float | None:
+        if running.opened is None or running.spec is None:
+            return None
+        # The round writes its record only once it waits for updates.
+        stored = read_collection_time(self.session.output, self._keys(running))
+        collection = stored or CollectionTime(running.opened)
+        return collection.deadline(float(running.spec.updates.deadline_seconds))
+
+    def _keys(self, round_: OwnedRound) -> Keys:
+        return Keys(self.session.series.output_key(round_.number), round_.uid)
+
+    def _close_past_round(self, rounds: Rounds) -> None:
+        """Close the pointer if it still invites updates for a past round, or has a dropped one."""
+        stored = self.session.pointer.stored
+        progress = self.session.progress
+        if stored is None or stored.round == progress.current:
+            return
+        if stored.state is SeriesState.COLLECTING or stored.round in progress.dropped:
+            self._close(rounds)
+
+    def _close(self, rounds: Rounds) -> None:
+        """Let the sites rest, and offer them the newest model, while no round runs."""
+        session = self.session
+        series = session.series
+        progress = session.progress
+        stored = session.pointer.stored
+        last_ended = series.last_round if progress.current is None else progress.current - 1
+        if stored is None or self._is_overtaken(last_ended, rounds):
+            return
+        dropped_models = {series.output_key(number) for number in progress.dropped}
+        if stored.has_ended and not (stored.model and stored.model.key in dropped_models):
+            return
+        number = max(stored.round, progress.last_successful_round or 0)
+        session.publish(Announcement(SeriesState.AGGREGATING, number))
+
+    def _end(self, position: SeriesPosition, rounds: Rounds) -> Decision:
+        session = self.session
+        assert position.number is not None
+        delay = math.inf if position.ended else self._idle_seconds
+        if self._is_overtaken(position.number, rounds):
+            return Decision(position, delay)
+        state = SeriesState.FINISHED if position.ended else SeriesState.FAILED
+        session.publish(Announcement(state, position.number))
+        session.maintain()
+        if not position.ended or session.awaited_evaluations is None:
+            return Decision(position, delay)
+        return self._await_evaluations(position)
+
+    def _await_evaluations(self, final: SeriesPosition) -> Decision:
+        delay = self.session.renew_access()
+        awaited = self.session.awaited_evaluations
+        if awaited is None:  # the last ones were just frozen, and may change the best model
+            return _AGAIN
+        return Decision(positions.evaluating(final, awaited), delay)
+
+    def _is_overtaken(self, number: int, rounds: Rounds) -> bool:
+        """Return whether another runner has announced a later round, of which this one knows nothing."""
+        stored = self.session.pointer.stored
+        if stored is None or not self.session.has_rival:
+            return False
+        return stored.round > number and stored.round not in rounds
