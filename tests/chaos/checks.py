@@ -103,11 +103,23 @@ def check_pointer(history, rounds):
             yield f"the pointer never announced round {number}"
     if positions[-1] != (rounds, STATES.index("Finished")):
         yield f"the pointer ended at {_describe(positions[-1])}"
+    offered = {}
     for pointer, position in zip(pointers, positions, strict=True):
-        key = model_key(pointer["round"] - (pointer["state"] != "Finished"))
+        offered[position] = max(offered.get(position, 0), _due_model(pointer))
+        key = model_key(offered[position])
         model, current = pointer["model"], _current(history, key)
         if not model or current is None or (model["key"], _etag(model)) != (key, current.etag):
             yield f"the pointer named the wrong model at {_describe(position)}"
+
+
+def _due_model(pointer):
+    """Return the round whose model a pointer must name."""
+    number = pointer["round"]
+    # A round that commits before the operator has closed it is closed with its own model.
+    is_own = pointer["model"] and pointer["model"]["key"] == model_key(number)
+    if pointer["state"] == "Finished" or (pointer["state"] == "Aggregating" and is_own):
+        return number
+    return number - 1
 
 
 def _current(history, key):

@@ -183,3 +183,18 @@ def test_pointer_detects_wrong_sequence(history, order, expected):
 def test_pointer_detects_wrong_content(history, change, expected):
     history[POINTER][2].document.update(change)
     assert expected in only(checks.check_pointer(history, ROUNDS))
+
+
+@pytest.mark.parametrize(
+    ("state", "index", "violations"),
+    [
+        pytest.param("Aggregating", 4, 0, id="closed"),
+        pytest.param("Aggregating", 3, 1, id="taken-back"),
+        pytest.param("Collecting", 3, 1, id="open"),
+    ],
+)
+def test_only_a_closed_round_may_offer_its_own_model(bucket, history, state, index, violations):
+    with_own_model = pointer(bucket, 2, "Finished")
+    with_own_model.document["state"] = state
+    history[POINTER].insert(index, with_own_model)
+    assert len(list(checks.check_pointer(history, ROUNDS))) == violations

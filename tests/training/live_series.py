@@ -154,7 +154,7 @@ class LiveSeries:
         self._stop_runner()
         hurried = copy.deepcopy(self._resource)
         hurried["spec"]["template"]["updates"]["deadlineSeconds"] = 1
-        edit = SimpleNamespace(series=self.spec, is_settled=True, reread=lambda _round: None)
+        edit = SimpleNamespace(series=self.spec, is_settled=True, reread=lambda: None)
         self._runner = in_thread(self._run, parse_series(hurried), edit)
 
     def change(self, **changes):
