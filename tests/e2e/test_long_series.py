@@ -11,6 +11,7 @@ from support.e2e.waiting import wait_for
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400), pytest.mark.xdist_group("series")]
 
 
+@pytest.mark.soak  # test_series.py has retention and a crash in separate tests.
 def test_operator_keeps_best_and_last_rounds(rough_namespace, operators, federation):
     operator = operators()
     series = Series(

@@ -34,6 +34,7 @@ def test_sites_need_one_file_for_the_life_of_a_series(coordinator, federation, t
     assert "MembersNotShielded" not in coordinator.warnings
 
 
+@pytest.mark.soak  # tests/unit/kube/loop covers the logic.
 def test_absent_member_is_named_and_finished_series_outlives_its_urls(
     coordinator, federation, north
 ):

@@ -11,6 +11,7 @@ from gradsharding.documents.evaluation import read_record
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.xdist_group("slow-sites")]
 
 
+@pytest.mark.soak  # The guides' tests run late updates and evaluation without a cluster.
 def test_late_update_counts_once_and_final_model_wins(coordinator, federation, tmp_path):
     coordinator.changes = CHANGES
     SlowSiteScenario(coordinator, federation.bucket, tmp_path, os.environ, deadline=30).run()

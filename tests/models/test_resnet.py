@@ -6,11 +6,13 @@ import torch
 from models import reference, resnet
 from models.server import warning_codes
 from models.training import digits, trained
+from support.soak_cases import soak_except
 from timm.models._hub import save_for_hf
 
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding_reducer.methods import METHODS
 
+FLOAT_METHODS = [name for name, one in METHODS.items() if one.takes("F32")]
 DILOCO = {"method": "FedAvgM", "nesterov": True, "serverLearningRate": 0.7, "serverMomentum": 0.9}
 PARAMETERS = {
     "FedTrimmedAvg": {"beta": 0.2},
@@ -131,7 +133,7 @@ def clients(pretrained, server, tmp_path_factory):
     )
 
 
-@pytest.mark.parametrize("method", [name for name, one in METHODS.items() if one.takes("F32")])
+@pytest.mark.parametrize("method", soak_except(FLOAT_METHODS, "FedAvg", "FedMedian", "MultiKrum"))
 def test_method_improves_model(clients, method):
     settings = {"method": method, **PARAMETERS.get(method, {})}
     result, model = clients.aggregate(settings)
@@ -148,7 +150,7 @@ def test_diloco_improves_full_model(pretrained, server, tmp_path_factory):
     assert sorted(result.manifest["buffers"]["tensors"]) == clients.statistics
 
 
-@pytest.mark.parametrize("content", ["Weights", "Deltas"])
+@pytest.mark.parametrize("content", soak_except(["Weights", "Deltas"], "Weights"))
 def test_diloco_improves_model(clients, content):
     _, model = clients.aggregate(DILOCO, content)
     assert clients.check(model, DILOCO) > 0

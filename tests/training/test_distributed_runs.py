@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.e2e.waiting import wait_for
+from support.sweeps import soak
 from training.live_series import PATIENCE, in_thread
 from training.regression import (
     DILOCO,
@@ -121,7 +122,7 @@ def train(series, sites, rounds, **arguments):
     return models[1:]
 
 
-@pytest.mark.parametrize("aggregation", [None, DILOCO], ids=["FedAvg", "DiLoCo"])
+@pytest.mark.parametrize("aggregation", [soak(None), DILOCO], ids=["FedAvg", "DiLoCo"])
 def test_fsdp2_models_match_the_outer_step_of_pytorch(start_series, sites, aggregation):
     series = start_series(make_model(), SITES, ROUNDS, aggregation=aggregation)
     train(series, sites, ROUNDS, wrapper="fsdp", dtype="float32")

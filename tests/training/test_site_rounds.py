@@ -11,6 +11,7 @@ import pytest
 import torch
 from support.e2e.waiting import wait_for
 from support.member_scenario import POINTER
+from support.sweeps import soak
 from training.live_series import PATIENCE, in_thread
 from training.regression import Counter, count, distance
 
@@ -237,7 +238,7 @@ def test_cell_that_leaves_its_site_open_can_run_again(start_series):
     assert series.has_update(1, "north")
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("overlap", [soak(False), True])
 def test_site_follows_a_series_that_goes_back_with_other_settings(start_series, overlap):
     series = start_series(Counter(), ["north"], 5, trainerSettings={"step": 1})
     model = Counter()

@@ -22,6 +22,7 @@ class Halving:
 
 @pytest.mark.slow
 @pytest.mark.server
+@pytest.mark.soak
 def test_bytes_exclude_the_first_download_and_the_reducers(tmp_path):
     initial = tmp_path / "initial.safetensors"
     safetensors.numpy.save_file({"w": np.ones(ELEMENTS, "f4")}, initial)

@@ -34,6 +34,7 @@ def test_a_round_of(backend, name):
 
 @needs("flower")
 @pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+@pytest.mark.soak
 def test_median_run_renders(smoke):
     _, results, text = smoke("median", "--clients=3", "--mib=1", "--flower-mib=1024")
     assert [row["error"] < 1e-6 for row in results] == [True, True]

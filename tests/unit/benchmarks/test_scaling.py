@@ -9,6 +9,7 @@ pytestmark = pytest.mark.xdist_group("benchmarks")
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_rounds_are_throttled_and_charted(backend, render_run, tmp_path):
     options = {"shards": 2, "clients": 2, "rate": 50}
     results = shard_speedup.measure(backend, **options)
@@ -28,6 +29,7 @@ def test_page_shows_the_speedup_at_both_rates():
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_each_process_reads_every_update_once(backend, render_run, tmp_path):
     results = many_clients.measure(backend, 100, tmp_path)
     assert results["update_bytes"] == 256 << 10

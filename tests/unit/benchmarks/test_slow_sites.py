@@ -5,7 +5,6 @@ import pytest
 from analysis.summaries import learning
 from suites.slow_sites import network, series, sites
 from suites.slow_sites.main import compare
-from support.sweeps import soak
 
 from gradsharding.demo.training import Examples
 
@@ -56,7 +55,8 @@ def test_final_accuracy_is_the_mean_of_the_last_minute():
 
 @pytest.mark.slow
 @pytest.mark.server
-@pytest.mark.parametrize("fast", [sites.FAST[:1], soak(sites.FAST)], ids=len)
+@pytest.mark.parametrize("fast", [sites.FAST[:1], sites.FAST], ids=len)
+@pytest.mark.soak
 def test_sites_train_through_join(fast, monkeypatch, tmp_path):
     for module in (series, sites):
         monkeypatch.setattr(module, "FAST", fast)

@@ -86,6 +86,7 @@ def test_comparison_runs_under_lambda_limits(compare):
     assert all(trial.gb_seconds > 0 for trial in trials.values())
 
 
+@pytest.mark.soak
 def test_warm_trial_counts_only_its_second_round(compare):
     systems = (GradsSharding(1), GradsSharding(1, warm=True))
     cold, warm = counts(compare(Workload(layouts.small(), 2, "warm"), systems, 256)).values()
@@ -93,6 +94,7 @@ def test_warm_trial_counts_only_its_second_round(compare):
     assert warm[2] == cold[2]
 
 
+@pytest.mark.soak
 def test_comparison_runs_bf16(compare):
     work = Workload(replace(layouts.small(), name="BF16", dtype="BF16"), 2, "bf16")
     trials = compare(work, (GradsSharding(1), Tree("tree", "streamed"), Server("server")), 256)
@@ -103,6 +105,7 @@ def test_comparison_runs_bf16(compare):
 @pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
 @pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+@pytest.mark.soak
 def test_round_cpu_reports_the_ratio(launch, tmp_path):
     file = tmp_path / "run.json"
     options = ("--revision=HEAD", "--only=FedAvg", "--clients=3", "--mib=1", "--repeats=1")
@@ -116,6 +119,7 @@ def test_round_cpu_reports_the_ratio(launch, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
+@pytest.mark.soak
 def test_decoding_run_renders(launch, render_run, tmp_path):
     file = tmp_path / "run.json"
     status, output = launch("decoding", "--clients=2", "--mib=1", "--repeats=1", f"--output={file}")
@@ -210,6 +214,7 @@ def test_cpu_quota_starts_after_imports(backend, tmp_path):
     assert (result.stdout, result.status) == (b"0 1 job\n", 0), result.stderr
 
 
+@pytest.mark.soak
 def test_scaling_suite(backend):
     sizes = rounds.Sizes(clients=(2, 3, 50), clients_layout=layouts.small(), models_mib=(1, 2))
     rows = rounds.clients(backend, 10, 1, print, sizes)
@@ -221,6 +226,7 @@ def test_scaling_suite(backend):
     assert [(row.clients, row.model_bytes // MIB) for row in rows] == [(2, 1)]
 
 
+@pytest.mark.soak
 def test_training_suite(backend):
     setting = Setting(shape=(64, 8, 10), rounds=1, clients=2, alpha=10.0)
     result = training.measure(backend, setting, (), print)

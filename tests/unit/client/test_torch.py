@@ -132,6 +132,7 @@ def test_transformers_checkpoint_round_trip(seaweedfs, tmp_path):
     assert "tensors" in run(program, "load", str(tmp_path), HF_HUB_OFFLINE="1")
 
 
+@pytest.mark.soak  # library_cases.py and tests/models/test_gpt2.py cover adapters.
 def test_documented_peft_client(seaweedfs, tmp_path):
     """Two clients train adapters of a Hub model, and PEFT loads their mean."""
     bucket, clients = seaweedfs.create_bucket("federation"), ("client-17", "client-18")
@@ -151,6 +152,7 @@ def test_documented_peft_client(seaweedfs, tmp_path):
     run(str(Path(__file__).with_name("adapter_model.py")), *clients, cwd=tmp_path)
 
 
+@pytest.mark.soak
 def test_digits_example(tmp_path):
     """Two series of two rounds with ten clients, on a separate store."""
     program = ROOT / "examples/digits_torch/compare.py"
