@@ -36,6 +36,7 @@ from gradsharding.platforms.base import (
     FunctionSpec,
     InvocationError,
     Platform,
+    Throttled,
     Unreachable,
 )
 from gradsharding.reason import Reason
@@ -79,6 +80,7 @@ class Dispatcher:
         self._ended: dict[int, int] = {}
         """Maps a shard to the value of ``_ends`` when its last invocation ended."""
         self._attempts: list[Attempt] = []
+        self._awaits_platform = False
         self._invocation_counts: dict[int, int] = {}
         self._last_progress = self._last_requested = clock()
         self._missing = 0
@@ -237,8 +239,11 @@ class Dispatcher:
 
     async def follow(self, step: Step, calls: Calls) -> None:
         """Carry out a step that was computed from the snapshot ``calls``."""
+        self._awaits_platform = step.blocker is not None
         if step.reset_retries:
             self._states = {}
+            if self._awaits_platform:
+                self._prepared = ""  # the function may have been replaced
         if step.stop:
             await self.stop()
         elif step.plan is not None and step.sizing is not None:
@@ -317,7 +322,10 @@ class Dispatcher:
                 self._ended[shard] = self._ends
             self._notify(end)
         if self._digest == digest:
-            self._attempts.append(self._attempt(plan, shard, parts, sizing, started, end))
+            # The wait for a platform has no limit, but the manifest that lists the attempts does.
+            was_refused = isinstance(end, RoundFailed | Throttled | Unreachable)
+            if not (self._awaits_platform and was_refused):
+                self._attempts.append(self._attempt(plan, shard, parts, sizing, started, end))
             # Jitter only spreads retries, so it need not be cryptographic.
             jitter = random.random()  # noqa: S311
             self._states[shard] = after(

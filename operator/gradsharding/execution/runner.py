@@ -13,6 +13,7 @@ from math import inf
 
 from gradsharding.errors import ResourceError
 from gradsharding.execution.dispatcher import Dispatcher
+from gradsharding.execution.functions import function_spec, seen_by_functions
 from gradsharding.execution.retries import Limits, Pauses
 from gradsharding.execution.store_retries import STORE_TRIES, Sleep, retry_until_reachable
 from gradsharding.execution.task_builder import TaskBuilder
@@ -177,12 +178,8 @@ def make_dispatcher(
         raise ResourceError("spec.aggregation.noise requires a noise secret, but none was provided")
     function = context.spec.function
     startup_seconds = platform.capabilities.startup_seconds
-    updates = context.updates
-    output = context.output
-    public = context.spec.store.public_endpoint
-    if platform.capabilities.outside and public is not None:
-        updates = updates.reached_at(public)
-        output = output.reached_at(public)
+    updates = seen_by_functions(context.updates, context.spec, platform)
+    output = seen_by_functions(context.output, context.spec, platform)
     build_task = TaskBuilder(
         context.keys,
         updates,
@@ -200,13 +197,6 @@ def make_dispatcher(
     )
 
     def spec(plan: Plan) -> FunctionSpec:
-        return FunctionSpec(
-            memory_mib=function.memory_mib,
-            timeout_seconds=function.timeout_seconds,
-            max_concurrency=function.max_concurrency,
-            at_once=min(len(plan.shards), function.max_concurrency),
-            origins=tuple(sorted({updates.origin, output.origin})),
-            ca_pem=ca_pem,
-        )
+        return function_spec(context.spec, updates, output, ca_pem, len(plan.shards))
 
     return Dispatcher(platform, spec, build_task, limits)

@@ -175,6 +175,23 @@ class StartsEarly(Protocol):
         ...
 
 
+@runtime_checkable
+class ChecksEarly(Protocol):
+    """A platform that a series can check before its sites train."""
+
+    async def check_usable(self, function: FunctionSpec) -> None:
+        """Check the platform, without creating or invoking anything. Only ``release`` follows.
+
+        Args:
+            function: The expected settings, without ``ca_pem``.
+
+        Raises:
+            RoundFailed: The platform is unusable. The reason is shown to the user.
+            InvocationError: The check was inconclusive.
+        """
+        ...
+
+
 class Pricing(Protocol):
     """The cost model of a platform that bills for invocations. It performs no I/O."""
 

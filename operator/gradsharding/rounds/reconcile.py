@@ -73,6 +73,7 @@ from gradsharding.rounds.rules.context import (
     state_exists,
 )
 from gradsharding.rounds.rules.manifest import Commit, Price, manifest, no_participation
+from gradsharding.rounds.rules.platform_hold import PlatformHold
 from gradsharding.rounds.rules.revise import discover_updates_region, put_plan, reduce, revise
 from gradsharding.rounds.secure.board import mark_failed
 from gradsharding.rounds.secure.exchange import Poll, SecureCollection
@@ -108,6 +109,7 @@ class RoundOptions:
         started: Start of the active and collection deadlines, in Unix seconds.
         keeps_deadline: Store the collection deadline, and prefer a stored one to ``started``. A
             round that this process finds overdue without a quorum gets a new one.
+        awaits_platform: Wait for an unusable platform instead of failing.
         wait: If False, treat the collection deadline as reached.
         rerun: The round may already have run under this UID. If the first reconciliation finds it
             committed, it succeeds only if no update is new or changed.
@@ -120,6 +122,7 @@ class RoundOptions:
 
     started: float
     keeps_deadline: bool = False
+    awaits_platform: bool = False
     wait: bool = True
     rerun: bool = False
     unusable: Callable[[], Collection[str]] = tuple
@@ -159,6 +162,7 @@ class Round:
         self._rerun = options.rerun
         self._replacements = Replacements(options.unusable)
         self._completing = Completing(self.context)
+        self._hold = PlatformHold(self.context)
         self._cadence = Cadence(timing.shortest, timing.longest)
         self._peeks = PeekCadence(timing)
         self.peek_delay = inf
@@ -294,7 +298,7 @@ class Round:
             if terminal_failure is not None:
                 return fail(context, observation, terminal_failure, collected=self._collected)
         if listing.planned:
-            return self._resume(observation)
+            return self._hold.with_blocker(self._resume(observation))
         if intent is Intent.SUSPEND:
             if self._exchange is not None:
                 self._exchange.restart()
@@ -454,12 +458,14 @@ class Round:
         records = context.round_store.records(observation.listing, number)
         revision = Revision(plan, digest, progress(plan, digest, records))
         decided = context.round_store.outcome(observation.listing, number)
-        if decided is None:
-            return reduce(context, observation, revision)
-        if decided.verdict is Verdict.NEXT:
+        if decided is not None and decided.verdict is Verdict.NEXT:
             for key, upload in plan.uploads.items():
                 context.output.abort_upload(key, upload)
             return revise(context, observation, plan, decided.drop, decided.measured)
+        if self._options.awaits_platform and (held := self._hold.wait(observation, revision)):
+            return held
+        if decided is None:
+            return reduce(context, observation, revision)
         return self._completing.complete(observation, revision)
 
     def _collect(self, observation: Observation) -> Step:

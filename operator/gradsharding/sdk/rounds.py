@@ -10,9 +10,10 @@ from typing import Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import ResourceError, RoundFailed
+from gradsharding.execution.functions import function_spec
 from gradsharding.execution.runner import Runner, Watch
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.platforms.base import FunctionSpec, Platform, StartsEarly
+from gradsharding.platforms.base import Platform, StartsEarly
 from gradsharding.platforms.registry import measured_cost
 from gradsharding.rounds.reconcile import CurrentMembers, Round, RoundOptions
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
@@ -150,7 +151,8 @@ async def run_on_platform(
         members: Returns the current members, if they can change while the round collects. It is
             called often and from any thread, so it must not block. Defaults to `spec.members`.
         opened: For a round of a series, the Unix time at which this run announced it. Such a
-            round stores its deadline, and keeps one that an earlier run has stored.
+            round stores its deadline, and keeps one that an earlier run has stored. It also
+            waits for an unusable platform instead of failing.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -165,6 +167,7 @@ async def run_on_platform(
     options = RoundOptions(
         started=time.time() if opened is None else opened,
         keeps_deadline=opened is not None,
+        awaits_platform=opened is not None,
         wait=wait,
         rerun=True,
         check_store=preflight,
@@ -188,11 +191,8 @@ async def run_on_platform(
         watch(step, calls)
 
     if isinstance(platform, StartsEarly):
-        function = spec.function
-        origins = tuple(sorted({updates.origin, output.origin}))
-        limits = function.memory_mib, function.timeout_seconds, function.max_concurrency
-        at_once = min(function.shards or 1, function.max_concurrency)
-        platform.start_early(FunctionSpec(*limits, at_once, origins, ca_pem))
+        shards = spec.function.shards or 1
+        platform.start_early(function_spec(spec, updates, output, ca_pem, shards))
     try:
         return await runner.run(observe)
     finally:

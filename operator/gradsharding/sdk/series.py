@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed
+from gradsharding.execution.functions import check_usable
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
@@ -149,9 +150,13 @@ def execute_series(
     session = SeriesSession(series, updates, output, pointer)
     series_run = SeriesRun(session, run_one, callbacks.notify, callbacks.on_round, file=file)
 
+    async def check_platform() -> None:
+        opened = runtime.open_platform(platform, first, runtime.profile, lambda *_: None, pool)
+        await check_usable(opened, first, updates, output)
+
     async def run_all() -> SeriesEnd:
         with pool:  # closed in the thread that started its reducers
-            return await series_run.run()
+            return await series_run.run(check_platform)
 
     with runtime.cluster_hint(first):
         end = run(run_all())

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TypeVar
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import ResourceError, StoreError, StoreUnreachable
+from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreUnreachable
 from gradsharding.execution.store_retries import Sleep, retry_until_reachable
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
@@ -46,6 +46,7 @@ _IDLE_SECONDS = 10.0
 _ERROR_RETRY_SECONDS = 5.0
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
+_HELD = "The round keeps its updates and retries. If you edit spec.template, restart this run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,7 @@ class SeriesRun:
         """Set when the running round has news for the next step."""
         self._is_failing = False
 
-    async def run(self) -> SeriesEnd:
+    async def run(self, check_platform: Callable[[], Awaitable[None]] | None = None) -> SeriesEnd:
         """Run until the series ends or a round stops it. Cancellation leaves it resumable.
 
         Once the store has responded, outages are retried as they are within a round. Raises
@@ -110,6 +111,8 @@ class SeriesRun:
             raise ResourceError(_SUSPENDED)
         await asyncio.to_thread(session.check_discards, self.series)
         await asyncio.to_thread(session.read_pointer)
+        if check_platform is not None:
+            await self._require_platform(check_platform)
         with closing(ResultLog()) as results:
             try:
                 await self._loop(results)
@@ -118,6 +121,15 @@ class SeriesRun:
             rounds = results.read()
         failure = None if session.progress.current is None else rounds[-1]
         return SeriesEnd(session.progress, rounds, failure, session.summary or SeriesSummary())
+
+    async def _require_platform(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Raise the error of an unusable platform before sites train, unless no round is left."""
+        try:
+            await check()
+        except (RoundFailed, ResourceError):
+            progress = await asyncio.to_thread(self._session.observe, [])
+            if progress.current is not None:
+                raise
 
     async def _loop(self, results: ResultLog) -> None:
         lost_writes = SpinGuard(immediate=2)
@@ -172,11 +184,15 @@ class SeriesRun:
 
     async def _wait(self, seconds: float) -> None:
         """Serve the members until the next step is due, the round has news or the file changes."""
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(left, POLL_SECONDS)):
-                    await self._changed.wait()
+        while seconds > 0:
+            pause = min(seconds, POLL_SECONDS)
+            seconds -= pause
+            if self._attempt is None:
+                await self._sleep(pause)
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(pause):
+                        await self._changed.wait()
             if await self._apply_edit() or self._changed.is_set():
                 return
             if self._is_failing:
@@ -205,7 +221,7 @@ class SeriesRun:
         return round_result(start.spec, finished, time.time() - started, start.round.number)
 
     def _watch(self, step: Step) -> None:
-        """Follow the running round, and ask for a step if the pointer has to change."""
+        """Follow the running round, and ask for a step if the pointer or the position changes."""
         round_ = self._round
         assert round_ is not None
         if step.rejections is not None:
@@ -214,6 +230,11 @@ class SeriesRun:
                 if update not in known:
                     self._notify(f"round {round_.number} rejects {update.key!r}: {update.cause}")
             round_ = replace(round_, rejections=RoundRejections(round_.number, step.rejections))
+        reason, cause = step.blocker or (None, "")
+        if reason is not round_.blocked_by:
+            message = f"{cause}. {_HELD}" if reason else ""
+            round_ = replace(round_, blocked_by=reason, message=message)
+            self._changed.set()
         if step.deadline not in (None, self._deadline):
             self._deadline = step.deadline
             self._changed.set()

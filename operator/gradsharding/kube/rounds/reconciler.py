@@ -57,6 +57,11 @@ MembersDue = Callable[[Mapping[str, Any]], Awaitable[list[Any] | None]]
 _STORE_ERRORS = {Reason.STORE_DENIED: "refused", Reason.STORE_UNREACHABLE: "unreachable"}
 """The label under which the metric of store errors counts each reason."""
 
+_HELD = (
+    "The round keeps its updates and retries. If you edit the series' template, delete this "
+    "AggregationRound to apply the edit"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Reconciliation:
@@ -296,6 +301,9 @@ class RoundReconciler:
             if blocker is not None and blocker[0] == Reason.REDUCING:
                 message = blocker[1]
                 blocker = None
+        if blocker is None and step.blocker is not None:
+            reason, cause = step.blocker
+            blocker = (reason, f"{cause}. {_HELD}")
         if runner.dispatcher.store_error is not None and not calls.running:
             blocker = (Reason.STORE_DENIED, str(runner.dispatcher.store_error))
         return RoundObservation(

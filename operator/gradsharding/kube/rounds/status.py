@@ -8,6 +8,7 @@ from typing import Any
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import AnyReason, Group, Reason
 from gradsharding.rounds.report import report
+from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RejectedUpdate
 from gradsharding.rounds.state.step import Counts, Finished, RoundPhase
 from gradsharding.rounds.state.warnings import merged, warnings_in
@@ -24,7 +25,11 @@ MAX_REJECTION_CHARACTERS = 4096
 MAX_REJECTIONS = 100
 """The ``maxItems`` of ``status.updates.rejections``, which keeps the object small."""
 
-_BLOCKING = {reason.value: reason for reason in Reason if reason.group is Group.TROUBLE}
+_BLOCKING = {
+    reason.value: reason
+    for reason in Reason
+    if reason.group is Group.TROUBLE or reason in UNUSABLE_PLATFORM
+}
 
 _ACTIVITIES = {
     Reason.COLLECTING: "waiting for updates",

@@ -21,7 +21,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.series import SeriesSpec, parse_series
-from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
+from gradsharding.errors import ModelWarning, ResourceError, RoundFailed, StoreError, StoreRefused
+from gradsharding.execution.functions import check_usable
 from gradsharding.execution.threads import in_thread
 from gradsharding.kube.rounds.events import Event, bounded
 from gradsharding.kube.runtime.reasons import blocking_reason
@@ -92,6 +93,7 @@ class SeriesReconciler:
         self._keys = RotatingKeys()
         self._events = SeriesEvents()
         self._stepper: SeriesStepper | None = None
+        self._updates: Bucket | None = None
         self._ca = ""
         """The CA certificates that the session's buckets were opened with."""
         self._backoff = Cadence(timing.error_retry, timing.error_retry_max)
@@ -198,7 +200,33 @@ class SeriesReconciler:
         if position is not None and position.reason is Reason.MODEL_MISSING:
             # No watch reports that the model was restored.
             return replace(decision, delay=self._backoff.after(position.message))
+        if isinstance(decision.command, StartRound):
+            blocked = await self._check_platform(stepper.session, decision.command)
+            if blocked is not None:
+                delay = self._backoff.after(blocked.message)
+                return replace(decision, position=blocked, delay=delay, command=None)
         return decision
+
+    async def _check_platform(
+        self, session: SeriesSession, start: StartRound
+    ) -> SeriesPosition | None:
+        """Return the position of a series whose platform is unusable, so that no site trains."""
+        assert self._updates is not None
+        try:
+            # The check creates nothing, so it needs no owner.
+            platform = self._factory.platform(start.spec, self.namespace, {})
+            await check_usable(platform, start.spec, self._updates, session.output)
+        except RoundFailed as error:
+            return SeriesPosition(
+                Reason(error.reason),
+                f"round {start.round.number} cannot start: {error.message}",
+                number=start.round.number,
+                tries=start.round.tries,
+                progress=session.progress,
+                restart=session.series.restarts.latest,
+                event="Warning",
+            )
+        return None
 
     async def _create_round(self, body: Json, start: StartRound) -> None:
         """Create a round, or write a status that says why not. Raises SeriesBlocked or Conflict."""
@@ -268,6 +296,7 @@ class SeriesReconciler:
             running_seconds=self._timing.series,
             idle_seconds=self._timing.series_idle,
         )
+        self._updates = updates
         self._ca = ca
         return self._stepper
 

@@ -75,6 +75,7 @@ class LambdaPlatform:
         self._endpoint = endpoint
         self._startup_seconds = startup_seconds
         self._client: Any = None
+        self._was_refused = False
         self._memory_mb = 0
         self._release: ReleaseCheck | None = None
         self.trouble: WaitReason | None = None
@@ -93,8 +94,13 @@ class LambdaPlatform:
             InvocationError: Lambda is unreachable, or the function is being created or updated.
                 The caller should retry.
         """
-        if self._client is None:
+        # A client keeps the credentials that it found first, even if the user has replaced them.
+        if self._client is None or self._was_refused:
+            refused = self._client
             self._client = await self._in_thread(lambda: self._connect(function))
+            self._was_refused = False
+            if refused is not None:
+                refused.close()
         configuration = await self._in_thread(self._configuration)
         ready = Readiness.of(configuration)
         why = "" if ready.ready else f"the Lambda function {self._function} {ready.why}"
@@ -116,6 +122,10 @@ class LambdaPlatform:
             f"the Lambda function {self._function}", commands.replace_code()
         )
         self._memory_mb = int(configuration["MemorySize"])
+
+    async def check_usable(self, function: FunctionSpec) -> None:
+        """Make the checks of ``prepare``, which only reads the function's configuration."""
+        await self.prepare(function)
 
     def turn(self, round_: str) -> AbstractAsyncContextManager[None]:  # noqa: ARG002 (protocol)
         """Admit the invocation immediately."""
@@ -198,6 +208,8 @@ class LambdaPlatform:
             permanent = map_client_error(
                 error, self._function, self._region, permission, "operator.json"
             )
+            if permanent is not None:
+                self._was_refused = True
             raise permanent or unreachable_error(error) from None
 
     @staticmethod

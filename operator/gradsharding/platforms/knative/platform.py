@@ -27,7 +27,7 @@ from gradsharding.platforms.base import (
     WaitReason,
     not_starting,
 )
-from gradsharding.platforms.knative.api import Json
+from gradsharding.platforms.knative.api import API_ERRORS, Json
 from gradsharding.platforms.knative.errors import is_about_the_object, refused
 from gradsharding.platforms.knative.functions import KnativeFunctions
 from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait, condition
@@ -101,6 +101,17 @@ class KnativePlatform:
                 f"the Kubernetes API is unreachable: {type(error).__name__}"
             ) from None
         self._function = function
+
+    async def check_usable(self, function: FunctionSpec) -> None:
+        """Check that Knative is installed, and that the operator may read its Services."""
+        name = service_name(function, self._functions.pods)
+        try:
+            await self._functions.api.get_service(self._namespace, name)
+        except ApiException as error:
+            if error.status != 404 or not is_about_the_object(error):
+                raise refused(error) from None
+        except API_ERRORS as error:
+            raise Unreachable(type(error).__name__) from None
 
     async def _check_pull_secrets(self) -> None:
         """Check that pull secrets exist; a failed revision would only report a registry error."""

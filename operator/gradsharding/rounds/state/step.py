@@ -118,7 +118,9 @@ class Step:
     release: frozenset[int] = frozenset()
     """Held shards that may run again, because their reason to wait no longer applies."""
     reset_retries: bool = False
-    """Reset the retry state of all shards: the store rejected parts, and records were deleted."""
+    """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
+    blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
+    """Why the platform is unusable, while the round waits for it."""
     stop: bool = False
     """Stop all invocations before the next reconciliation."""
     finished: Finished | None = None
