@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.restarts import Restart, Restarts
-from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.errors import StoreRefused
 from gradsharding.rounds.collection.base_model import companion_keys
 from gradsharding.rounds.results import committed_manifest, ended_manifest
@@ -106,6 +106,7 @@ class _Rounds:
     def __init__(self, series: SeriesSpec, output: Bucket, progress: SeriesProgress) -> None:
         self._series = series
         self._output = output
+        self._progress = progress
         ended = [series.first_round - 1, *progress.skipped, *progress.dropped]
         if progress.last_successful_round is not None:
             ended.append(progress.last_successful_round)
@@ -143,11 +144,11 @@ class _Rounds:
                 break
             if self._descends(number, entry, restarts):
                 dropped.append(number)
-            elif dropped == [entry] and not self._has_model(entry):
+            elif dropped == [entry] and not self._has_succeeded(entry):
                 return None  # it failed, and the series has skipped it
             else:
                 break  # the series has gone back before, and the record was deleted
-        discarded = tuple(filter(self._has_model, dropped))
+        discarded = tuple(filter(self._had_model, dropped))
         abandoned = tuple(sorted(set(dropped) - set(discarded)))
         return Restart(number, self._remaining(entry, restarts), discarded, abandoned)
 
@@ -169,10 +170,26 @@ class _Rounds:
         if record is not None and (record.before is None or record.before < number):
             return record.before
         earlier = range(number - 1, self._series.first_round - 1, -1)
-        return next(filter(self._has_model, earlier), None)
+        counted = (other for other in earlier if not self._series.restarts.drops(other))
+        return next(filter(self._has_succeeded, counted), None)
 
-    def _has_model(self, number: int) -> bool:
-        return committed_manifest(self._output, self._series.output_key(number)) is not None
+    def _has_succeeded(self, number: int) -> bool:
+        """A deleted round has succeeded if the series passed it without skipping it."""
+        key = self._series.output_key(number)
+        if committed_manifest(self._output, key) is not None:
+            return True
+        last = self._progress.last_successful_round
+        if last is None or number > last or number in self._progress.skipped:
+            return False
+        # A failed attempt proves nothing under the other policies, which run the round again.
+        return self._series.on_round_failure != SKIP or ended_manifest(self._output, key) is None
+
+    def _had_model(self, number: int) -> bool:
+        """Tell a discarded round from an abandoned one, which leaves a record and no manifest."""
+        key = self._series.output_key(number)
+        if read_record(self._output, key) is None:
+            return self._has_succeeded(number)
+        return committed_manifest(self._output, key) is not None
 
 
 def remaining_model(series: SeriesSpec, progress: SeriesProgress) -> str | None:
