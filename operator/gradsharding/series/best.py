@@ -5,13 +5,14 @@ Once a frozen evaluation has the metric, only evaluations count: they are measur
 neither their values nor their weights compare with those of updates. Sites differ more than models do,
 so a mean over other sites proves nothing, and its model is kept next to the best one.
 
-Pure, apart from the ``was_skipped`` callback. ``ranking`` reads the inputs from the store.
+Pure, apart from its callbacks. ``ranking`` reads the inputs from the store.
 """
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from gradsharding.api.series import MAX, MIN, SeriesSpec
 from gradsharding.documents.evaluation import ModelEvaluations, Score, weighted_mean
@@ -251,6 +252,68 @@ class _EvaluationRanking:
         return self._sign * new < self._sign * old
 
 
+_Value_contra = TypeVar("_Value_contra", _Reported, _Evaluated, contravariant=True)
+_Value = TypeVar("_Value", _Reported, _Evaluated)
+
+
+class _Ranking(Protocol[_Value_contra]):
+    @property
+    def best(self) -> Best | None: ...
+
+    @property
+    def kept(self) -> list[Best]: ...
+
+    def add(self, candidate: _Value_contra) -> None: ...
+
+    def doubts(self, metric: str) -> Iterator[str]: ...
+
+
+class _Succession(Generic[_Value]):
+    """A ranking that is repeated without its winner, until the winner is a model that exists.
+
+    Deleted models that do not win stay in. Comparisons are not transitive, so pruning a loser
+    could otherwise give a restarted runner another result.
+    """
+
+    def __init__(self, create: Callable[[], _Ranking[_Value]]) -> None:
+        self._create: Callable[[], _Ranking[_Value]] = create
+        self._values: list[_Value] = []
+        self.complete: _Ranking[_Value] = create()
+        """The ranking of all models, including deleted ones."""
+        self._rankings: dict[frozenset[str], _Ranking[_Value]] = {frozenset(): self.complete}
+        """Each repetition in order, by the models that it leaves out."""
+
+    @property
+    def remaining(self) -> _Ranking[_Value]:
+        return next(reversed(self._rankings.values()))
+
+    @property
+    def kept(self) -> list[Best]:
+        # A runner that lags must keep what another one keeps, which has pruned this one's winner.
+        return [best for ranking in self._rankings.values() for best in ranking.kept]
+
+    def add(self, candidate: _Value) -> None:
+        self._values.append(candidate)
+        for left_out, ranking in self._rankings.items():
+            if candidate.best.model not in left_out:
+                ranking.add(candidate)
+
+    def skip_deleted(self, exists: Callable[[str], bool]) -> None:
+        left_out: frozenset[str] = frozenset()
+        rankings = {left_out: self.complete}
+        while (best := rankings[left_out].best) is not None and not exists(best.model):
+            left_out |= {best.model}
+            rankings[left_out] = self._rankings.get(left_out) or self._rank_without(left_out)
+        self._rankings = rankings
+
+    def _rank_without(self, left_out: frozenset[str]) -> _Ranking[_Value]:
+        ranking = self._create()
+        for value in self._values:
+            if value.best.model not in left_out:
+                ranking.add(value)
+        return ranking
+
+
 def _list_models(models: list[Best]) -> str:
     """Name the latest few models, so that a warning fits in a status."""
     latest = ", ".join(best.model for best in models[-3:])
@@ -277,26 +340,28 @@ class BestTracker:
         usual = None if goal is None else usual_mode(goal.metric)
         self._suggested_mode = None if usual == mode else usual
         modes = [mode] if self._suggested_mode is None else [mode, self._suggested_mode]
-        self._by_updates = [_UpdateRanking(mode) for mode in modes]
-        self._by_evaluations = [_EvaluationRanking(mode) for mode in modes]
+        self._by_updates = [_Succession[_Reported](partial(_UpdateRanking, mode)) for mode in modes]
+        self._by_evaluations = [
+            _Succession[_Evaluated](partial(_EvaluationRanking, mode)) for mode in modes
+        ]
         self._awaits_evaluation = publishes_evaluations(series)
         self._scored_in_updates: list[int] = []
         """The ``Best.round`` of each value that was ranked, here and in the next list."""
         self._scored_in_evaluations: list[int] = []
 
     @property
-    def _rankings(self) -> list[_UpdateRanking] | list[_EvaluationRanking]:
+    def _rankings(self) -> list[_Succession[_Reported]] | list[_Succession[_Evaluated]]:
         return self._by_evaluations if self._by_evaluations[0].kept else self._by_updates
 
     @property
     def best(self) -> Best | None:
         """The best round so far."""
-        return self._rankings[0].best
+        return self._rankings[0].remaining.best
 
     @property
     def unimproved(self) -> int:
         """The number of scored models after the best one."""
-        best = self.best
+        best = self._rankings[0].complete.best
         # The first evaluation may yet replace the ranking by updates.
         if best is None or self._awaits_evaluation:
             return 0
@@ -311,19 +376,31 @@ class BestTracker:
     def add(self, number: int, manifest: Manifest) -> None:
         """Consider the next successful round."""
         if (goal := self._series.best) is not None:
-            means = manifest.metric_means
-            self._note_names(goal.metric, means)
-            if goal.metric in means and (model := self._described_model(number, manifest)):
-                coverage = member_coverage(manifest).get(goal.metric)
-                reported = _Reported(
-                    Best(number, means[goal.metric], model, coverage),
-                    manifest.metric_weight(goal.metric),
-                    self._reporters(number, manifest, goal.metric),
-                )
-                for ranking in self._by_updates:
-                    ranking.add(reported)
-                self._scored_in_updates.append(number)
+            self._note_names(goal.metric, manifest.metric_means)
+            self.add_metrics(number, manifest, self._described_model(number, manifest))
         self._previous = number
+
+    def add_metrics(self, number: int, manifest: Manifest, model: str | None) -> None:
+        """Rank ``model`` by the metrics of a round that started from it, even a discarded round."""
+        metric = self._series.best_metric
+        means = manifest.metric_means
+        if model is None or metric is None or metric not in means:
+            return
+        self._note_names(metric, means)
+        coverage = member_coverage(manifest).get(metric)
+        reported = _Reported(
+            Best(number, means[metric], model, coverage),
+            manifest.metric_weight(metric),
+            self._reporters(number, manifest, metric),
+        )
+        for ranking in self._by_updates:
+            ranking.add(reported)
+        self._scored_in_updates.append(number)
+
+    def skip_deleted(self, exists: Callable[[str], bool]) -> None:
+        """Make ``best`` a model that exists. Call it after adding values."""
+        for ranking in self._rankings:
+            ranking.skip_deleted(exists)
 
     def add_evaluations(self, frozen: ModelEvaluations) -> None:
         """Consider the frozen evaluations of the next model."""
@@ -359,6 +436,13 @@ class BestTracker:
         goal = self._series.best
         if goal is None:
             return
+        winner = self._rankings[0].complete.best
+        if winner is not None and winner != self.best:
+            yield ModelWarning(
+                WarningCode.BEST_UNAVAILABLE,
+                f"{winner.model} had the best {goal.metric!r} but no longer exists, so only the "
+                "remaining models are ranked: restore it, or use the best of those",
+            )
         if self._suggested_mode is not None:
             worst, better = ("lowest", "higher") if goal.mode == MIN else ("highest", "lower")
             yield ModelWarning(
@@ -367,7 +451,7 @@ class BestTracker:
                 f"{goal.metric!r}, but {better} is usually better: set spec.best.mode to "
                 f"{self._suggested_mode}. Until then, retention keeps the models of both extremes",
             )
-        if doubts := list(self._rankings[0].doubts(goal.metric)):
+        if doubts := list(self._rankings[0].remaining.doubts(goal.metric)):
             yield ModelWarning(
                 WarningCode.PARTIAL_METRICS,
                 f"{'; '.join(doubts)}. Check for clients that were late, or whose metric was "

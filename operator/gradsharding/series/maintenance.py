@@ -119,7 +119,7 @@ class Maintenance:
             _log.debug("series %s: %s", self._series.name, message)
             warnings = [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
         else:
-            warnings = [*self._best_warnings(), *self._prune_warnings()]
+            warnings = self._prune_warnings()
         tracker = self._ranker.tracker
         warnings += [*tracker.warnings(), *self._owners.warnings, *self._absence.warnings()]
         return SeriesSummary(
@@ -147,10 +147,9 @@ class Maintenance:
         """Queue the work that follows from the manifests read so far."""
         best = self._ranker.tracker.best
         first = self._series.first_round
-        exists = best is not None and self._output.stat(best.model) is not None
         is_unranked = self._series.best is not None and best is None
         keys = self._ranker.tracker.models.union([offered] if offered else [])
-        kept = KeptModels(keys, former=not exists, every=is_unranked)
+        kept = KeptModels(keys, former=best is None, every=is_unranked)
         if kept != self._kept_models:
             self._to_prune |= self._with_model
         self._kept_models = kept
@@ -220,13 +219,3 @@ class Maintenance:
         number = min(self._failed)
         message = f"retention cannot prune round {number} and will retry: {self._failed[number]}"
         return [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
-
-    def _best_warnings(self) -> list[ModelWarning]:
-        best = self._ranker.tracker.best
-        if best is None or not self._kept_models.former:
-            return []
-        message = (
-            f"the best model {self._output.name}/{best.model} no longer exists: restore it, "
-            "or use a later model"
-        )
-        return [ModelWarning(WarningCode.BEST_UNAVAILABLE, message)]

@@ -13,16 +13,17 @@ from gradsharding.errors import StoreRefused
 from gradsharding.evaluation.frozen import FrozenEvaluations
 from gradsharding.rounds.results import committed_manifest, ended_manifest, manifest_damage
 from gradsharding.series.best import BestTracker
+from gradsharding.series.records import read_record
 from gradsharding.store import Bucket
 
 RECHECKED_MISSING = 20
-"""Deleted manifests that are looked for after each round, so that its requests stay bounded."""
+"""Deleted manifests, and models, that are looked for after a round, which bounds its requests."""
 
 
 class Ranker:
     """Feeds ``tracker`` with the manifests and frozen evaluations of a series. Not thread-safe.
 
-    ``home`` is the pointer's bucket, which holds the evaluations. Rounds that the series' restarts
+    ``home`` is the pointer's bucket, which holds the evaluations. Models that the series' restarts
     drop are left out, so create a new ranker after a restart. Methods may raise StoreError.
     """
 
@@ -43,6 +44,9 @@ class Ranker:
         """The rounds that left no record, least recently looked for first."""
         self._rechecked_at: int | None = None
         self._refusal: str | None = None
+        self._existence: dict[str, bool] = {}
+        """Whether each model that won a ranking exists, least recently looked for first."""
+        self._existence_at: tuple[int, int | None] | None = None
 
     @property
     def best_round(self) -> int | None:
@@ -74,13 +78,40 @@ class Ranker:
 
     def catch_up(self, last: int | None) -> None:
         """Rank the models up to that of ``last``, the last successful round."""
-        if last is None:
+        series = self._series
+        newest = series.first_round - 1 if last is None else last
+        restart = series.restarts.latest
+        end = newest if restart is None else max(newest, restart.round - 1)
+        is_rewound = end + 1 < self._next_unread  # a manifest was deleted to run its round again
+        if is_rewound or self._has_changed_gap(end):
             self._reset()
-            return
-        is_rewound = last + 1 < self._next_unread  # a manifest was deleted to run its round again
-        if is_rewound or self._has_changed_gap(last):
-            self._reset()
-        self._read_manifests(last)
+        self._read_manifests(end)
+        if end >= series.first_round:
+            self._read_evaluations(newest)
+        self._skip_deleted(newest)
+
+    def recheck_models(self) -> None:
+        """Make the next ``catch_up`` notice deleted and restored models, as a new round does."""
+        deleted = [key for key, exists in self._existence.items() if not exists]
+        self._existence = dict.fromkeys(deleted[RECHECKED_MISSING:], False)
+
+    def _skip_deleted(self, newest: int) -> None:
+        position = (newest, self.first_pending)
+        if position != self._existence_at:
+            self.recheck_models()
+            self._existence_at = position
+        # No round ends while the series waits for its newest model to be restored.
+        key = self._series.output_key(newest)
+        if self._existence.get(key) is False:
+            del self._existence[key]
+        self.tracker.skip_deleted(self._exists)
+
+    def _exists(self, key: str) -> bool:
+        if key not in self._existence:
+            self._existence[key] = self._output.stat(key) is not None
+        return self._existence[key]
+
+    def _read_evaluations(self, last: int) -> None:
         self._refusal = None
         try:
             for frozen in self._frozen.read_to(last):
@@ -93,6 +124,7 @@ class Ranker:
             self._next_unread = max(self._next_unread, last + 1)
         for number in range(self._next_unread, last + 1):
             if self._series.restarts.drops(number):
+                self._read_dropped(number)
                 self._next_unread = number + 1
                 continue
             key = self._series.output_key(number)
@@ -106,6 +138,23 @@ class Ranker:
                 if ended is None or ended.outcome != "Failed":
                     self._missing.append(number)
             self._next_unread = number + 1
+
+    def _read_dropped(self, number: int) -> None:
+        """Rank the model that a discarded round started from, if that model still counts."""
+        series = self._series
+        # An abandoned round may commit at any time, so processes would disagree about it.
+        if not any(number in restart.discarded for restart in series.restarts.history):
+            return
+        key = series.output_key(number)
+        record = read_record(self._output, key)
+        if record is None:
+            return
+        before = record.before
+        if before is not None and series.restarts.drops(before):
+            return
+        if manifest := committed_manifest(self._output, key):
+            model = series.initial_model if before is None else series.output_key(before)
+            self.tracker.add_metrics(number, manifest, model)
 
     def _is_gap(self, number: int) -> bool:
         return number in self._damaged or number in self._missing

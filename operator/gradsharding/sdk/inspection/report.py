@@ -334,14 +334,13 @@ class SeriesReader:
         finally:
             pool.shutdown(cancel_futures=True)
         self._mark_pruned(before=since)
+        self._ranker.recheck_models()
         self._ranker.catch_up(self._newest)
         best = self._ranker.tracker.best
         warnings = dict(self._warnings)
         for problem in self._ranker.problems:
             if problem not in warnings.values():
                 warnings[problem] = problem
-        if best is not None and self._output.stat(best.model) is None:
-            warnings["best"] = f"the best model {best.model} no longer exists"
         warnings |= {warning.code: warning.message for warning in self._ranker.tracker.warnings()}
         warnings |= self._restart_warnings()
         self.expired = self._read_expired()
