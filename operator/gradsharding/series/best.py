@@ -101,6 +101,7 @@ class _Reported(NamedTuple):
     best: Best
     weight: int
     reporters: _Reporters
+    is_discarded: bool
 
 
 class _UpdateRanking:
@@ -119,6 +120,9 @@ class _UpdateRanking:
         """The latest better value that lost for its weight."""
         self._displaced: dict[_Reporters, Best] = {}
         """The best value of each group of clients that lost to another group's, oldest first."""
+        self._group_bests: dict[tuple[_Reporters, bool], Best] = {}
+        """The best value since the leader's, by its clients and whether its weight is comparable."""
+        self.unimproved: set[str] = set()
 
     @property
     def best(self) -> Best | None:
@@ -130,6 +134,29 @@ class _UpdateRanking:
         return [best for best in found if best is not None]
 
     def add(self, candidate: _Reported) -> None:
+        self._rank(candidate)
+        self._note_progress(candidate)
+
+    def _note_progress(self, candidate: _Reported) -> None:
+        """Compare a value with those of the same clients, or else with the leader's."""
+        leader = self._leader
+        assert leader is not None
+        is_comparable = 2 * candidate.weight >= leader.weight
+        group = (candidate.reporters, is_comparable)
+        rival = self._group_bests.get(group)
+        if candidate is leader:
+            self._group_bests = {group: candidate.best}
+            self.unimproved.clear()
+        elif rival is not None and self._beats(candidate.best, rival):
+            self._group_bests[group] = candidate.best
+            self.unimproved.clear()
+        elif not candidate.is_discarded:  # going back must let the series continue
+            self._group_bests.setdefault(group, candidate.best)
+            has_lost = is_comparable or rival is not None
+            if has_lost and candidate.best.model != (rival or leader.best).model:
+                self.unimproved.add(candidate.best.model)
+
+    def _rank(self, candidate: _Reported) -> None:
         rival = self._displaced.get(candidate.reporters)
         if rival is not None and self._beats(candidate.best, rival):
             self._displaced[candidate.reporters] = candidate.best
@@ -203,6 +230,7 @@ class _EvaluationRanking:
     def __init__(self, mode: str) -> None:
         self._sign = 1 if mode == MIN else -1
         self._unbeaten: list[_Evaluated] = []
+        self.unimproved: set[str] = set()
 
     @property
     def best(self) -> Best | None:
@@ -224,7 +252,12 @@ class _EvaluationRanking:
             elif not wins:
                 remaining.append(earlier)
                 has_lost = True
+        has_won = len(remaining) < len(self._unbeaten)
         self._unbeaten = remaining if has_lost else [*remaining, candidate]
+        if has_won or self.best == candidate.best:
+            self.unimproved.clear()
+        elif has_lost:
+            self.unimproved.add(candidate.best.model)
 
     def doubts(self, metric: str) -> Iterator[str]:
         """Explain why another model may be better than ``best``."""
@@ -257,6 +290,9 @@ _Value = TypeVar("_Value", _Reported, _Evaluated)
 
 
 class _Ranking(Protocol[_Value_contra]):
+    unimproved: set[str]
+    """The models that have lost a comparison since the last improvement."""
+
     @property
     def best(self) -> Best | None: ...
 
@@ -345,9 +381,6 @@ class BestTracker:
             _Succession[_Evaluated](partial(_EvaluationRanking, mode)) for mode in modes
         ]
         self._awaits_evaluation = publishes_evaluations(series)
-        self._scored_in_updates: list[int] = []
-        """The ``Best.round`` of each value that was ranked, here and in the next list."""
-        self._scored_in_evaluations: list[int] = []
 
     @property
     def _rankings(self) -> list[_Succession[_Reported]] | list[_Succession[_Evaluated]]:
@@ -360,13 +393,12 @@ class BestTracker:
 
     @property
     def unimproved(self) -> int:
-        """The number of scored models after the best one."""
-        best = self._rankings[0].complete.best
-        # The first evaluation may yet replace the ranking by updates.
-        if best is None or self._awaits_evaluation:
+        """The number of models that have lost a comparison since the last improvement."""
+        if self._awaits_evaluation:  # the first one may yet replace the ranking by updates
             return 0
-        scored = self._scored_in_evaluations if best.evaluated else self._scored_in_updates
-        return sum(number > best.round for number in scored)
+        if self._suggested_mode is not None:  # what looks like a decline is probably progress
+            return 0
+        return len(self._rankings[0].complete.unimproved)
 
     @property
     def models(self) -> frozenset[str]:
@@ -392,10 +424,10 @@ class BestTracker:
             Best(number, means[metric], model, coverage),
             manifest.metric_weight(metric),
             self._reporters(number, manifest, metric),
+            self._series.restarts.drops(number),
         )
         for ranking in self._by_updates:
             ranking.add(reported)
-        self._scored_in_updates.append(number)
 
     def skip_deleted(self, exists: Callable[[str], bool]) -> None:
         """Make ``best`` a model that exists. Call it after adding values."""
@@ -414,7 +446,6 @@ class BestTracker:
             evaluated = _Evaluated(best, summary.weight, frozen.scores(goal.metric))
             for ranking in self._by_evaluations:
                 ranking.add(evaluated)
-            self._scored_in_evaluations.append(best.round)
 
     def _reporters(self, number: int, manifest: Manifest, metric: str) -> _Reporters:
         prefix = self._series.updates_location(number)[1]
@@ -445,11 +476,13 @@ class BestTracker:
             )
         if self._suggested_mode is not None:
             worst, better = ("lowest", "higher") if goal.mode == MIN else ("highest", "lower")
+            patience = "" if goal.patience is None else ", and spec.best.patience has no effect"
             yield ModelWarning(
                 WarningCode.BEST_DIRECTION,
                 f"spec.best.mode is {goal.mode}, so the best model has the {worst} "
                 f"{goal.metric!r}, but {better} is usually better: set spec.best.mode to "
-                f"{self._suggested_mode}. Until then, retention keeps the models of both extremes",
+                f"{self._suggested_mode}. Until then, retention keeps the models of both extremes"
+                f"{patience}",
             )
         if doubts := list(self._rankings[0].remaining.doubts(goal.metric)):
             yield ModelWarning(

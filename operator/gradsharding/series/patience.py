@@ -49,7 +49,7 @@ def decide_stop(
 ) -> EarlyStop | None:
     """Return why the current round must not start, or None. Raises StoreError.
 
-    ``unimproved`` counts the scored models after the best one. A new decision is stored.
+    ``unimproved`` counts the models that lost since the last improvement. A new decision is stored.
     """
     goal = series.best
     current = progress.current
