@@ -98,8 +98,10 @@ class Reason(StrEnum):
         "Unknown", "The next round waits, because too few members have access that has not expired.",
         "Run `gradsharding invite` for each member in `status.expired`, and send it the new file.")
     POINTER_TAKEN = "PointerTaken", series(
-        "Unknown", "`spec.pointer` names an unrelated object or another series' pointer.",
-        "Choose another key, or delete the object.")
+        "Unknown", "`spec.pointer` names an unrelated object or another series' pointer, or another "
+        "runner has moved the series past this one.",
+        "Choose another key, or delete the object. Of two runners, stop one or give both the same "
+        "spec.")
     NAME_TAKEN = "NameTaken", series(
         "Unknown", "An AggregationRound that this series does not own has the next round's name.",
         "Delete that round, or rename the series.")
