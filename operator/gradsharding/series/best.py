@@ -462,13 +462,14 @@ class BestTracker:
         names = sorted({*self._reported, *reported}, key=lambda name: (name != metric, name))
         self._reported = names[:MAX_ROUND_METRICS]
 
-    def warnings(self) -> Iterator[ModelWarning]:
+    def warnings(self, has_unread_records: bool = False) -> Iterator[ModelWarning]:
         """Yield the reasons why ``best`` may not be the model that the user expects."""
         goal = self._series.best
         if goal is None:
             return
         winner = self._rankings[0].complete.best
-        if winner is not None and winner != self.best:
+        # A record that cannot be read may hold the value that beat the deleted model.
+        if winner is not None and winner != self.best and not has_unread_records:
             yield ModelWarning(
                 WarningCode.BEST_UNAVAILABLE,
                 f"{winner.model} had the best {goal.metric!r} but no longer exists, so only the "

@@ -120,11 +120,10 @@ class Maintenance:
             warnings = [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
         else:
             warnings = self._prune_warnings()
-        tracker = self._ranker.tracker
-        warnings += [*tracker.warnings(), *self._owners.warnings, *self._absence.warnings()]
+        warnings += [*self._ranker.warnings(), *self._owners.warnings, *self._absence.warnings()]
         return SeriesSummary(
             self._metrics,
-            tracker.best,
+            self._ranker.tracker.best,
             tuple(warnings),
             self._coverage,
             self._member_coverage,

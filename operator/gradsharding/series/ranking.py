@@ -9,7 +9,7 @@ first round when it is restored, because the result depends on the order of the 
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.manifest import Manifest
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import ModelWarning, StoreRefused
 from gradsharding.evaluation.frozen import FrozenEvaluations
 from gradsharding.rounds.results import committed_manifest, ended_manifest, manifest_damage
 from gradsharding.series.best import BestTracker
@@ -68,6 +68,10 @@ class Ranker:
         if self._refusal is not None:
             problems.append(self._refusal)
         return problems
+
+    def warnings(self) -> list[ModelWarning]:
+        """List the reasons why the best model may not be the one that the user expects."""
+        return list(self.tracker.warnings(has_unread_records=bool(self.problems)))
 
     def add(self, number: int, manifest: Manifest) -> None:
         """Rank a manifest that the caller has read anyway, which saves ``catch_up`` a request."""

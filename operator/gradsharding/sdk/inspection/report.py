@@ -341,7 +341,7 @@ class SeriesReader:
         for problem in self._ranker.problems:
             if problem not in warnings.values():
                 warnings[problem] = problem
-        warnings |= {warning.code: warning.message for warning in self._ranker.tracker.warnings()}
+        warnings |= {warning.code: warning.message for warning in self._ranker.warnings()}
         warnings |= self._restart_warnings()
         self.expired = self._read_expired()
         if self.expired:
