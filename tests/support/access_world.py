@@ -16,7 +16,10 @@ from gradsharding.members.keeper import (
     AccessKeeper,
 )
 from gradsharding.series.access import MemberServices
+from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.session import SeriesSession
+from gradsharding.series.stepping.position import finished
+from gradsharding.series.stepping.step import SeriesStepper
 
 COLLECTING, AGGREGATING, FINISHED, FAILED = SeriesState
 POINTER, HOUR, BOTH = "latest.json", 3600, ("north", "south")
@@ -86,12 +89,20 @@ class World:
             one.multipart.upload_id: one.key for one in updates
         }
 
+    def step(self, session, *rounds):
+        """Take a whole step, as ``run`` does."""
+        stepper = SeriesStepper(session, in_process=True, running_seconds=30, idle_seconds=10)
+        return stepper.step(session.series, {one.number: one for one in rounds}, (-1, 1))
+
     def open(self, session):
         session.read_pointer()
-        if (number := session.refresh().current) is None:
-            assert session.publish(*session.final_state())
+        if (number := session.observe().current) is None:
+            end = finished(session.series, session.progress)
+            session.publish(Announcement(FINISHED if end.ended else FAILED, end.number))
         else:
-            assert session.publish(COLLECTING, number, 9.0, 1, session.start_round(resume=True))
+            session.publish(
+                Announcement(COLLECTING, number, 9.0, 1, session.start_round(resume=True))
+            )
 
     def commit(self, session, loss=1.0, has_update=True):
         number, spec = session.progress.current, session.start_round(resume=True)
@@ -100,7 +111,7 @@ class World:
         body = safetensors.numpy.save(initial_tensors(number), marks)
         if has_update:
             self.bucket.put(update_key(number, "north"), body)
-        assert session.publish(AGGREGATING, number)
+        session.publish(Announcement(AGGREGATING, number))
         clock = Clock()
         round_ = make_round(self.bucket, f"uid-{number}", clock, spec=spec, started=clock.now - 61)
         run(round_, InlinePlatform(self.bucket.origin))

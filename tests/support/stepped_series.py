@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import numpy as np
 import safetensors.numpy
 from support.inline_platform import InlinePlatform
+from support.pointers import write_pointer
 from support.round_kit import Clock, make_round, manifest, run
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.client import Federation, UrlSet, load
 from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
-from gradsharding.series.pointer_writer import PointerWriter
 
 POINTER, CONFIG, ROUNDS, SHAPE = "latest.json", "config.json", 12, (128, 256)
 HOUR = timedelta(hours=1)
@@ -72,12 +72,19 @@ class SteppedSeries:
     def publish(self, state=SeriesState.COLLECTING, **changes):
         self._attempts += 1
         self.bucket.delete([POINTER])
-        writer = PointerWriter(self.spec, self.bucket, self.bucket)
         is_open = state is SeriesState.COLLECTING
         collecting = self.spec.round(self.round, self.before) if is_open else None
-        writer.write(state, self.round, self.before, float(self._attempts), None, collecting)
+        stored = write_pointer(
+            self.bucket,
+            self.spec,
+            state,
+            self.round,
+            self.before,
+            float(self._attempts),
+            collecting,
+        )
         changes = {"restart_round": self._restart_round} | changes
-        self.bucket.put(POINTER, replace(writer.stored, **changes).to_json())
+        self.bucket.put(POINTER, replace(stored, **changes).to_json())
 
     def aggregate(self, others=1):
         """Run the round with ``others`` small updates of other clients, and return its manifest."""

@@ -59,6 +59,11 @@ def _describe_history(series: SeriesSpec, position: SeriesPosition) -> Iterator[
             yield f"best so far: {value} {best.source}, for the model {best.model}"
         for warning in summary.warnings:
             yield f"warning: {warning.code}: {warning.message}"
+    if position.number is not None and position.number > series.last_round:
+        yield (
+            f"warning: spec.rounds ends the series with round {series.last_round}, so round "
+            f"{position.number}, which has started, will not count: raise it to keep that round"
+        )
     if progress.stop is not None:
         yield progress.stop.describe()
 

@@ -17,6 +17,11 @@ def check_edit(running: SeriesSpec, edited: SeriesSpec) -> None:
     """Raise ResourceError for an edit that the API server rejects in a cluster."""
     if edited.name != running.name:
         raise ResourceError(f"metadata.name {CANNOT_CHANGE}")
+    if running.members is not None and edited.members is None:
+        raise ResourceError(
+            "spec.members must stay set, or any update would count: write 'members: []' to admit "
+            "nobody"
+        )
     old = immutable_fields(running)
     new = immutable_fields(edited)
     for path in IMMUTABLE:

@@ -8,6 +8,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 from support.inline_platform import InlinePlatform
+from support.pointers import write_pointer
 from support.round_kit import keys_under, make_round, manifest, run, tensors
 from support.series_kit import (
     POINTER,
@@ -24,7 +25,6 @@ from gradsharding.api.pointer import SeriesState, digest_of
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import cli_uid, parse_round
 from gradsharding.errors import StoreRefused
-from gradsharding.series.pointer_writer import PointerWriter
 from gradsharding.verification.verify import verify
 
 AWAITS_REPLACEMENT = r"replace.*digits/1/updates/1\.safetensors"
@@ -236,9 +236,8 @@ def test_foreign_pointer_is_not_overwritten(bucket, command, series_file):
 
 def test_series_with_same_name_does_not_take_pointer(bucket, command, series_file):
     fill(bucket)
-    first = PointerWriter(load_series(json.dumps(series()), "series.yaml"), bucket, bucket)
-    first.read()
-    first.write(SeriesState.COLLECTING, 1, None)
+    first = load_series(json.dumps(series()), "series.yaml")
+    write_pointer(bucket, first, SeriesState.COLLECTING, 1, None)
     body = bucket.get(POINTER)
     copied = manifest()["spec"]["updates"] | {"prefix": "copy/{round}/updates/", "maxCount": 3}
     status, _, err = command("run", series_file(template={"updates": copied}))
@@ -262,12 +261,10 @@ def test_shorter_run_does_not_finish_advanced_series(bucket, command, series_fil
     fill(bucket)
 
     def before(op, key):
-        if key == POINTER and op == "put_over" and pointer(bucket).state == "Aggregating":
+        if key == POINTER and op == "put_over" and bucket.stat("digits/1/model.safetensors"):
             bucket.store.before = lambda _op, _key: None
             ahead = load_series(json.dumps(series()), "series.yaml")
-            other = PointerWriter(ahead, bucket, bucket)
-            other.read()
-            other.write(SeriesState.COLLECTING, 2, 1)
+            write_pointer(bucket, ahead, SeriesState.COLLECTING, 2, 1)
 
     bucket.store.before = before
     assert command("run", series_file(rounds=1))[0] == 0

@@ -12,6 +12,7 @@ from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.series.access import MemberServices
+from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.session import SeriesSession
 from gradsharding.watching.watcher import Watcher
 
@@ -25,8 +26,10 @@ def watcher(bucket, command, tmp_path):
     for name in ("north", "west"):
         yesterday.invite(name, 3600, False)
     session = SeriesSession(series, bucket, bucket, bucket)
-    session.refresh()
-    session.publish(SeriesState.COLLECTING, 1, None, 1, session.start_round(resume=True))
+    session.observe()
+    session.publish(
+        Announcement(SeriesState.COLLECTING, 1, None, 1, session.start_round(resume=True))
+    )
     runtime = Runtime(open_buckets=lambda *_: (bucket, bucket))
     return Watcher(SeriesFile(file, series, pytest.fail, pytest.fail), runtime)
 

@@ -25,6 +25,8 @@ from gradsharding.reason.rejection_code import OTHER_MODEL
 from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.sdk.inspection.report import SeriesReader
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.session import PointerChanged
 
 WAIT = 1000
 THREE = ("north", "south", "west")
@@ -299,7 +301,8 @@ def test_runner_that_has_fallen_behind_leaves_the_access_documents_alone(world):
     world.train()
     current = world.read(north)
     requests = world.record()
-    assert not behind.publish(COLLECTING, 1, 10.0, 2)
+    with pytest.raises(PointerChanged):
+        behind.publish(Announcement(COLLECTING, 1, 10.0, 2))
     assert {key for op, key in requests if op.startswith("put")} == {POINTER}
     assert world.read(north) == current
 
@@ -334,7 +337,7 @@ def test_pointer_withdraws_a_best_model_that_is_no_longer_ranked(world):
 
 def test_removed_member_is_left_out_of_the_frozen_evaluations(world):
     world.start().report(0)
-    world.start(["north"]).settle()
+    world.start(["north"])
     assert (world.results(0).frozen, list(world.results(0).sites)) == (world.clock.now, ["north"])
 
 

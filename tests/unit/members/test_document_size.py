@@ -46,7 +46,7 @@ def late(max_staleness):
 
 def start(world, spec):
     session = SeriesSession(spec, world.bucket, world.bucket, world.bucket, world.clock)
-    session.refresh()
+    session.observe()
     return session.start_round(resume=True)
 
 

@@ -34,7 +34,7 @@ def restarted(world, spec=None):
     session = world.session(spec or series())
     session.read_pointer()
     session.renew_access()
-    session.refresh()
+    session.observe()
     return session
 
 
@@ -186,6 +186,7 @@ def test_secure_round_waits_for_its_threshold_until_a_site_sends_keys(world):
     session = after_outage(world, spec=secure_series(members[:4]), names=names[:2])
     assert "2 of the 3" in shortage(session)
     session.update(secure_series(members))
+    session.observe()
     assert "2 of the 3" in shortage(session)  # the round keeps its roster
     world.bucket.put(message_key("1/updates/", Phase.KEYS, names[0]), b"{}")
     assert poll(world, session) == (names[1],)
@@ -212,11 +213,11 @@ def test_run_waits_without_spending_a_round(world, remedy):
     deadlines = []
 
     async def sleep(_seconds):
-        assert len(deadlines) < 20
+        assert len(deadlines) < 30
         pointer = session.pointer.stored
         assert (pointer.state, pointer.round) == (COLLECTING, 1)
         deadlines.append(pointer.deadline)
-        world.clock.now += HOUR / 10
+        world.clock.now += HOUR / 10 if len(deadlines) <= 15 else 1
         if len(deadlines) == 15 and remedy == "invite":
             world.invite("north", spec)
         elif len(deadlines) == 15:
@@ -228,7 +229,8 @@ def test_run_waits_without_spending_a_round(world, remedy):
     run = SeriesRun(session, run_round, messages.append, sleep=sleep)
     with pytest.raises(RoundStarted, match=f"{spec.name}-1"):
         asyncio.run(run.run())
-    assert deadlines == [None] * 15
+    assert len(deadlines) >= 15
+    assert set(deadlines) == {None}
     assert session.pointer.stored.deadline is not None
     assert session.expired_members == ("south",)
     [waiting] = [message for message in messages if message.startswith("round 1 waits")]

@@ -32,6 +32,8 @@ from gradsharding.members.keeper import (
 )
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.config_files import config_files
+from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.session import PointerChanged
 from gradsharding.store.credentials import Credentials
 
 
@@ -109,7 +111,8 @@ def test_runner_that_fell_behind_leaves_documents_alone(world):
     world.open(behind)
     world.commit(ahead)
     world.open(ahead)
-    assert not behind.publish(COLLECTING, 1, 10.0)
+    with pytest.raises(PointerChanged):
+        behind.publish(Announcement(COLLECTING, 1, 10.0))
     behind.renew_access()
     assert [one.round for one in world.read(north).urls.updates] == [2]
 
@@ -400,6 +403,7 @@ def test_refused_document_causes_a_warning_and_stops_nobody_else(world, refused,
     [warning] = session.maintain().warnings
     assert (warning.code, "south" in warning.message) == (WarningCode.UPKEEP_FAILED, True)
     world.store.before = lambda *_: None
+    world.clock.now += session.renew_access()
     session.renew_access()
     assert session.maintain().warnings == ()
     assert isinstance(world.read(south), Revocation) or model_key(1) in world.reads(south)

@@ -8,11 +8,12 @@ from support.series_kit import series
 
 from gradsharding.api.members import MAX_MEMBERS
 from gradsharding.api.series import parse_series
-from gradsharding.kube.series.status import SeriesPosition, project
+from gradsharding.kube.series.status import project
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.state.warnings import MAX_CHARACTERS
 from gradsharding.series.maintenance import Maintenance
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.stepping.position import SeriesPosition
 
 NAMES = ("north", "south", "west")
 

@@ -8,11 +8,11 @@ import pytest
 from crd.manifests import keyed
 from support.earlier_release import RELEASE, export
 from support.memory_store import MemoryStore
+from support.pointers import write_pointer
 from support.series_kit import POINTER, series
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
-from gradsharding.series.pointer_writer import PointerWriter
 
 REWRITE = """
 import sys
@@ -46,8 +46,8 @@ def published(**changes):
     with MemoryStore() as store:
         bucket = store.bucket("federation")
         bucket.put("digits/0.safetensors", b"model")
-        writer = PointerWriter(parse_series(series(template=template, **changes)), bucket, bucket)
-        assert writer.write(SeriesState.COLLECTING, 1, None, 9.0)
+        spec = parse_series(series(template=template, **changes))
+        write_pointer(bucket, spec, SeriesState.COLLECTING, 1, None, 9.0)
         return bucket.get(POINTER)
 
 

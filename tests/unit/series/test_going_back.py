@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from support.access_world import AGGREGATING, COLLECTING, FAILED, FINISHED, POINTER, World, series
+from support.access_world import AGGREGATING, FAILED, FINISHED, POINTER, World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
@@ -20,6 +20,7 @@ from gradsharding.series.going_back.obsolete_updates import POLL_SECONDS
 from gradsharding.series.history import round_spec
 from gradsharding.series.restart_record import read_restarts, restarts_key
 from gradsharding.series.session import SeriesBlocked
+from gradsharding.series.stepping.step import DeleteRound
 
 RECORD = "restarts/model.safetensors.series.json"
 LOSS = {"metric": "loss"}
@@ -56,7 +57,7 @@ def started(world, spec, *losses):
 
 def discard(session, *entries, **changes):
     session.update(replace(session.series, discarded_rounds=entries, **changes))
-    return session.refresh()
+    return session.observe()
 
 
 def pointer(world):
@@ -106,18 +107,18 @@ def test_new_runner_reaches_the_same_position(world, later_rounds, is_record_del
     body = world.bucket.get(RECORD)
     if is_record_deleted:
         world.bucket.delete([RECORD])
-    assert world.session(session.series).refresh() == session.progress
+    assert world.session(session.series).observe() == session.progress
     assert world.bucket.get(RECORD) == body
 
 
 def test_abandoned_round_that_commits_afterwards_does_not_count(world):
     slow = started(world, fedadam(), 1, 1, 1)
     session = world.session(fedadam(discardedRounds=[3]))
-    session.refresh()
+    session.observe()
     world.commit(slow)
     assert world.bucket.stat(model_key(4)) is not None
     for runner in (slow, world.session(session.series)):
-        progress = runner.refresh()
+        progress = runner.observe()
         assert (progress.current, progress.last_successful_round) == (5, 2)
     assert newest_committed(fedadam(), world.bucket) == 2
     assert current_round(fedadam(), world.bucket, 2) == 5
@@ -127,11 +128,11 @@ def test_abandoned_round_that_commits_afterwards_does_not_count(world):
 def test_round_that_a_slow_runner_starts_from_a_dropped_model_is_dropped_too(world):
     slow = started(world, fedadam(), 1, 1, 1)
     world.commit(slow)
-    slow.refresh()
+    slow.observe()
     session = world.session(fedadam(discardedRounds=[3]))
-    assert session.refresh().current == 5
+    assert session.observe().current == 5
     world.commit(slow)
-    progress = session.refresh()
+    progress = session.observe()
     assert (progress.current, progress.last_successful_round) == (6, 2)
     assert session.series.restarts.latest == Restart(6, 2, (5,))
 
@@ -191,7 +192,7 @@ def test_entry_that_cannot_be_applied_is_reported_and_the_series_continues(
 
 def test_early_entry_abandons_its_round_once_that_starts(world):
     session = started(world, fedadam(discardedRounds=[2]), 1)
-    assert session.refresh().dropped == (2,)
+    assert session.observe().dropped == (2,)
     assert session.maintain().warnings == ()
 
 
@@ -201,7 +202,7 @@ def test_removed_entry_still_applies(world):
     forgetful = world.session(fedadam())
     with pytest.raises(ResourceError, match="must still list round 2"):
         forgetful.check_discards(forgetful.series)
-    assert forgetful.refresh().last_successful_round == 1
+    assert forgetful.observe().last_successful_round == 1
     assert RECORD in warning(forgetful.maintain(), WarningCode.DISCARD_IGNORED)
 
 
@@ -212,8 +213,7 @@ def test_damaged_record_blocks_the_series_but_not_revocations(world):
     world.bucket.put(RECORD, b'{"version": 1, "entries": [2], "history": [{"round": "4"}]}')
     blocked = world.session(fedadam(members=["north"], discardedRounds=[2]))
     with pytest.raises(SeriesBlocked, match=RECORD):
-        blocked.refresh()
-    blocked.renew_access()
+        blocked.observe()
     assert isinstance(world.read(invitation), Revocation)
 
 
@@ -223,7 +223,7 @@ def test_record_outlives_a_move_of_the_first_round(world):
     moved = fedadam(firstRound=3, initialModel={"key": model_key(2)}, discardedRounds=[3])
     assert restarts_key(moved) == RECORD
     resumed = world.session(moved)
-    assert (resumed.refresh().current, resumed.progress.last_successful_round) == (5, None)
+    assert (resumed.observe().current, resumed.progress.last_successful_round) == (5, None)
     assert resumed.start_round(resume=True).aggregation.state.prefix == "2/state/"
 
 
@@ -236,7 +236,7 @@ def test_lost_state_starts_from_zeros_with_a_warning(world):
     assert "round 1" in warning(session.maintain(), WarningCode.STATE_RESET)
     play(world, session, 1)
     assert session.start_round(resume=True).aggregation.state.prefix == "6/state/"
-    assert world.session(session.series).refresh().last_successful_round == 6
+    assert world.session(session.series).observe().last_successful_round == 6
 
 
 def test_lost_model_holds_the_series_and_stops_pruning(world):
@@ -247,8 +247,8 @@ def test_lost_model_holds_the_series_and_stops_pruning(world):
     assert isinstance(held, Hold)
     assert model_key(3) in held.cause
     assert "round 1 (discard round 2), the initial model (discard round 1)" in held.cause
-    assert session.publish_best()
-    session.maintain()
+    world.step(session)
+    assert pointer(world).state is AGGREGATING
     assert before <= keys(world)
     discard(session, 2, 4)
     assert action(session) == CreateRound(8, 1)
@@ -260,16 +260,16 @@ def test_restored_model_releases_the_series(world):
     world.bucket.delete([model_key(1)])
     assert discard(session, 2).missing_model
     world.bucket.put(model_key(1), model)
-    assert session.refresh().missing_model is None
+    assert session.observe().missing_model is None
 
 
 def test_retention_waits_for_a_new_entry(world):
     session = started(world, fedadam(retention={"rounds": 2}), 1, 1)
     world.commit(session)
-    session.refresh()
+    session.observe()
     session.update(replace(session.series, discarded_rounds=(2,)))
-    session.maintain()
-    assert session.refresh().missing_model is None
+    world.step(session)
+    assert session.observe().missing_model is None
 
 
 def test_dropped_rounds_take_no_retention_slots_and_expire_later(world):
@@ -284,12 +284,12 @@ def test_dropped_rounds_take_no_retention_slots_and_expire_later(world):
     assert models() == [5, 6]
 
 
-def test_best_ignores_discarded_rounds(world):
+def test_best_ignores_discarded_models(world):
     session = started(world, fedadam(best=LOSS), 5, 4, 3, 1)
     assert pointer(world).best.key == model_key(3)
     discard(session, 3)
-    assert play(world, session).best.model == model_key(1)
-    assert pointer(world).best.key == model_key(1)
+    assert play(world, session).best.model == model_key(2)  # scored in round 3's updates
+    assert pointer(world).best.key == model_key(2)
     assert play(world, session, 3).best.model == model_key(2)
 
 
@@ -327,7 +327,8 @@ def test_finished_series_goes_back_and_continues_with_more_rounds(world):
     play(world, session, 1)
     assert (pointer(world).state, pointer(world).model.key) == (FINISHED, model_key(4))
     assert discard(session, 1, 2).succeeded == 0
-    assert session.final_state() == (FAILED, 4)
+    world.step(session)
+    assert (pointer(world).state, pointer(world).round) == (FAILED, 4)
 
 
 def test_suspended_series_closes_the_abandoned_round(world):
@@ -335,8 +336,8 @@ def test_suspended_series_closes_the_abandoned_round(world):
     session = started(world, fedadam(), 1, 1)
     discard(session, 2, suspend=True)
     assert action(session) == Hold(4)
-    assert session.publish_best()
-    assert session.publish(COLLECTING, 3, 9.0)  # a late report of the abandoned round
+    abandoned = OwnedRound(3, "uid", 1, None, is_collecting=True)
+    assert world.step(session, abandoned).command == DeleteRound(abandoned)
     assert (pointer(world).state, pointer(world).model.key) == (AGGREGATING, model_key(1))
     assert model_key(1) in world.reads(invitation)
 
@@ -371,9 +372,10 @@ def test_sites_of_earlier_releases_need_not_wait_for_an_obsolete_update(world):
     assert 2 in [update.round for update in world.read(invitation).urls.updates]
     world.bucket.put(update_key(2, "south"), b"slow")
     world.clock.now += POLL_SECONDS
-    session.renew_access()
+    decision = world.step(session)
+    assert decision.delay == POLL_SECONDS
     assert world.bucket.stat(update_key(2, "south")).etag in pointer(world).unusable
-    assert session.pointer.unusable == ()  # the round awaits no replacement
+    assert decision.command.unusable == ()  # the round awaits no replacement
 
 
 def test_ignored_initial_model_is_reported(world):
@@ -396,5 +398,5 @@ def test_two_runners_record_one_restart(world):
             play(world, second, 1)
 
     world.store.before = overtake
-    assert first.refresh().last_successful_round == 4
+    assert first.observe().last_successful_round == 4
     assert read_restarts(first.series, world.bucket).history == (Restart(4, 1, (2,), (3,)),)

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 from support.counted_updates import ROUNDS, late_series, put_initial_model
 from support.memory_store import MemoryStore
+from support.pointers import write_pointer
 from support.series_kit import POINTER, pointer
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.errors import ResourceError
-from gradsharding.series.pointer_writer import PointerWriter
 from gradsharding.series.records import immutable_fields
 
 COLLECTING, AGGREGATING, FINISHED, FAILED = SeriesState
@@ -25,10 +25,7 @@ def bucket():
 
 
 def publish(bucket, series, number=1, before=None, best_round=None):
-    writer = PointerWriter(series, bucket, bucket)
-    writer.read()
-    writer.best_round = best_round
-    assert writer.write(COLLECTING, number, before)
+    write_pointer(bucket, series, COLLECTING, number, before, best_round=best_round)
     return pointer(bucket)
 
 

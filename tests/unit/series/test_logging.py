@@ -120,7 +120,7 @@ def test_wait_for_expired_members_is_logged_once(world, caplog):
     world.clock.now += HOUR
     session = world.session(series())
     session.read_pointer()
-    session.refresh()
+    session.observe()
     for _ in range(2):
         world.clock.now += POLL_SECONDS
         session.renew_access()

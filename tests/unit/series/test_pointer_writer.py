@@ -5,12 +5,17 @@ from hashlib import sha256
 
 import pytest
 from support.memory_store import MemoryStore
+from support.pointers import write_pointer
 from support.series_kit import POINTER, series
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.errors import ResourceError, StoreUnreachable
-from gradsharding.series.pointer_writer import PointerWriter
+from gradsharding.series.actions import OwnedRound
+from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.progress import RoundEnd
+from gradsharding.series.session import PointerChanged, SeriesSession
+from gradsharding.series.stepping.step import DeleteRound, SeriesStepper
 
 COLLECTING, AGGREGATING = SeriesState.COLLECTING, SeriesState.AGGREGATING
 SERIES = load_series(json.dumps(series()), "series.yaml")
@@ -24,11 +29,21 @@ def bucket():
         yield bucket
 
 
-def writer(bucket, **changes):
-    """Return a writer that has read the pointer."""
-    one = PointerWriter(load_series(json.dumps(series(**changes)), "series.yaml"), bucket, bucket)
-    one.read()
-    return one
+def runner(bucket, **changes):
+    """Return a session that has read the pointer and the progress."""
+    session = SeriesSession(parse_series(series(**changes)), bucket, bucket, bucket)
+    session.read_pointer()
+    session.observe()
+    return session
+
+
+def step(session, *rounds):
+    stepper = SeriesStepper(session, in_process=False, running_seconds=30, idle_seconds=300)
+    return stepper.step(session.series, {one.number: one for one in rounds}, (-1, 1))
+
+
+def running(is_collecting):
+    return OwnedRound(1, "uid", 1, None, SERIES.round(1, None), is_collecting, opened=9.0)
 
 
 def position(bucket):
@@ -40,37 +55,31 @@ def position(bucket):
 @pytest.mark.parametrize("late", [COLLECTING, AGGREGATING])
 def test_paused_writer_keeps_newer_pointer(bucket, exists, late):
     if exists:
-        writer(bucket).write(COLLECTING, 1, None, 9.0)
-    paused, other = writer(bucket), writer(bucket)
-    other.write(COLLECTING, 2, None, 9.0)
-    paused.write(late, 1, None)
+        write_pointer(bucket, SERIES, COLLECTING, 1, deadline=9.0)
+    paused = runner(bucket)
+    write_pointer(bucket, SERIES, COLLECTING, 2)
+    with pytest.raises(PointerChanged):
+        paused.publish(Announcement(late, 1))
     assert position(bucket) == (COLLECTING, 2)
 
 
-def test_writer_paused_during_put_keeps_newer_pointer(bucket):
-    paused, other = writer(bucket), writer(bucket)
+def test_lost_write_ends_the_step_and_the_overtaken_runner_yields(bucket):
+    paused = runner(bucket)
 
     def before(op, key):
         if key == POINTER and op == "put_new":
             bucket.store.before = lambda _op, _key: None
-            other.write(COLLECTING, 3, None, 9.0)
+            write_pointer(bucket, SERIES, COLLECTING, 3)
 
     bucket.store.before = before
-    paused.write(COLLECTING, 2, None, 9.0)
+    commands = [step(paused, running(True)).command for _ in range(3)]
+    assert commands == [None, None, DeleteRound(running(True))]
+    assert step(paused).position.reason == "PointerTaken"
     assert position(bucket) == (COLLECTING, 3)
 
 
-def test_conflict_requires_second_write(bucket):
-    ahead, behind = writer(bucket), writer(bucket)
-    assert behind.write(COLLECTING, 1, None, 9.0)
-    assert not ahead.write(COLLECTING, 2, None, 9.0)
-    assert position(bucket) == (COLLECTING, 1)
-    assert ahead.write(COLLECTING, 2, None, 9.0)
-    assert position(bucket) == (COLLECTING, 2)
-
-
-def test_write_with_lost_response_succeeds(bucket):
-    one = writer(bucket)
+def test_write_with_lost_response_is_not_taken_for_another_runners(bucket):
+    one = runner(bucket)
 
     def after(op, key):
         if key == POINTER and op == "put_new":
@@ -79,49 +88,40 @@ def test_write_with_lost_response_succeeds(bucket):
 
     bucket.store.after = after
     with pytest.raises(StoreUnreachable):
-        one.write(COLLECTING, 1, None, 9.0)
-    assert one.write(COLLECTING, 1, None, 9.0)
+        step(one, running(True))
+    assert step(one, running(True)).position.reason == "Collecting"
+    assert not one.has_rival
 
 
 def test_pointer_moves_back_only_to_collecting(bucket):
-    writer(bucket).write(COLLECTING, 3, None, 9.0)
-    again = writer(bucket)
-    again.write(AGGREGATING, 2, None)
+    write_pointer(bucket, SERIES, COLLECTING, 3)
+    again = runner(bucket)
+    step(again, running(False))
     assert position(bucket) == (COLLECTING, 3)
-    again.write(COLLECTING, 2, None, 9.0)
-    assert position(bucket) == (COLLECTING, 2)
+    step(again, running(True))
+    assert position(bucket) == (COLLECTING, 1)
+    assert again.pointer.stored.deadline == 9.0 + 60
 
 
-@pytest.mark.parametrize(
-    ("state", "changes"),
-    [
-        (SeriesState.FINISHED, {"rounds": 2}),
-        (
-            SeriesState.FAILED,
-            {},
-        ),  # a skipped round, after onRoundFailure changed to Stop
-    ],
-)
 @pytest.mark.parametrize("until", [COLLECTING, AGGREGATING, SeriesState.FAILED])
-def test_final_state_overwrites_later_round(bucket, until, state, changes):
-    """No write follows a final state, so clients would otherwise wait forever."""
-    writer(bucket).write(until, 3, None)
-    changed = writer(bucket, **changes)
-    assert changed.write(state, 2, None)
-    assert position(bucket) == (state, 2)
+def test_final_state_overwrites_later_round(bucket, until):
+    """As after onRoundFailure changed to Stop. Clients would otherwise wait forever."""
+    write_pointer(bucket, SERIES, until, 3)
+    step(runner(bucket), OwnedRound(1, "uid", 1, RoundEnd.FAILED))
+    assert position(bucket) == (SeriesState.FAILED, 1)
 
 
 def test_attempts_with_equal_deadlines_are_distinguished(bucket):
-    one, spec = writer(bucket), SERIES.round(1, None)
-    one.write(COLLECTING, 1, None, 9.0, "first")
+    one, spec = runner(bucket), SERIES.round(1, None)
+    one.publish(Announcement(COLLECTING, 1, 9.0, "first"))
     document = {
         "outcome": "Failed",
         "spec_digest": spec.digest(),
         "excluded": [{"key": "a", "etag": "bad", "reason": "holds NaN"}],
     }
     bucket.put(f"{spec.output.key}.round/u/1/outcome.json", json.dumps(document).encode())
-    one.write(COLLECTING, 1, None, 9.0, "second")
-    assert one.unusable == ("bad",)
+    one.publish(Announcement(COLLECTING, 1, 9.0, "second"))
+    assert one.awaited_replacements() == ("bad",)
 
 
 def test_multipart_model_has_composite_digest(bucket):
@@ -133,30 +133,30 @@ def test_multipart_model_has_composite_digest(bucket):
         "parts": [{"bytes": 1, "sha256": digest} for digest in digests],
     }
     bucket.put(f"{key}.manifest.json", json.dumps(manifest).encode())
-    writer(bucket).write(COLLECTING, 2, 1)
+    write_pointer(bucket, SERIES, COLLECTING, 2, 1)
     model = Pointer.from_json(bucket.get(POINTER), POINTER).model
     assert model.sha256 == sha256("".join(digests).encode()).hexdigest() + "-2"
 
 
 def test_running_round_overwrites_failed_pointer(bucket):
     """This happens if ``spec.pointer`` is changed and then changed back."""
-    mine = writer(bucket)
-    mine.write(COLLECTING, 1, None, 9.0)
+    mine = runner(bucket)
+    mine.publish(Announcement(COLLECTING, 1, 9.0))
     mine.mark_deleted()
     assert position(bucket) == (SeriesState.FAILED, 1)
-    mine = writer(bucket)
-    assert mine.write(AGGREGATING, 1, None)
+    mine = runner(bucket)
+    step(mine, running(False))
     assert position(bucket) == (AGGREGATING, 1)
 
 
 @pytest.mark.parametrize(("old", "new"), [(None, "Int8"), ("Int8", None), ("Int8", "Int4")])
 def test_compression_changes_only_after_the_series_ends(bucket, old, new):
-    first = writer(bucket, compression=old)
-    first.write(COLLECTING, 1, None, 9.0)
+    first = runner(bucket, compression=old)
+    first.publish(Announcement(COLLECTING, 1, 9.0))
     with pytest.raises(ResourceError, match=rf"spec\.compression is {old or 'unset'}"):
-        writer(bucket, compression=new)
+        runner(bucket, compression=new)
     first.mark_deleted()
-    assert writer(bucket, compression=new).write(COLLECTING, 1, None, 9.0)
+    runner(bucket, compression=new).publish(Announcement(COLLECTING, 1, 9.0))
     assert Pointer.from_json(bucket.get(POINTER), POINTER).compression == new
 
 

@@ -21,6 +21,7 @@ from gradsharding.formats.metadata.metrics import METRICS, encoded, marked_metri
 from gradsharding.numpy import save_update
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.propose import propose
+from gradsharding.series.pointer.desired import Announcement
 
 SCORES = {f"dice_{index}": 0.5 for index in range(32)} | {"mean_dice": 0.75}
 BEST = {"metric": "mean_dice", "mode": "Max"}
@@ -118,7 +119,7 @@ def test_join_keeps_the_metric_of_its_trainer_and_evaluator(
     def end_series_after_upload(op, key):
         if key == POINTER and update_key(1, "north") in objects and not has_ended:
             has_ended.append(True)
-            session.publish(FAILED, 1)
+            session.publish(Announcement(FAILED, 1))
 
     objects = world.store.content("federation").objects
     has_ended = []

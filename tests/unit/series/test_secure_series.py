@@ -14,6 +14,7 @@ from support.api_server import condition
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.pointer_schema import check_pointer
+from support.pointers import write_pointer
 from support.round_kit import Clock, keys_under, make_round, manifest, run
 from support.stepped_series import initial_tensors, model_key, update_key
 
@@ -30,6 +31,7 @@ from gradsharding.secure.model_digest import model_digest
 from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
 from gradsharding.series.best import BestTracker
 from gradsharding.series.history import round_spec
+from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.retention import KeptModels, Pruner
 from gradsharding.series.session import SeriesBlocked
@@ -132,7 +134,7 @@ def test_edited_roster_applies_from_the_next_round(world, is_restarted):
     assert spec.digest() == old.round(1, None).digest()
     assert spec.members == new.round(1, None).members
     assert pointer(world).roster == old.roster
-    assert session.publish(AGGREGATING, 1)
+    session.publish(Announcement(AGGREGATING, 1))
     assert pointer(world).roster == old.roster
     fail(world, session)
     world.open(session)
@@ -144,7 +146,7 @@ def test_recreated_cluster_round_keeps_its_roster_and_takes_only_names(world):
     opened(world, series())
     owner = document(5) | {"metadata": {"name": "test", "uid": "owner"}}
     session = world.session(series(5))
-    session.refresh()
+    session.observe()
     body = round_body(session.series, owner, 1, None, 1, session.start_round(resume=False))
     assert parse_round(body).secure.roster == series().roster
     assert members_due(owner, body) is None
@@ -155,14 +157,14 @@ def test_recreated_cluster_round_keeps_its_roster_and_takes_only_names(world):
 @pytest.mark.parametrize("policy", [None, "Stop", "Skip"])
 def test_failed_round_stays_failed_in_the_next_run(world, policy):
     fail(world, opened(world, series(onRoundFailure=policy)))
-    progress = world.session(series(5, onRoundFailure=policy)).refresh()
+    progress = world.session(series(5, onRoundFailure=policy)).observe()
     assert (progress.current, progress.skipped) == (2, (1,))
 
 
 def test_round_that_exceeds_the_functions_limits_uses_up_no_number(world):
     tight = Tuning(max_plan_bytes=1)
     assert fail(world, opened(world, series()), tuning=tight) == Reason.TASK_TOO_LARGE
-    progress = world.session(series()).refresh()
+    progress = world.session(series()).observe()
     assert (progress.current, progress.skipped) == (1, ())
 
 
@@ -178,16 +180,16 @@ def test_round_whose_result_was_deleted_does_not_run_again(world):
     fail(world, session)
     world.open(session)
     world.bucket.delete(keys_under(world.bucket, f"{model_key(1)}.round/"))
-    assert world.session(series()).refresh().current == 2
+    assert world.session(series()).observe().current == 2
 
 
 def test_round_whose_base_was_deleted_does_not_resume_from_another(world):
     first = opened(world, series()).progress
     second = replace(first, current=2, last_successful_round=1, succeeded=1)
     start_round(series(), world.bucket, second, resume=True)
-    assert world.session(series()).refresh().skipped == (1, 2)
+    assert world.session(series()).observe().skipped == (1, 2)
     world.bucket.put(model_key(1), b"a model that has lost only its manifest")
-    assert world.session(series()).refresh().current == 1
+    assert world.session(series()).observe().current == 1
 
 
 @pytest.mark.parametrize("has_pointer", [True, False])
@@ -219,7 +221,7 @@ def test_member_gets_its_own_phase_urls_without_a_write_when_the_round_closes(wo
     } | {notice_key("1/updates/", "site-1"): None}
     published = [published_key("1/updates/", phase) for phase in Phase]
     assert {key for key in world.reads(invitation) if "updates" in key} == set(published[:4])
-    assert session.publish(AGGREGATING, 1)
+    session.publish(Announcement(AGGREGATING, 1))
     world.clock.now += 10
     session.renew_access()
     assert world.read(invitation).urls == urls
@@ -228,6 +230,7 @@ def test_member_gets_its_own_phase_urls_without_a_write_when_the_round_closes(wo
 def test_member_added_during_a_round_gets_urls_from_the_next(world):
     session = opened(world, series())
     session.update(series(5))
+    session.observe()
     invitation = world.invite("site-4", series(5))
     assert world.read(invitation).urls.updates == ()
     fail(world, session)
@@ -268,10 +271,10 @@ def test_member_can_send_an_evaluation_beside_its_messages(world):
 def test_series_status_names_the_phase_of_its_round():
     owner = document() | {"metadata": {"name": "test", "uid": "owner"}}
     body = round_body(series(), owner, 1, None, 1)
-    body["metadata"]["uid"] = "round"
+    body["metadata"] |= {"uid": "round", "creationTimestamp": "2026-11-01T00:00:00Z"}
     waiting = condition("Succeeded", "Unknown", "Collecting") | {"message": "Shares: site-2"}
-    running = owned_rounds([body | {"status": {"conditions": [waiting]}}], "owner")[1]
-    assert running.activity.endswith(waiting["message"])
+    running = owned_rounds([body | {"status": {"conditions": [waiting]}}], "owner", 0.0)[1]
+    assert running.message.endswith(waiting["message"])
 
 
 def digest_of(config):
@@ -306,7 +309,7 @@ def test_edited_number_of_rounds_is_published_from_the_next_round(world, is_rest
         session.update(pinned(rounds=9))
     world.open(session)
     assert pointer(world).rounds == 5
-    assert session.publish(AGGREGATING, 1)
+    session.publish(Announcement(AGGREGATING, 1))
     assert pointer(world).rounds == 5
     fail(world, session)
     world.open(session)
@@ -316,7 +319,8 @@ def test_edited_number_of_rounds_is_published_from_the_next_round(world, is_rest
 def test_finished_series_publishes_its_real_number_of_rounds(world):
     session = opened(world, series())
     session.update(series(rounds=1))
-    assert session.publish(SeriesState.FINISHED, 1)
+    session.observe()
+    session.publish(Announcement(SeriesState.FINISHED, 1))
     assert pointer(world).rounds == 1
 
 
@@ -357,6 +361,5 @@ def test_other_dtype_blocks_the_first_round(world):
 def test_pinned_config_files_are_never_left_out_of_the_pointer(world):
     for number in range(300):
         world.bucket.put(f"0/{number:0220}.json", b"{}")
-    writer = world.session(pinned()).pointer
     with pytest.raises(ResourceError, match="301 config files"):
-        writer.write(SeriesState.COLLECTING, 1, None)
+        write_pointer(world.bucket, pinned(), SeriesState.COLLECTING, 1)

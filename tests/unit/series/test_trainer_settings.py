@@ -6,6 +6,7 @@ import pytest
 from support.access_world import AGGREGATING, COLLECTING, POINTER, World, series
 from support.memory_store import MemoryStore
 from support.pointer_schema import check_pointer
+from support.pointers import write_pointer
 from support.series_kit import series as resource
 from support.stepped_series import model_key
 
@@ -13,7 +14,6 @@ from gradsharding.api.pointer import MAX_BYTES, MAX_UNUSABLE, Pointer, SeriesSta
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.documents.keys import SERIES_SUFFIX
 from gradsharding.errors import ResourceError
-from gradsharding.series.pointer_writer import PointerWriter
 from gradsharding.series.records import read_record
 
 FAST = {"lr": 0.1}
@@ -128,11 +128,9 @@ def test_unusable_updates_give_way_to_patterns_and_settings(world):
     known = json.loads(bucket.get(key)) | {"validation": None, "unusable": etags}
     bucket.put(key, json.dumps(known).encode())
 
-    writer = PointerWriter(spec, bucket, bucket)
-    writer.read()
-    assert writer.write(COLLECTING, 1, None, 9.0, 2, spec.round(1, None))
+    stored = write_pointer(bucket, spec, COLLECTING, 1, None, 9.0, spec.round(1, None))
 
     assert len(bucket.get(key)) <= MAX_BYTES
-    assert len(writer.stored.validation.exclude) == 34
-    assert writer.stored.trainer_settings == spec.trainer_settings
-    assert 0 < len(writer.stored.unusable) < MAX_UNUSABLE
+    assert len(stored.validation.exclude) == 34
+    assert stored.trainer_settings == spec.trainer_settings
+    assert 0 < len(stored.unusable) < MAX_UNUSABLE

@@ -114,6 +114,11 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         changes.append(f"rounds is now {new.rounds}")
     if new.suspend != old.suspend:
         changes.append(f"suspend is now {str(new.suspend).lower()}")
+    if new.on_round_failure != old.on_round_failure:
+        changes.append(f"onRoundFailure is now {new.on_round_failure}")
+    if new.retention != old.retention:
+        kept = "unset" if new.retention is None else new.retention.rounds
+        changes.append(f"retention.rounds is now {kept}")
     if new.template != old.template:
         changes.append("the new template applies from the next round")
     if replace(old, trainer_settings=new.trainer_settings) != old:

@@ -15,6 +15,7 @@ import safetensors.numpy
 from support.encoded_updates import ENCODING, encoded_update
 from support.memory_store import MemoryStore
 from support.pointer_schema import check_pointer
+from support.pointers import write_pointer
 from support.round_kit import keys_under, make_round
 from support.series_kit import POINTER, series
 
@@ -27,7 +28,6 @@ from gradsharding.client.series.model_check import check_against_model, read_mod
 from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
 from gradsharding.rounds.state.step import Calls
-from gradsharding.series.pointer_writer import PointerWriter
 
 MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"
 W, B = np.ones((2, 3), np.float32), np.ones(2, np.float32)
@@ -55,8 +55,7 @@ def start(bucket, method, has_rules=True, compression=None, **updates):
         document["spec"]["compression"] = compression
     parsed = parse_series(document)
     spec = parsed.round(1, None)
-    writer = PointerWriter(parsed, bucket, bucket)
-    writer.write(SeriesState.COLLECTING, 1, None, 9.0, 1, spec if has_rules else None)
+    write_pointer(bucket, parsed, SeriesState.COLLECTING, 1, None, 9.0, spec if has_rules else None)
     check_pointer(json.loads(bucket.get(POINTER)))
     return spec
 

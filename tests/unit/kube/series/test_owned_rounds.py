@@ -29,7 +29,7 @@ def body(*conditions, number=7, tries=2, **metadata):
 
 
 def seen(*conditions, **metadata):
-    (found,) = owned_rounds([body(*conditions, **metadata)], "owner").values()
+    (found,) = owned_rounds([body(*conditions, **metadata)], "owner", 0.0).values()
     return found
 
 
@@ -63,24 +63,24 @@ def test_end_follows_succeeded_condition(conditions, end):
 
 
 def test_foreign_rounds_are_ignored():
-    assert owned_rounds([body()], "another series of this name") == {}
-    assert owned_rounds([body(labels={})], "owner") == {}
-    assert owned_rounds([body(ownerReferences=[])], "owner") == {}
+    assert owned_rounds([body()], "another series of this name", 0.0) == {}
+    assert owned_rounds([body(labels={})], "owner", 0.0) == {}
+    assert owned_rounds([body(ownerReferences=[])], "owner", 0.0) == {}
 
 
 def test_tries_default_to_one():
     assert seen(annotations={}).tries == 1
 
 
-def test_collection_state_and_deadline():
+def test_collection_state_and_start():
     assert seen().is_collecting
     assert seen(condition("Planned", "False")).is_collecting
     assert not seen(condition("Planned", "True")).is_collecting
     assert not seen(condition("Succeeded", "False")).is_collecting
-    assert seen().deadline(0.0) == CREATED_SECONDS + 60
+    assert seen().opened == CREATED_SECONDS
     resumed = condition("Suspended", "False", at="2026-11-01T01:00:00Z")
-    assert seen(resumed).deadline(0.0) == CREATED_SECONDS + 3600 + 60
+    assert seen(resumed).opened == CREATED_SECONDS + 3600
     held = body()
     held["spec"]["suspend"] = True
-    (found,) = owned_rounds([held], "owner").values()
-    assert found.deadline(0.0) is None
+    (found,) = owned_rounds([held], "owner", 0.0).values()
+    assert found.opened is None

@@ -2,7 +2,6 @@
 
 from gradsharding.errors import ModelWarning
 from gradsharding.kube.series.status import (
-    SeriesPosition,
     is_over,
     project,
     recorded_attempt,
@@ -11,6 +10,7 @@ from gradsharding.kube.series.status import (
 )
 from gradsharding.reason import Reason
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.stepping.position import SeriesPosition
 
 NOW = 1793491200.0
 PROGRESS = SeriesProgress(8, 6, 6, (7,))

@@ -1,10 +1,11 @@
 """Metrics, the best round and transient warnings in the status of a series."""
 
 from gradsharding.errors import ModelWarning
-from gradsharding.kube.series.status import SeriesPosition, project
+from gradsharding.kube.series.status import project
 from gradsharding.reason import Reason
 from gradsharding.series.best import Best
 from gradsharding.series.maintenance import SeriesSummary
+from gradsharding.series.stepping.position import SeriesPosition
 
 
 def status_after(old, summary):

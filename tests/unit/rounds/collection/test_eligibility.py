@@ -13,6 +13,7 @@ from support.counted_updates import (
     late_series,
     put_initial_model,
 )
+from support.pointers import write_pointer
 from support.round_kit import SMALL, make_round, run
 from support.small_updates import weights
 
@@ -25,7 +26,6 @@ from gradsharding.rounds.participation import member_outcomes
 from gradsharding.rounds.results import committed_manifest, ended_manifest
 from gradsharding.rounds.state.step import Calls, RoundPhase
 from gradsharding.sdk.inspection.preview import preview
-from gradsharding.series.pointer_writer import PointerWriter
 from gradsharding.verification.verify import verify
 
 SERIES = late_series(exponent=1)
@@ -160,9 +160,8 @@ def test_pointer_names_an_update_that_a_skipped_round_refused(bucket, run_round)
     deliver(bucket, "west", 2)
     series = late_series(exponent=1, min_count=2)
     assert not run_round(2, 1, series=series).succeeded
-    writer = PointerWriter(series, bucket, bucket)
-    assert writer.write(SeriesState.COLLECTING, 3, 1)
-    assert writer.unusable == (bucket.stat(key_of("south", 2)).etag,)
+    stored = write_pointer(bucket, series, SeriesState.COLLECTING, 3, 1)
+    assert stored.unusable == (bucket.stat(key_of("south", 2)).etag,)
 
 
 def test_metrics_of_a_stale_update_are_not_attributed_to_the_base(bucket, run_round):

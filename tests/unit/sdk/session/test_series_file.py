@@ -9,7 +9,6 @@ from support.member_series import UPDATES, members, with_members
 from support.series_kit import series
 
 from gradsharding.api.series import parse_series
-from gradsharding.errors import ResourceError, StoreUnreachable
 from gradsharding.sdk.session.series_file import SETTLE_SECONDS, SeriesFile
 
 
@@ -22,13 +21,13 @@ class Editor:
             path, self.first, self.notes.append, self.warnings.append, lambda: self.now
         )
 
-    def save(self, document, started=1):
+    def save(self, document):
         self.path.write_text(document if isinstance(document, str) else json.dumps(document))
-        return self.settle(started)
+        return self.settle()
 
-    def settle(self, started=1):
+    def settle(self):
         for _ in range(3):
-            self.file.reread(started)
+            self.file.reread()
             self.now += SETTLE_SECONDS
         return self.file.series
 
@@ -55,7 +54,7 @@ def test_save_in_progress_changes_nothing(editor):
     editor.path.unlink()
     for text in ("", json.dumps(with_members(["north"])), whole):
         for _ in range(3):
-            editor.file.reread(1)
+            editor.file.reread()
         assert not editor.file.is_settled
         editor.now += SETTLE_SECONDS
         editor.path.write_text(text)
@@ -67,16 +66,18 @@ def test_save_in_progress_changes_nothing(editor):
     [
         ("spec: [", "series.yaml"),
         (with_members(["north", "north"], rounds=9), "spec.members"),
-        (with_members(["north"], rounds=1), "spec.rounds must be at least 2"),
+        (with_members(["north"], compression="Int8"), "spec.compression"),
+        (series(), "spec.members must stay set"),
+        (with_members(["north"], pointer=None), "spec.pointer"),
         (with_members(["other"]) | {"metadata": {"name": "other"}}, "name"),
     ],
-    ids=["syntax", "duplicate", "past", "other series"],
+    ids=["syntax", "duplicate", "immutable", "no list", "pointer", "other series"],
 )
 def test_invalid_edit_warns_once_and_can_be_fixed(editor, edited, cause):
-    assert editor.save(edited, started=2) == editor.first
+    assert editor.save(edited) == editor.first
     (warning,) = editor.warnings
     assert cause in warning
-    assert editor.save(with_members(["north", "south"], rounds=2), started=2).rounds == 2
+    assert editor.save(with_members(["north", "south"], rounds=2)).rounds == 2
 
 
 def test_deleted_file_warns(editor):
@@ -86,21 +87,24 @@ def test_deleted_file_warns(editor):
     assert "cannot be read" in warning
 
 
-def test_other_edit_needs_restart_but_members_apply(editor):
-    template = {"updates": UPDATES | {"minCount": 1}}
-    running = editor.save(series(members=members(["north"]), template=template))
-    assert running == parse_series(with_members(["north"]))
+def test_other_store_needs_restart_but_members_apply(editor):
+    edited = with_members(["north"])
+    edited["spec"]["template"]["store"] = {"endpoint": "https://other.example"}
+    assert editor.save(edited) == parse_series(with_members(["north"]))
     (warning,) = editor.warnings
-    assert "restart" in warning
+    assert "spec.template.store" in warning
 
 
-def test_dropping_the_list_needs_restart(editor):
-    assert editor.save(series()) == editor.first
-    assert "restart" in editor.warnings[0]
+def test_setting_that_changes_only_its_type_applies(tmp_path):
+    editor = Editor(tmp_path / "series.yaml", series(trainerSettings={"augment": 1}))
+    running = editor.save(series(trainerSettings={"augment": True}))
+    assert running.trainer_settings["augment"] is True
+    (note,) = editor.notes
+    assert "trainerSettings" in note
 
 
 def test_unedited_file_needs_no_time_to_settle(editor):
-    editor.file.reread(1)
+    editor.file.reread()
     assert editor.file.is_settled
 
 
@@ -129,26 +133,20 @@ def test_series_without_members_is_steered(tmp_path, name, value):
     [
         series(best={"metric": "accuracy", "patience": 1}),
         series(best={"metric": "loss"}, members=members(["north"]), template={"updates": UPDATES}),
+        series(retention={"rounds": 2}, onRoundFailure="Skip"),
+        series(template={"aggregation": {"method": "FedAdam", "serverLearningRate": 0.5}}),
     ],
-    ids=["patience of another metric", "first members"],
+    ids=["another metric", "first members", "policies", "hyperparameter"],
 )
-def test_edit_that_depends_on_a_restart_is_not_applied(tmp_path, edited):
+def test_edit_that_the_operator_accepts_applies(tmp_path, edited):
     editor = Editor(tmp_path / "series.yaml", series(best={"metric": "loss"}))
-    assert editor.save(edited) == editor.first
-    (warning,) = editor.warnings
-    assert "restart" in warning
+    assert editor.save(edited) == parse_series(edited)
+    assert (len(editor.notes), editor.warnings) == (1, [])
 
 
-def test_discards_are_checked_once_the_store_responds(editor):
-    errors = [StoreUnreachable("no connection"), ResourceError("round 9 has not started")]
-
-    def check(_series):
-        raise errors.pop(0)
-
-    editor.file.check_discards = check
-    assert editor.save(with_members(["north"], discardedRounds=[9])) == editor.first
-    (warning,) = editor.warnings
-    assert "round 9" in warning
+def test_bad_discard_does_not_hold_up_a_removal(editor):
+    running = editor.save(with_members(["north"], discardedRounds=[9]))
+    assert [member.name for member in running.members] == ["north"]
 
 
 def test_pipe_and_mapping_are_not_reread(tmp_path):
@@ -156,7 +154,7 @@ def test_pipe_and_mapping_are_not_reread(tmp_path):
     document = with_members(["north"])
     for resource in (tmp_path / "pipe", document):
         file = SeriesFile(resource, parse_series(document), pytest.fail, pytest.fail)
-        file.reread(1)
+        file.reread()
         assert file.is_settled
 
 
