@@ -112,6 +112,16 @@ class AsyncFederation:
         return self._federation.deadline
 
     @property
+    def client(self) -> str:
+        """The name of this client's updates."""
+        return self._federation.client
+
+    @property
+    def membership(self) -> tuple[str, ...]:
+        """An opaque value for the series and this client's name, as ``Federation.membership``."""
+        return self._federation.membership
+
+    @property
     def state_folder(self) -> Path:
         """This client's subfolder of ``state_dir``, as of the last ``poll``. It may not exist."""
         return self._federation.state_folder
