@@ -53,6 +53,8 @@ class Watcher:
 
 
 def _has_ended(report: SeriesReport, pointer: Pointer | None, evaluates: bool) -> bool:
+    if pointer is not None and not pointer.has_ended and pointer.has_restarted_since(pointer.round):
+        return False  # the series is held, even if it has no round left
     if report.state != "Finished" or not evaluates or pointer is None:
         return report.state != "Unfinished"
     # The last manifest precedes both the final pointer and the final model's record.

@@ -155,6 +155,8 @@ def _member_table(
 def _phase(snapshot: Snapshot) -> str:
     report = snapshot.report
     pointer = snapshot.pointer
+    if pointer is not None and not pointer.has_ended and pointer.has_restarted_since(pointer.round):
+        return "waiting for the runner"
     if report.state != "Unfinished":
         return report.state.lower() + ("" if snapshot.has_ended else ", waiting for evaluations")
     if pointer is None:

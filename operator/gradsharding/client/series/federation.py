@@ -119,7 +119,7 @@ class Federation:
         # Imported here, so that a program that only uploads or downloads starts quickly.
         from gradsharding.client.series.access.choice import open_credentials, open_urls
         from gradsharding.client.series.config_changes import ConfigChanges
-        from gradsharding.client.series.going_back import RestartRecord
+        from gradsharding.client.series.going_back import RestartHold, RestartRecord
         from gradsharding.client.series.transfers.base import TransferSetup
         from gradsharding.client.series.transfers.choice import choose_transfer
 
@@ -152,6 +152,7 @@ class Federation:
         self._transfer = choose_transfer(self._setup, None, pinned)
         self._config_changes = ConfigChanges(self._access.identity, state_dir)
         self._restart = RestartRecord(self._access.identity, state_dir)
+        self._hold = RestartHold()
         self._schedule = PollSchedule()
         self._current: Pointer | None = None
         self._assignment: Assignment | None = None
@@ -331,6 +332,8 @@ class Federation:
             self._last_wait.report(unused)
         if rejected := rejection_message(pointer, self._access, self.participation):
             self._last_wait.report(rejected)
+        if self._hold.applies(pointer, self._access.store):
+            return Pause(f"the series has gone back, and round {pointer.restart_round} is not open")
         if more_rounds and pointer.state is SeriesState.FINISHED:
             return Pause(f"the series finished after round {pointer.round}")
         if pointer.has_ended:

@@ -13,7 +13,9 @@ import logging
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from gradsharding.api.pointer import SeriesState
 from gradsharding.client.series.user_folder import user_state_folder
+from gradsharding.client.transfer.manifest import read_manifest
 from gradsharding.model_files.filesystem import replacing
 
 if TYPE_CHECKING:
@@ -21,8 +23,45 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gradsharding.api.pointer import Pointer
+    from gradsharding.client.connection.access import Access
 
 log = logging.getLogger(__name__)
+
+
+def offers_discarded_model(pointer: Pointer, store: Access) -> bool:
+    """Check whether the pointer's model is known to be discarded. Raises StoreError.
+
+    A pointer keeps such a model while the one that the series went back to is missing. The round
+    just before a restart never counts, but a site cannot tell how many earlier ones went with it.
+    """
+    model = pointer.model
+    if model is None or pointer.restart_round != pointer.round + 1:
+        return False
+    manifest = read_manifest(store.other(model.bucket), model.key)
+    if manifest is None:
+        return False
+    return any(update.key.startswith(pointer.prefix) for update in manifest.participants)
+
+
+class RestartHold:
+    """Recognizes a series that has gone back, and cannot continue yet.
+
+    Runners of earlier releases leave its pointer Collecting or Finished. A site that believed that
+    would download the model again and again, or keep a discarded one as the result.
+    """
+
+    def __init__(self) -> None:
+        self._checked: Pointer | None = None
+        self._is_discarded = False
+
+    def applies(self, pointer: Pointer, store: Access) -> bool:
+        """Check whether the site must wait for another pointer. Raises StoreError."""
+        if pointer.state is not SeriesState.FINISHED:
+            return not pointer.has_ended and pointer.has_restarted_since(pointer.round)
+        if pointer != self._checked:  # a manifest is too large to read with every poll
+            self._is_discarded = offers_discarded_model(pointer, store)
+            self._checked = pointer
+        return self._is_discarded
 
 
 class RestartRecord:

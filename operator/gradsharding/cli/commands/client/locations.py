@@ -144,6 +144,7 @@ def resolve_model(
     Raises BadParameter, ResourceError, MemberRemoved, ObjectGone and StoreError.
     """
     from gradsharding.client import UrlAccess, UrlSet
+    from gradsharding.client.series.going_back import offers_discarded_model
 
     urls = open_url_file(file, options)
     config = [config_url.name for config_url in urls.config] if isinstance(urls, UrlSet) else None
@@ -163,5 +164,11 @@ def resolve_model(
     if pointer is None or pointer.model is None:
         state = "has not started" if pointer is None else "started without an initial model"
         raise ObjectGone(f"No model is available yet: the series in {file} {state}.", 404)
+    if offers_discarded_model(pointer, federation.access):
+        raise ObjectGone(
+            f"The series in {file} has discarded its model, and the earlier one is missing: ask "
+            "the coordinator to restore it, or to go back further.",
+            404,
+        )
     access = federation.access.other(pointer.model.bucket)
     return access, pointer.model.key, list(pointer.config) if config is None else config

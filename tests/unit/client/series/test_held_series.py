@@ -1,0 +1,68 @@
+"""What a site does while a series is paused, or has gone back to a model that is missing."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+from support.stepped_series import model_key
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.cli.commands.client.locations import resolve_model
+from gradsharding.errors import ObjectGone
+from gradsharding.sdk.session.store_options import StoreOptions
+
+
+def key_to_download(series):
+    file = series.folder / "urls.json"
+    file.write_text(json.dumps(series.urls().to_document()))
+    with ExitStack() as opened:
+        _, key, _ = resolve_model(file, 0, StoreOptions(), opened)
+    return key
+
+
+@pytest.mark.parametrize("state", [SeriesState.COLLECTING, SeriesState.AGGREGATING])
+def test_abandoned_round_is_not_offered(compressed, state):
+    series = compressed()
+    series.publish(state, restart_round=2)
+    with series.client() as client:
+        with pytest.raises(TimeoutError, match="gone back"):
+            client.wait(timeout_seconds=0)
+
+        series.go_back(None)
+        assert client.wait(timeout_seconds=0).round == 2
+
+
+def test_discarded_model_is_not_taken_as_final(compressed):
+    series = compressed()
+    series.close()
+    series.finish()
+    series.publish(SeriesState.FINISHED, restart_round=3)
+    series.reads()
+    with series.client() as client:
+        for _ in range(2):
+            with pytest.raises(TimeoutError, match="gone back"):
+                client.wait(timeout_seconds=0)
+        assert series.reads().count(f"{model_key(2)}.manifest.json") == 1
+
+        series.before = 1
+        series.publish(SeriesState.FINISHED, restart_round=3)
+        assert client.wait(timeout_seconds=0).model.key == model_key(1)
+
+
+def test_series_may_finish_before_its_discarded_rounds(compressed):
+    series = compressed()
+    series.finish()
+    series.publish(SeriesState.FINISHED, restart_round=3)
+    with series.client() as client:
+        assert client.wait(timeout_seconds=0).has_ended
+
+
+def test_download_takes_the_model_of_a_closed_round_unless_it_is_discarded(compressed):
+    series = compressed()
+    series.finish()
+    series.publish(SeriesState.AGGREGATING)
+    assert key_to_download(series) == model_key(1)
+
+    series.publish(SeriesState.AGGREGATING, restart_round=2)
+    with pytest.raises(ObjectGone, match="discarded"):
+        key_to_download(series)
