@@ -27,8 +27,7 @@ EPILOG = """[bold]Examples[/bold]
 After an interruption, run the same command to resume. For a round that has already ended, it prints the \
 stored result unless an update was added or changed since.
 
-A series rereads its file while it runs, for edits of members, rounds, suspend, trainerSettings, \
-discardedRounds and best.patience."""
+A series rereads its file while it runs. Only edits of template.store, pointer and Secrets need a restart."""
 
 _RESUME = "run the same command again to continue"
 
