@@ -45,6 +45,7 @@ from gradsharding.series.actions import (
 )
 from gradsharding.series.going_back import obsolete_updates
 from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.records import read_record
 from gradsharding.series.session import PointerChanged, SeriesBlocked, SeriesSession
 from gradsharding.series.stepping import position as positions
 from gradsharding.series.stepping.position import SeriesPosition
@@ -181,7 +182,8 @@ class SeriesStepper:
                 position = positions.abandoning(running)
                 return Decision(position, self._running_seconds, DeleteRound(running))
             case Hold():
-                self._close(rounds)
+                if not self._must_stay_open(action, rounds):
+                    self._close(rounds)
                 session.maintain()
                 return Decision(positions.held(action), self._idle_seconds)
             case Fail(failed):
@@ -193,12 +195,14 @@ class SeriesStepper:
         session = self.session
         series = session.series
         number = due.number
+        is_listed = number in series.discarded_rounds and number not in series.restarts.entries
+        awaits_record = is_listed and read_record(session.output, series.output_key(number)) is None
         try:
             spec = session.start_round(resume=self._in_process)
         except SeriesBlocked:
             self._close_past_round(rounds)
             raise
-        if number in series.discarded_rounds and number not in series.restarts.entries:
+        if awaits_record:
             return _AGAIN  # it has a record now, so the next step abandons it before sites train
         keys = Keys(spec.output.key, cli_uid(spec))
         is_collecting = not (self._in_process and is_planned(session.output, keys))
@@ -234,8 +238,9 @@ class SeriesStepper:
         has_no_model = number == progress.current or number in progress.skipped
         if has_no_model and self._is_overtaken(number, rounds):
             return Decision(None, self._running_seconds, DeleteRound(running))
-        if number != progress.current:  # the runner's view lags behind the store
-            session.maintain()
+        if number > session.series.last_round and not running.is_collecting:
+            self._close_past_round(rounds)
+        if number != progress.current:  # its status lags behind the store, or rounds was lowered
             return Decision(positions.running(running), self._running_seconds)
         stored = session.pointer.stored
         is_reopening = stored is not None and stored.round == number and not stored.collects(number)
@@ -276,6 +281,16 @@ class SeriesStepper:
     def _keys(self, round_: OwnedRound) -> Keys:
         return Keys(self.session.series.output_key(round_.number), round_.uid)
 
+    def _must_stay_open(self, hold: Hold, rounds: Rounds) -> bool:
+        """Return whether a pause has met a secure round that is announced, but was never run.
+
+        Closing it would make its sites leave, and they never enter a round twice.
+        """
+        stored = self.session.pointer.stored
+        if self.session.series.secure is None or stored is None or hold.cause is not None:
+            return False
+        return hold.number not in rounds and stored.collects(hold.number)
+
     def _close_past_round(self, rounds: Rounds) -> None:
         """Close the pointer if it still invites updates for a past round, or has a dropped one."""
         stored = self.session.pointer.stored
@@ -295,7 +310,11 @@ class SeriesStepper:
         if stored is None or self._is_overtaken(last_ended, rounds):
             return
         dropped_models = {series.output_key(number) for number in progress.dropped}
-        if stored.has_ended and not (stored.model and stored.model.key in dropped_models):
+        has_dropped_model = stored.model is not None and stored.model.key in dropped_models
+        has_dropped_failure = (
+            stored.state is SeriesState.FAILED and stored.round in progress.dropped
+        )
+        if stored.has_ended and not has_dropped_model and not has_dropped_failure:
             return
         number = max(stored.round, progress.last_successful_round or 0)
         session.publish(Announcement(SeriesState.AGGREGATING, number))

@@ -1,0 +1,122 @@
+"""A runner like the operator: its rounds are shared objects, whose status lags behind the store."""
+
+from dataclasses import replace
+from functools import partial
+
+from simulation.rounds import RoundDriver, observed
+from simulation.runner import Runner
+
+from gradsharding.rounds.results import unusable_updates
+from gradsharding.rounds.state.step import Intent
+from gradsharding.series.actions import rounds_to_delete
+from gradsharding.series.edits import members_of
+from gradsharding.series.stepping.step import DeleteRound, StartRound
+
+
+class Cluster:
+    """The API server's objects. Every change of a round wakes the operators, as a watch does."""
+
+    def __init__(self, world):
+        self.rounds = {}
+        self.terminating = set()
+        self.recorded = (-1, 1)
+        self.finished_spec = None
+        self._world = world
+        self._created = 0
+
+    def get(self, round_):
+        """Return the current state of the object with this UID, or None."""
+        current = self.rounds.get(round_.number)
+        return current if current is not None and current.uid == round_.uid else None
+
+    def create(self, round_):
+        if round_.number not in self.rounds:
+            self._created += 1
+            uid = f"uid-{self._created}"
+            self._store(replace(round_, uid=uid, opened=self._world.scheduler.now))
+
+    def delete(self, round_):
+        current = self.get(round_)
+        if current is None or current.uid in self.terminating:
+            return
+        self.terminating.add(current.uid)
+        self._store(current)
+        for operator in self._world.runners.values():
+            operator.wake_rounds()
+
+    def report(self, round_, step):
+        current = self.get(round_)
+        if current is not None and current.end is None and observed(current, step) != current:
+            self._store(observed(current, step))
+
+    def _store(self, round_):
+        self.rounds[round_.number] = round_
+        if round_.end is not None and round_.uid in self.terminating:
+            del self.rounds[round_.number]
+        for operator in self._world.runners.values():
+            self._world.scheduler.wake(operator.actor)
+
+
+class Operator(Runner):
+    in_process = False
+
+    def __init__(self, world, name):
+        super().__init__(world, name)
+        self._cluster = world.cluster
+        self._driven = set()
+
+    def advance(self):
+        cluster = self._cluster
+        rounds = dict(cluster.rounds)
+        for round_ in rounds.values():
+            if round_.end is None and round_.uid not in self._driven:
+                self._drive(round_)
+        self._call_api("read the series")
+        series = self.world.series
+        recorded = cluster.recorded
+        if cluster.finished_spec is series:
+            return self.stepper.serve_finished(series)
+        decision = self.step(series, rounds, recorded)
+        position = decision.position
+        if position is not None and position.number is not None:
+            for old in rounds_to_delete(series, rounds, position.progress.current):
+                cluster.delete(old)
+            self._call_api("write the status")
+            if series is not self.world.series or recorded != cluster.recorded:
+                return 0.0  # a conflict
+            cluster.recorded = (position.number, position.tries)
+            cluster.finished_spec = series if position.ended else None
+        if position is not None:
+            self.world.status = position
+        match decision.command:
+            case StartRound(round_):
+                self._call_api(f"create round {round_.number}")
+                cluster.create(round_)
+            case DeleteRound(round_):
+                self._call_api(f"delete round {round_.number}")
+                cluster.delete(round_)
+        return min(decision.delay, decision.renewal)
+
+    def _call_api(self, description):
+        self.scheduler.before_request(description, is_write=True)
+
+    def _drive(self, round_):
+        world = self.world
+        driver = RoundDriver(
+            world,
+            round_,
+            unusable=partial(unusable_updates, world.bucket, round_.spec),
+            members=lambda: members_of(world.series, round_.spec),
+        )
+        self._driven.add(round_.uid)
+        self.round_actors.append(self.spawn(partial(self._reconcile, round_, driver)))
+
+    def _reconcile(self, round_, driver):
+        cluster = self._cluster
+        current = cluster.get(round_)
+        if current is None or current.end is not None:
+            return None
+        step = driver.reconcile(Intent.DELETE if round_.uid in cluster.terminating else Intent.RUN)
+        lag = self.scheduler.random.choice([0.0, 0.2, 1.5])
+        self.scheduler.spawn(self.process, partial(cluster.report, round_, step), lag)
+        return None if step.finished else step.delay

@@ -1,0 +1,49 @@
+"""Replace the product's sources of time, randomness and concurrency while a simulation runs."""
+
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from gradsharding import parallel
+from gradsharding.client.series.access import renewal
+from gradsharding.client.transfer import receiving
+from gradsharding.store.wire.connections import Connections
+from gradsharding.store.wire.outages import Watch
+
+
+def _nothing(*_arguments):
+    return None
+
+
+@contextmanager
+def deterministic(scheduler, network):
+    """The threads that remain only compute, or belong to a reducer, which runs as one move."""
+    entropy = random.Random(scheduler.random.random())
+    thread = threading.current_thread()
+    real_sleep = time.sleep
+
+    def sleep(seconds):
+        if threading.current_thread() is thread:
+            scheduler.run(seconds)
+        else:
+            real_sleep(seconds)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("time.time", scheduler.clock)
+        patch.setattr("time.monotonic", scheduler.clock)
+        patch.setattr("time.sleep", sleep)
+        patch.setattr("random.uniform", entropy.uniform)
+        patch.setattr("secrets.token_hex", lambda size: entropy.randbytes(size).hex())
+        patch.delenv("AWS_CA_BUNDLE", raising=False)  # slow to load, and no site uses TLS
+        patch.setattr("os.fsync", _nothing)
+        patch.setattr(receiving, "sync_data", _nothing)
+        patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
+        patch.setattr(ThreadPoolExecutor, "map", lambda _pool, work, items: map(work, items))
+        patch.setattr(renewal, "_keep_renewing", _nothing)  # every poll renews too
+        patch.setattr(Watch, "start", _nothing)
+        patch.setattr(Connections, "send", staticmethod(network.send))
+        yield

@@ -1,0 +1,79 @@
+"""Build the spec of a simulated series, and let a seed choose its features."""
+
+from simulation.ledger import POINTER, model_key
+
+from gradsharding.api.series import parse_series
+
+BUCKET = "federation"
+DEADLINE_SECONDS = 12
+MOMENTUM = {"method": "FedAvgM", "serverLearningRate": 1.0, "serverMomentum": 0.5}
+ADAM = {"method": "FedAdam", "serverLearningRate": 1.0, "beta1": 0.5, "beta2": 0.75, "tau": 1.0}
+POLICIES = (
+    {"onRoundFailure": "Stop", "retries": None},
+    {"onRoundFailure": "Retry", "retries": 2},
+    {"onRoundFailure": "Skip", "retries": None},
+)
+
+
+def members(names):
+    return [{"name": name} for name in names]
+
+
+def edited(spec, changes):
+    """Return a changed copy of a spec. None removes a field."""
+    return {name: value for name, value in (spec | changes).items() if value is not None}
+
+
+def series_spec(aggregation=None, min_count=1, **fields):
+    updates = {
+        "bucket": BUCKET,
+        "prefix": "{round}/updates/",
+        "minCount": min_count,
+        "deadlineSeconds": DEADLINE_SECONDS,
+    }
+    if "members" not in fields:
+        updates["maxCount"] = 2
+    output = {"bucket": BUCKET, "key": model_key("{round}")}
+    if aggregation:
+        output["statePrefix"] = "{round}/state/"
+    spec = {
+        "rounds": 3,
+        "initialModel": {"key": model_key(0)},
+        "pointer": {"bucket": BUCKET, "key": POINTER},
+        "template": {
+            "store": {"endpoint": "http://store.test:9000"},
+            "updates": updates,
+            "aggregation": aggregation or {},
+            "output": output,
+            "function": {"memoryMiB": 128, "shards": 1},
+        },
+    }
+    return edited(spec, fields)
+
+
+def parse(spec):
+    kind = {"apiVersion": "gradsharding.dev/v1alpha1", "kind": "AggregationSeries"}
+    return parse_series(kind | {"metadata": {"name": "simulated"}, "spec": spec})
+
+
+def random_spec(random):
+    def sometimes(probability, value):
+        return value if random.random() < probability else None
+
+    best = random.choice([{"metric": "loss"}, {"metric": "loss", "patience": 2}])
+    fields = {
+        "rounds": random.randint(3, 6),
+        "compression": sometimes(0.2, random.choice(["Int8", "Int4"])),
+        "best": sometimes(0.6, best),
+        "retention": sometimes(0.6, {"rounds": 2}),
+        "trainerSettings": sometimes(0.3, {"epochs": 1}),
+        "history": sometimes(0.3, random.randint(0, 1)),
+        **random.choice(POLICIES),
+    }
+    if random.random() < 0.5:
+        late = {"maxStaleness": random.randint(1, 2), "exponent": random.randint(0, 1)}
+        fields["members"] = members("ab")
+        fields["lateUpdates"] = sometimes(0.4, late)
+        fields["evaluation"] = sometimes(0.4, {"deadlineSeconds": 8})
+    aggregation = random.choice([None, None, MOMENTUM, ADAM])
+    return series_spec(aggregation, random.choice([1, 1, 2]), **fields)

@@ -1,0 +1,83 @@
+"""Remember what was trained and stored, even after it is deleted. Uses no product code."""
+
+import json
+import re
+from dataclasses import dataclass
+
+import safetensors.numpy
+
+POINTER = "latest.json"
+
+
+def model_key(number):
+    """The initial model has the number 0."""
+    return f"{number}/model.safetensors"
+
+
+def round_of(key):
+    """Return the round whose folder holds a key, or None."""
+    folder = key.partition("/")[0]
+    return int(folder) if folder.isdecimal() else None
+
+
+@dataclass(frozen=True)
+class Training:
+    """One site's work for a round: it added ``delta`` to the model of round ``base``."""
+
+    site: str
+    round: int
+    base: int
+    delta: dict
+    weight: int
+    settings: dict
+
+
+class Ledger:
+    def __init__(self, objects):
+        self.objects = objects
+        self.models = {}
+        self.model_rounds = {}
+        """The round that wrote each ETag."""
+        self.manifests = {}
+        self.updates = {}
+        """The training behind each key and ETag."""
+        self.trainings = []
+        self.specs = []
+        self.dropped = frozenset()
+        self.deleted_by_user = set()
+        self.lost_states = set()
+        """The rounds whose predecessor had no stored state when they were committed."""
+
+    @property
+    def counted(self):
+        """The successful rounds that the series has not gone back on."""
+        return sorted(set(self.manifests) - self.dropped)
+
+    def before(self, number):
+        return max((other for other in self.counted if other < number), default=0)
+
+    def has_model(self, number):
+        return model_key(number) in self.objects
+
+    def participants(self, number):
+        rows = self.manifests[number]["participants"]
+        return [self.updates[row["key"], row["etag"]] for row in rows]
+
+    def record_write(self, key):
+        stored = self.objects.get(key)
+        number = round_of(key)
+        if stored is None:
+            return
+        if key == model_key(number):
+            self.models[number] = safetensors.numpy.load(stored.body)
+            self.model_rounds[stored.etag] = number
+        elif key == f"{model_key(number)}.manifest.json":
+            self.manifests[number] = json.loads(stored.body)
+            if f"{self.before(number)}/state/momentum.safetensors" not in self.objects:
+                self.lost_states.add(number)
+        elif key.startswith("restarts/"):
+            for restart in json.loads(stored.body)["history"]:
+                self.dropped |= {*restart["discarded"], *restart["abandoned"]}
+        elif update := re.fullmatch(r"\d+/updates/(\w+)\.safetensors", key):
+            own = [training for training in self.trainings if training.site == update[1]]
+            self.updates.setdefault((key, stored.etag), own[-1])

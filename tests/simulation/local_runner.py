@@ -1,0 +1,70 @@
+"""A runner like ``gradsharding run``: its round lives and dies with its process."""
+
+from functools import partial
+
+from simulation.rounds import RoundDriver, observed
+from simulation.runner import Runner
+
+from gradsharding.series.edits import members_of
+from gradsharding.series.stepping.step import DeleteRound, StartRound
+
+
+class LocalRunner(Runner):
+    in_process = True
+
+    def __init__(self, world, name):
+        super().__init__(world, name)
+        self._round = None
+        self._driver = None
+        self._is_prepared = False
+        self._deadline = None
+        self._recorded = (-1, 1)
+
+    def advance(self):
+        series = self.series
+        rounds = {} if self._round is None else {self._round.number: self._round}
+        decision = self.step(series, rounds, self._recorded)
+        position = decision.position
+        if position is not None and position.number is not None:
+            self._recorded = (position.number, position.tries)
+            if position.ended is not None and series is self.series:
+                self.process.is_alive = False
+        if position is not None and series is self.world.series:
+            self.world.status = position
+        match decision.command:
+            case StartRound() as start:
+                self._start(start)
+            case DeleteRound():
+                self._round = None
+                self._driver = None
+                return 0.0
+        return min(decision.delay, decision.renewal)
+
+    def _start(self, start):
+        self._round = start.round
+        self._is_prepared = False
+        self._deadline = self.session.pointer.stored.deadline
+        self._driver = RoundDriver(
+            self.world,
+            start.round,
+            rerun=True,
+            unusable=lambda: start.unusable,
+            members=lambda: members_of(self.series, start.spec),
+        )
+        self.round_actors = [self.spawn(partial(self._reconcile, self._driver))]
+
+    def _reconcile(self, driver):
+        if driver is not self._driver:
+            return None
+        if not self._is_prepared:
+            driver.round.prepare_rerun()
+        step = driver.reconcile()
+        if driver is not self._driver:  # it was stopped during a request
+            return None
+        self._is_prepared = True
+        known = self._round
+        self._round = observed(known, step)
+        if self._round != known or step.deadline not in (None, self._deadline):
+            self._deadline = step.deadline
+            self.scheduler.wake(self.actor)
+        return None if step.finished else step.delay

@@ -1,0 +1,74 @@
+"""Recompute the models from what the sites trained, with NumPy and no product code.
+
+A manifest only says which updates arrived in time. The starting model, the weights, the staleness
+and the optimizer's state are all derived here.
+"""
+
+import numpy as np
+
+ROUNDING = 1e-4
+QUANTIZATION = {"Int8": 4 / 127, "Int4": 4 / 7}
+"""Deltas lie within ±1. Updates, patches and their two residuals each cost up to one level."""
+
+MIN_QUANTIZED = 4096
+
+
+def wrong_models(ledger):
+    """Yield a message for each fault in the rounds that count."""
+    spec = ledger.specs[0]
+    chain = [0, *ledger.counted]
+    used = set()
+    states = {}
+    for number in chain[1:]:
+        for training in ledger.participants(number):
+            update = (training.site, training.round)
+            if update in used:
+                yield f"round {number} uses the update {update} again"
+            used.add(update)
+            if training.base != ledger.before(training.round):
+                yield f"round {number} uses an update that was trained on model {training.base}"
+                return
+            if number - training.round > spec.get("lateUpdates", {}).get("maxStaleness", 0):
+                yield f"round {number} uses the expired update {update}"
+        if number in ledger.lost_states and not ledger.manifests[number].get("state_before"):
+            states = {}
+        for name in sorted(ledger.models[0]):
+            change = _mean_delta(ledger, chain, number, name)
+            state = states.get(name, (0.0, 0.0))
+            step, states[name] = _optimize(spec["template"]["aggregation"], change, *state)
+            if not _matches(ledger, number, name, step):
+                yield f"the tensor {name} of model {number} differs from the oracle's"
+
+
+def _mean_delta(ledger, chain, number, name):
+    exponent = ledger.specs[0].get("lateUpdates", {}).get("exponent", 0)
+    trainings = ledger.participants(number)
+    total = 0.0
+    for training in trainings:
+        staleness = chain.index(number) - 1 - chain.index(training.base)
+        discount = (1 + staleness) ** -exponent
+        total += training.weight * discount * training.delta[name].astype(np.float64)
+    return total / sum(training.weight for training in trainings)
+
+
+def _optimize(aggregation, change, momentum, variance):
+    """Return the step at a learning rate of 1, and the new state."""
+    match aggregation:
+        case {"method": "FedAvgM", "serverMomentum": beta}:
+            momentum = beta * momentum + change
+            return momentum, (momentum, variance)
+        case {"method": "FedAdam", "beta1": beta1, "beta2": beta2, "tau": tau}:
+            momentum = beta1 * momentum + (1 - beta1) * change
+            variance = beta2 * variance + (1 - beta2) * change**2
+            return momentum / (np.sqrt(variance) + tau), (momentum, variance)
+    return change, (momentum, variance)
+
+
+def _matches(ledger, number, name, step):
+    """An edit races with the start of a round, so any rate that the user has set is right."""
+    rates = {spec["template"]["aggregation"].get("serverLearningRate", 1) for spec in ledger.specs}
+    actual = ledger.models[number][name] - ledger.models[ledger.before(number)][name]
+    tolerance = ROUNDING
+    if actual.size >= MIN_QUANTIZED:
+        tolerance = QUANTIZATION[ledger.specs[0]["compression"]]
+    return any(np.abs(actual - rate * step).max() <= tolerance for rate in rates)

@@ -1,0 +1,82 @@
+"""Drive the product's ``Round``, and run the real reducer in place of a platform."""
+
+from dataclasses import replace
+
+from simulation.scheduler import require
+
+from gradsharding.errors import RoundFailed
+from gradsharding.execution.task_builder import TaskBuilder
+from gradsharding.reason import Reason
+from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.state.rejections import RoundRejections
+from gradsharding.rounds.state.step import Calls, GivenUp, Intent, RoundPhase
+from gradsharding.series.progress import RoundEnd
+from gradsharding_reducer.invocation.cancellation import Cancellation
+from gradsharding_reducer.network.allowed_origins import AllowedOrigins
+from gradsharding_reducer.network.s3_client import RetryPolicy
+from gradsharding_reducer.reduce import reduce
+from gradsharding_reducer.task import Outcome
+
+REDUCER_SECONDS = 0.5
+
+
+class RoundDriver:
+    """One process's work on one attempt."""
+
+    def __init__(self, world, owned, **options):
+        options = RoundOptions(
+            started=owned.opened,
+            keeps_deadline=True,
+            awaits_platform=True,
+            clock=world.scheduler.clock,
+            **options,
+        )
+        self.round = Round(owned.spec, owned.uid, world.bucket, world.bucket, options)
+        self._world = world
+        self._calls = Calls()
+
+    def reconcile(self, intent=Intent.RUN):
+        step = self.round.reconcile(self._calls, intent)
+        if step.finished is not None:
+            reason = step.finished.reason
+            self._world.scheduler.count(f"round ended: {reason}")
+            self._world.scheduler.log(step.finished.message)
+            require(reason != Reason.RUNTIME_UNAVAILABLE, "a platform's outage used up a round")
+        if step.reset_retries or step.release:
+            self._calls = Calls(ends=self._calls.ends)
+        if not step.missing:
+            return step
+        ((shard, parts),) = step.missing.items()
+        ended = Calls(step.digest, self._calls.ends + 1)
+        self._calls = replace(ended, **self._invoke(step, shard, parts))
+        return replace(step, delay=REDUCER_SECONDS)
+
+    def _invoke(self, step, shard, parts):
+        """Return the fields of ``Calls`` that describe a failure."""
+        world = self._world
+        if world.scheduler.now < world.platform_returns:
+            failure = RoundFailed(Reason.RUNTIME_UNAVAILABLE, "the platform is unavailable")
+            return {"given_up": {shard: GivenUp((parts[0].number, parts[-1].number), failure)}}
+        world.scheduler.before_request("invoke", is_write=True)
+        build = TaskBuilder(self.round.context.keys, world.bucket, world.bucket, 60, 5.0)
+        task = build(step.plan, shard, parts, step.sizing)
+        result = reduce(task, AllowedOrigins((world.store.origin,)), Cancellation(), RetryPolicy())
+        if result.outcome is Outcome.DONE:
+            return {}
+        if result.outcome is Outcome.SOURCE_GONE:
+            return {"source_gone": {shard: None}}
+        return {"upload_gone": frozenset([shard])}
+
+
+def observed(owned, step):
+    """Return what a runner knows about its round after a reconciliation."""
+    if step.finished is not None:
+        end = RoundEnd.SUCCEEDED if step.finished.succeeded else RoundEnd.FAILED
+        return replace(owned, end=end, is_collecting=False, message=str(step.finished.reason))
+    if step.rejections is not None:
+        owned = replace(owned, rejections=RoundRejections(owned.number, step.rejections))
+    return replace(
+        owned,
+        is_collecting=owned.is_collecting and step.phase is RoundPhase.COLLECTING,
+        blocked_by=step.blocker[0] if step.blocker else None,
+    )

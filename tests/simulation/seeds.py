@@ -1,0 +1,75 @@
+"""Run the simulation that a seed describes: features, then events and faults, then calm."""
+
+import random
+import traceback
+from collections import Counter
+from dataclasses import dataclass
+
+from simulation.events import possible_events
+from simulation.features import random_spec
+from simulation.scheduler import RESTART_SECONDS, Process, Violation
+from simulation.world import RIVAL, RUNNERS, simulated
+
+
+@dataclass(frozen=True)
+class Result:
+    failure: str | None
+    counts: Counter
+    trace: list
+
+
+def run_seed(seed):
+    choices = random.Random(f"features {seed}")
+    mode = choices.choice(list(RUNNERS))
+    spec = random_spec(choices)
+    failure = None
+    with simulated(mode, spec, seed) as world:
+        scheduler = world.scheduler
+        scheduler.count(f"mode: {mode}")
+        scheduler.log(spec)
+        world.losses = [loss + choices.uniform(0, 4) for loss in world.losses]
+        try:
+            _disturb(world, choices)
+            _calm(world)
+            scheduler.count(f"series ended: {world.settle()}")
+        except Violation as violation:
+            failure = str(violation)
+        except Exception:  # noqa: BLE001 - reported with its seed
+            failure = traceback.format_exc(limit=-4)
+    return Result(failure, scheduler.counts, scheduler.trace)
+
+
+def _disturb(world, choices):
+    scheduler = world.scheduler
+    scheduler.fault_rate = choices.choice([0, 0.001, 0.004])
+    pauses = [choices.uniform(0, choices.choice([2, 8, 16])) for _ in range(choices.randint(3, 8))]
+    user = Process("user")
+
+    def act():
+        if not pauses:
+            user.is_alive = False
+            return None
+        weights = possible_events(world)
+        (event,) = choices.choices(list(weights), list(weights.values()))
+        scheduler.count(event.__name__.replace("_", " "))
+        event(world, choices)
+        return pauses.pop()
+
+    # As an actor, the user also moves while a runner is in the middle of a step.
+    scheduler.spawn(user, act, pauses.pop())
+    while user.is_alive:
+        scheduler.run(1)
+
+
+def _calm(world):
+    world.scheduler.log("faults stop")
+    world.scheduler.fault_rate = 0
+    world.platform_returns = 0.0
+    for site in world.sites.values():
+        site.training_seconds = 1.0
+    if world.mode == "run" and RIVAL in world.runners:
+        # Two files may disagree for ever, so the user finally runs only the current one.
+        world.scheduler.run(20)
+        world.stop_runner(RIVAL)
+        world.start_runner()
+    world.scheduler.run(max(RESTART_SECONDS))

@@ -1,0 +1,121 @@
+"""A site: a real ``Federation`` whose trainer adds seeded noise to the model."""
+
+from math import inf
+
+import numpy as np
+import safetensors.numpy
+from simulation.features import BUCKET
+from simulation.ledger import POINTER, Training
+from simulation.scheduler import Process, require
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.client import Federation, Store
+from gradsharding.client.errors import TooLate
+from gradsharding.errors import MemberRemoved, StoreError
+
+POLL_SECONDS = 10.0
+"""Rare, to save CPU time: a new pointer wakes the sites."""
+
+RETRY_SECONDS = 3.0
+
+
+class Site:
+    def __init__(self, world, name):
+        self.name = name
+        self.weight = 10 + "abc".index(name)
+        self.training_seconds = 1.0
+        self.downloads = []
+        self.final_model = None
+        self.is_removed = False
+        self.process = Process(name)
+        self.folder = world.folder / name
+        self.folder.mkdir()
+        self.invitation = self.folder / "invitation.json"
+        self._world = world
+        self._federation = None
+
+    def start(self):
+        """Start a new process, which has only the files of the previous one."""
+        self.stop()
+        world = self._world
+        if self.invitation.exists():
+            self._federation = Federation(urls=self.invitation, state_dir=self.folder)
+        else:
+            store = Store(world.store.origin, BUCKET, "simulated", "simulated")
+            self._federation = Federation(store, POINTER, client=self.name, state_dir=self.folder)
+        self.is_removed = False
+        self.final_model = None
+        self._trained = None
+        self.process = Process(self.name, self.start)
+        self._actor = world.scheduler.spawn(self.process, self._move)
+
+    def stop(self):
+        self.process.is_alive = False
+        if self._federation is not None:
+            self._federation.close()
+
+    def notice_pointer(self):
+        scheduler = self._world.scheduler
+        if self._trained is None:
+            scheduler.wake(self._actor, scheduler.random.choice([0.1, 0.5]))
+
+    def _move(self):
+        try:
+            return self._begin_round() if self._trained is None else self._upload()
+        except TimeoutError:
+            return POLL_SECONDS
+        except TooLate:
+            self._world.scheduler.count("update too late")
+            return 0.0
+        except MemberRemoved:
+            self.is_removed = True
+            return None
+        except StoreError as error:
+            self._world.scheduler.log(type(error).__name__)
+            return RETRY_SECONDS
+
+    def _begin_round(self):
+        federation = self._federation
+        pointer = federation.wait(timeout_seconds=0, tell=_ignore)
+        if pointer.state is SeriesState.FAILED:
+            return inf
+        number, model = self._download()
+        if pointer.evaluation is not None:
+            federation.submit_evaluation(self._world.metrics(number), self.weight)
+        if pointer.has_ended:
+            self.final_model = number
+            return inf
+        if not federation.poll().accepts(federation.assignment.round):
+            return 0.0  # as ``join`` does, instead of training in vain
+        self._train(number, model)
+        return self.training_seconds
+
+    def _download(self):
+        done = self._federation.download(self.folder / "model.safetensors", tell=_ignore)
+        number = self._world.ledger.model_rounds[done.etag]
+        model = safetensors.numpy.load(done.path.read_bytes())
+        for name, stored in self._world.ledger.models[number].items():
+            require(np.array_equal(model[name], stored), f"a site's model {number} is wrong")
+        self.downloads.append(number)
+        return number, model
+
+    def _train(self, base, model):
+        assignment = self._federation.assignment
+        noise = np.random.default_rng([ord(self.name), assignment.round, base])
+        delta = {name: noise.uniform(-1, 1, model[name].shape) for name in sorted(model)}
+        training = Training(
+            self.name, assignment.round, base, delta, self.weight, assignment.settings
+        )
+        self._world.ledger.trainings.append(training)
+        tensors = {name: (model[name] + delta[name]).astype(np.float32) for name in delta}
+        self._trained = (tensors, self._world.metrics(base))
+
+    def _upload(self):
+        tensors, metrics = self._trained
+        self._trained = None
+        self._federation.upload(tensors, num_examples=self.weight, metrics=metrics)
+        return 0.0
+
+
+def _ignore(_message):
+    """Messages name the store's port, which differs in a replay."""

@@ -1,0 +1,135 @@
+"""Features that once failed in combination. The invariants do most of the checking."""
+
+import json
+
+import pytest
+from simulation.features import members
+from simulation.ledger import model_key
+from simulation.world import RIVAL
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.reason import Reason
+
+KEEP_TWO = {"rounds": 2}
+
+
+@pytest.mark.parametrize("rounds", [2, 3])
+def test_stale_runner_does_not_publish_the_discarded_model(start, rounds):
+    world = start(rounds=2)
+    world.start_runner(RIVAL)
+    world.reach(2, SeriesState.AGGREGATING)
+    world.runners[RIVAL].process.frozen_until = world.scheduler.now + 10
+    world.reach(2, SeriesState.FINISHED)
+    world.sites["b"].training_seconds = 11
+    world.discard(2, rounds=rounds)
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.model.key == model_key(1 if rounds == 2 else 3)
+
+
+def test_sites_rest_after_going_back_to_a_pruned_model(start):
+    world = start(rounds=6, retention=KEEP_TWO)
+    world.reach(4)
+    world.discard(2)
+    assert world.settle() is Reason.MODEL_MISSING
+    assert world.pointer.state is SeriesState.AGGREGATING
+    assert world.sites["a"].downloads == [0, 1, 2]
+
+
+def test_finished_series_withdraws_its_discarded_final_model(start):
+    world = start(retention=KEEP_TWO)
+    world.settle()
+    world.discard(2)
+    assert world.settle() is Reason.MODEL_MISSING
+    assert world.pointer.state is SeriesState.AGGREGATING
+    world.start_sites()
+    world.settle()
+    assert world.sites["a"].final_model is None
+
+
+def test_unavailable_platform_holds_the_round_and_its_updates(start):
+    world = start(rounds=2, onRoundFailure="Skip")
+    world.platform_returns = world.scheduler.now + 100
+    world.scheduler.run(90)
+    assert (world.status.number, world.status.reason) == (1, Reason.RUNTIME_UNAVAILABLE)
+    assert world.settle() is Reason.FINISHED
+    assert world.sites["a"].downloads == [0, 1, 2]
+
+
+def test_best_after_going_back_is_a_model_that_exists(start):
+    world = start(rounds=5, retention={"rounds": 3}, best={"metric": "loss"})
+    world.losses[1:5] = [2, 9, 3, 1]
+    world.settle()
+    assert not world.ledger.has_model(1)
+    world.discard(4, rounds=8)
+    assert world.settle() is Reason.FINISHED
+    assert world.status.summary.best.model == model_key(3)
+
+
+def test_discard_applies_although_the_folders_are_gone(start):
+    world = start(rounds=4)
+    world.settle()
+    world.delete_folder(2)
+    world.delete_folder(3)
+    world.discard(2, rounds=5)
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 5]
+
+
+def test_patience_outlasts_the_departure_of_a_large_site(start):
+    world = start(rounds=5, members=members("ab"), best={"metric": "loss", "patience": 2})
+    world.sites["b"].weight = 1000
+    world.reach(2)
+    world.edit(members=members("a"))
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.round == 5
+
+
+def test_patience_does_not_stop_a_rising_accuracy(start):
+    world = start(rounds=4, best={"metric": "accuracy", "patience": 2})
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.round == 4
+
+
+def test_round_that_fails_during_a_pause_is_closed(start):
+    world = start()
+    world.stop_sites()
+    world.reach(1)
+    world.edit(suspend=True)
+    assert world.settle() is Reason.SUSPENDED
+    assert world.pointer.state is SeriesState.AGGREGATING
+
+
+def test_discarding_the_failed_round_during_a_pause_lets_sites_wait(start):
+    world = start()
+    world.stop_sites()
+    assert world.settle() is Reason.ROUND_FAILED
+    world.discard(1, suspend=True)
+    assert world.settle() is Reason.SUSPENDED
+    assert world.pointer.state is SeriesState.AGGREGATING
+
+
+def test_round_beyond_a_lowered_limit_is_closed_while_it_aggregates(start):
+    world = start()
+    world.reach(2)
+    world.platform_returns = world.scheduler.now + 20
+    world.edit(rounds=1)
+    world.scheduler.run(10)
+    assert world.pointer.state is SeriesState.AGGREGATING
+    assert world.settle() is Reason.FINISHED
+
+
+def test_member_is_removed_despite_a_bad_discard_in_the_same_edit(start):
+    world = start(rounds=9, members=members("ab"))
+    world.reach(1)
+    world.discard(8, members=members("a"))
+    world.reach(3)
+    assert world.sites["b"].is_removed
+
+
+def test_setting_changed_from_1_to_true_applies_from_the_next_round(start):
+    world = start(rounds=2, trainerSettings={"amp": 1})
+    world.reach(1)
+    world.edit(trainerSettings={"amp": True})
+    world.settle()
+    received = {(one.round, json.dumps(one.settings["amp"])) for one in world.ledger.trainings}
+    assert received == {(1, "1"), (2, "true")}

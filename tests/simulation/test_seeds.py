@@ -1,0 +1,33 @@
+"""Random simulations. ``python -m simulation SEED --trace`` shows what a seed does."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from simulation.features import MOMENTUM
+from simulation.oracle import wrong_models
+from simulation.seeds import run_seed
+
+
+@pytest.mark.parametrize("seed", range(50))
+def test_invariants_hold(seed):
+    assert run_seed(seed).failure is None
+
+
+def test_seeds_replay_exactly_in_another_process():
+    command = [sys.executable, "-m", "simulation", "0", "4", "--trace"]
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONHASHSEED": "1"}
+    replay = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    trace = [line for seed in range(4) for line in run_seed(seed).trace]
+    assert replay.stdout.splitlines()[: len(trace)] == trace
+
+
+def test_oracle_notices_one_wrong_value(start):
+    world = start(rounds=2, aggregation=MOMENTUM)
+    world.settle()
+    model = world.ledger.models[2]
+    model["bias"] = model["bias"].copy()
+    model["bias"][3] += 0.001
+    assert len(list(wrong_models(world.ledger))) == 1

@@ -1,0 +1,228 @@
+"""One simulated federation, and what its user can do. Start reading here.
+
+``scheduler`` moves the ``sites`` and the runners (``local_runner`` or ``cluster``). Every request
+passes through this module, which keeps the ``ledger`` and checks the ``invariants``. A scenario
+calls the user's methods itself, and ``seeds`` draws them from ``events``.
+"""
+
+import json
+import random
+import tempfile
+import threading
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import numpy as np
+import safetensors.numpy
+from simulation import invariants
+from simulation.cluster import Cluster, Operator
+from simulation.determinism import deterministic
+from simulation.features import BUCKET, edited, parse
+from simulation.ledger import POINTER, Ledger, model_key, round_of
+from simulation.local_runner import LocalRunner
+from simulation.network import Network
+from simulation.oracle import MIN_QUANTIZED
+from simulation.scheduler import Scheduler, require
+from simulation.sites import Site
+from support.memory_store import MemoryStore
+
+from gradsharding.api.pointer import Pointer, SeriesState
+from gradsharding.reason import Reason
+from gradsharding.series.access import MemberServices
+from gradsharding.series.restart_record import with_restarts
+
+RUNNERS = {"run": LocalRunner, "operator": Operator}
+MAIN = "main"
+RIVAL = "rival"
+DAY = 86_400
+PATIENCE_SECONDS = 600
+WRITES = {"put", "put_new", "put_over", "delete", "complete_upload", "http PUT"}
+BUSY = (Reason.COLLECTING, Reason.AGGREGATING, Reason.RUNTIME_UNAVAILABLE)
+
+
+@contextmanager
+def simulated(mode, spec, seed=0):
+    """Yield a world whose runner and sites are about to make their first move."""
+    with ExitStack() as stack:
+        store = stack.enter_context(MemoryStore())
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        scheduler = Scheduler(random.Random(seed))
+        stack.enter_context(deterministic(scheduler, Network(store)))
+        world = World(mode, spec, scheduler, store, Path(folder))
+        stack.callback(world.stop_sites)
+        world.start()
+        yield world
+
+
+class World:
+    def __init__(self, mode, spec, scheduler, store, folder):
+        self.mode = mode
+        self.spec = spec
+        self.series = parse(spec)
+        self.scheduler = scheduler
+        self.store = store
+        self.folder = folder
+        self.bucket = store.bucket(BUCKET)
+        self.ledger = Ledger(store.content(BUCKET).objects)
+        self.ledger.specs.append(spec)
+        self.cluster = Cluster(self)
+        self.runners = {}
+        self.sites = {}
+        self.pointer = None
+        self.status = None
+        """The position that the user was last shown for the current spec."""
+        self.losses = list(range(100, 0, -1))
+        """What every site reports for the model of each round."""
+        self.platform_returns = 0.0
+        self.has_expired = False
+        self._thread = threading.current_thread()
+        store.now = scheduler.clock
+        store.before = self._before_request
+        store.after = self._after_request
+
+    def start(self):
+        model = {"bias": np.full(8, 10, np.float32)}
+        if "compression" in self.spec:
+            model["weight"] = np.full(MIN_QUANTIZED, 10, np.float32)
+        self.bucket.put(model_key(0), safetensors.numpy.save(model))
+        self.start_runner()
+        self.start_sites()
+
+    def metrics(self, number):
+        return {"loss": self.losses[number], "accuracy": 1 / self.losses[number]}
+
+    # What the user does
+
+    def start_runner(self, name=MAIN):
+        self.stop_runner(name)
+        self.runners[name] = RUNNERS[self.mode](self, name)
+        if self.cluster.finished_spec is not self.series:
+            self.status = None
+
+    def stop_runner(self, name=MAIN):
+        if runner := self.runners.pop(name, None):
+            runner.process.is_alive = False
+
+    def replace_crashed(self, runner):
+        if self.runners.get(runner.process.name) is runner:
+            self.start_runner(runner.process.name)
+
+    def start_site(self, name):
+        """Start or restart a site. A member gets a new invitation."""
+        if name not in self.sites:
+            self.sites[name] = Site(self, name)
+        site = self.sites[name]
+        if "members" in self.spec:
+            series = with_restarts(self.series, self.bucket)
+            access = MemberServices(series, *[self.bucket] * 3, self.scheduler.clock)
+            invitation = access.invite(name, DAY, replaces=False).invitation
+            site.invitation.write_text(json.dumps(invitation.to_document()))
+        site.start()
+
+    def start_sites(self):
+        for name in [member["name"] for member in self.spec.get("members", ())] or "ab":
+            self.start_site(name)
+
+    def stop_sites(self):
+        for site in self.sites.values():
+            site.stop()
+
+    def edit(self, **changes):
+        """Change the spec. A second ``run`` has its own file, which keeps the older one."""
+        self.scheduler.log(f"edit {changes}")
+        self.spec = edited(self.spec, changes)
+        self.series = parse(self.spec)
+        self.ledger.specs.append(self.spec)
+        self.status = None
+        if not self.runners[MAIN].process.is_alive:
+            self.start_runner()
+        self.runners[MAIN].series = self.series
+        for runner in self.runners.values():
+            self.scheduler.wake(runner.actor)
+            runner.wake_rounds()
+
+    def discard(self, number, **changes):
+        invariants.check_models(self)  # the oracle follows only the rounds that count
+        entries = {*self.spec.get("discardedRounds", ()), number}
+        self.edit(discardedRounds=sorted(entries), **changes)
+
+    def retry_failed_round(self):
+        if self.mode == "run":
+            self.start_runner()
+        elif failed := self.cluster.rounds.get(self.status.number):
+            self.cluster.delete(failed)
+            self.status = None
+
+    def delete_folder(self, number):
+        self.ledger.deleted_by_user.add(number)
+        self.bucket.delete([key for key in self.ledger.objects if round_of(key) == number])
+
+    def expire_access(self):
+        """Leave the series without a runner for longer than any URL lasts."""
+        self.stop_runner(RIVAL)
+        self.scheduler.sleep(8 * DAY)
+        self.has_expired = True
+        self.start_runner()
+
+    # Waiting
+
+    def run_until(self, condition):
+        is_reached = self.scheduler.run(PATIENCE_SECONDS, condition)
+        require(is_reached, f"the series is stuck: {self.status and self.status.message}")
+
+    def reach(self, number, state=SeriesState.COLLECTING):
+        wanted = (number, state)
+        self.run_until(lambda: self.pointer and (self.pointer.round, self.pointer.state) == wanted)
+
+    @property
+    def is_at_rest(self):
+        return self.status is not None and self.status.reason not in BUSY
+
+    def settle(self):
+        """Run until the series ends or waits for the user, check that, and return the reason."""
+        self.run_until(lambda: self.is_at_rest)
+        self.scheduler.run(15)
+        self.run_until(lambda: self.is_at_rest)
+        invariants.check_end(self)
+        return self.status.reason
+
+    # The store's hooks. Other threads serve the reducer, whose requests have no fixed order.
+
+    @property
+    def _moving_runner(self):
+        process = self.scheduler.process
+        return process and self.runners.get(process.name)
+
+    def _before_request(self, operation, key):
+        if threading.current_thread() is not self._thread:
+            return
+        self.scheduler.before_request(f"{operation} {key}", operation in WRITES)
+        if operation == "delete" and (runner := self._moving_runner):
+            for deleted in key.split(","):
+                invariants.check_deletion(self, runner, deleted)
+
+    def _after_request(self, operation, key):
+        if threading.current_thread() is not self._thread:
+            return
+        if operation in WRITES:
+            self.ledger.record_write(key)
+            if key == POINTER:
+                self._follow_pointer()
+        if operation == "http PUT":
+            for runner in self.runners.values():
+                runner.wake_rounds()
+        self.scheduler.after_request(operation in WRITES)
+
+    def _follow_pointer(self):
+        new = Pointer.from_json(self.ledger.objects[POINTER].body, POINTER)
+        if new == self.pointer:
+            return
+        writer = self._moving_runner
+        self.scheduler.log(f"POINTER {new.round} {new.state} {new.model.key} {new.model.etag}")
+        invariants.check_pointer(self, writer, self.pointer, new)
+        self.pointer = new
+        for runner in self.runners.values():
+            has_started = runner.session.pointer.stored is not None
+            runner.is_overtaken = has_started and runner is not writer
+        for site in self.sites.values():
+            site.notice_pointer()
