@@ -23,8 +23,9 @@ def resolve(names, node):
     return None
 
 
-def imported(tree):
-    """Map local names to the objects that a file imports from the project."""
+def imported(tree, target):
+    """Map the names in ``target`` to the objects that a file imports from the project."""
+    used = {node.id for node in ast.walk(target) if isinstance(node, ast.Name)}
     names = {}
     for node in ast.walk(tree):
         if (
@@ -32,8 +33,10 @@ def imported(tree):
             or (node.module or "").partition(".")[0] not in OURS
         ):
             continue
-        module = importlib.import_module(node.module)
         for alias in node.names:
+            if (alias.asname or alias.name) not in used:
+                continue
+            module = importlib.import_module(node.module)
             if not hasattr(module, alias.name):
                 importlib.import_module(f"{node.module}.{alias.name}")
             names[alias.asname or alias.name] = getattr(module, alias.name)
@@ -51,7 +54,7 @@ def is_ours(thing):
 def replaced(tree):
     """Yield (name, line) for each patch of a project module or class.
 
-    Only the imports of a file with a patch are loaded. Others may need an optional package.
+    Only the import that a patch refers to is loaded. Others may need an optional package.
     """
     for node in ast.walk(tree):
         if (
@@ -73,7 +76,7 @@ def replaced(tree):
         elif (
             len(node.args) > 1
             and isinstance(node.args[1], ast.Constant)
-            and is_ours(resolve(imported(tree), target))
+            and is_ours(resolve(imported(tree, target), target))
         ):
             yield node.args[1].value, node.lineno
 
