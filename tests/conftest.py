@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import gc
 import os
+import random
 import signal
 import ssl
 import uuid
@@ -54,6 +55,19 @@ def pytest_collection():
         atexit.register(gc.unfreeze)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let each worker import the files in its own order, so that it finds most of them compiled.
+
+    In a fresh clone, workers would otherwise all compile the same file at the same time.
+    """
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and isinstance(collector, pytest.Directory):
+        random.Random(worker["workerid"]).shuffle(report.result)
+    return report
+
+
 @pytest.fixture(scope="session", autouse=True)
 def user_state(tmp_path_factory):
     """Keep the records that sites write out of the developer's home folder."""
@@ -87,18 +101,23 @@ def aws_s3(seaweedfs):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     """Mark tests that use a real S3 server, so that ``make quick`` skips them.
 
-    Each file's server tests run on one worker, which sets up their module's fixtures once.
+    A file's server tests and short tests run on one worker, which sets up their module's fixtures
+    once. This also spares the scheduler, whose work grows with the square of the number of groups.
     """
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: item.path.parts)  # workers must agree on the order
     for item in items:
         params = item.callspec.params.values() if hasattr(item, "callspec") else ()
         if "seaweedfs" in item.fixturenames or any(
             isinstance(one, str) and one == "seaweedfs" for one in params
         ):
             item.add_marker(pytest.mark.server)
-        if item.get_closest_marker("server") and not item.get_closest_marker("xdist_group"):
+        markers = {marker.name for marker in item.iter_markers()}
+        is_long = bool(markers & {"cluster", "framework", "slow", "soak"})
+        if "xdist_group" not in markers and ("server" in markers or not is_long):
             item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name}.{item.path.stem}"))
 
 

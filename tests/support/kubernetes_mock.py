@@ -1,6 +1,6 @@
 """A small Kubernetes API server built on KMock.
 
-KMock parses requests, serves discovery and records traffic. This module adds what the operator
+KMock parses requests and serves discovery. This module adds what the operator
 relies on: resource versions, generations, JSON patch tests, the status subresource, finalizers and
 resumable watches. It runs in its own thread, so tests are plain synchronous functions.
 """
@@ -33,6 +33,7 @@ class Api(kmock.KubernetesScaffold):
     def __attrs_post_init__(self):
         super().__attrs_post_init__()
         self.cluster = None
+        self.history = []
         for plural, kind in KINDS.items():
             self.resources[f"gradsharding.dev/v1alpha1/{plural}"] = kmock.ResourceInfo(
                 namespaced=True,
@@ -47,6 +48,14 @@ class Api(kmock.KubernetesScaffold):
             )
         for name in ("list", "watch", "fetch", "create", "update", "delete"):
             self.fallback[kmock.action(name)] << getattr(self, f"_serve_{name}")
+
+    async def _handle(self, request):
+        """Keep finished requests from KMock, which would match them all again for each new one."""
+        self.history.append(request)
+        try:
+            return await super()._handle(request)
+        finally:
+            self._requests[:] = [other for other in self._requests if other is not request]
 
     def _serve_list(self, request):
         cluster = self.cluster
@@ -275,14 +284,15 @@ class Cluster:
     def watches(self):
         """Count the watches of rounds opened so far."""
         return sum(
-            r.action is kmock.action.WATCH and r.resource.plural == ROUNDS for r in list(self.api)
+            r.action is kmock.action.WATCH and r.resource.plural == ROUNDS
+            for r in list(self.api.history)
         )
 
     def writes(self):
         """(method, plural, subresource) of all writing requests."""
         return [
             (str(request.method.value), request.resource.plural, request.subresource)
-            for request in list(self.api)
+            for request in list(self.api.history)
             if request.resource is not None
             and request.method.value in ("POST", "PUT", "PATCH", "DELETE")
         ]
