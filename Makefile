@@ -32,9 +32,9 @@ tooling: .venv/ready $(KERNELS)  ## Run the guides' commands, and test the bench
 quick: .venv/ready $(KERNELS)  ## Run the fast tests that need no server
 	$(BIN)/pytest -n 4 --dist loadgroup -m "not slow and not soak and not cluster and not server" $(ARGS)
 
-soak: .venv/ready $(KERNELS)  ## Run the long and exhaustive tests that `make test` leaves out, and the property tests on random examples
+soak: .venv/ready $(KERNELS) .venv-torch/ready .venv-flower/ready  ## Run the long and exhaustive tests that `make test` leaves out, and the property tests on random examples
 	$(BIN)/pytest -n 4 --dist loadgroup -m "(soak or hypothesis) and not cluster" --hypothesis-profile explore $(ARGS)
-	$(MAKE) models ARGS='-m soak'
+	$(MAKE) training models ARGS='-m soak'
 	$(MAKE) torch-oldest ARGS=
 
 kernels: .venv/ready  ## Compile the native kernels for x86-64 and arm64 (other targets do so when needed)

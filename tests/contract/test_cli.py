@@ -12,6 +12,7 @@ import pytest
 import safetensors.numpy
 from support.command_runs import MAIN, RUN, Desk, values
 from support.round_kit import mean
+from support.sweeps import soak
 
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
@@ -177,7 +178,9 @@ def test_second_interrupt_exits_immediately(desk):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("number", "as_json"), [(signal.SIGINT, True), (signal.SIGTERM, False)])
+@pytest.mark.parametrize(
+    ("number", "as_json"), [soak(signal.SIGINT, True), (signal.SIGTERM, False)]
+)
 def test_store_serves_until_signal(tmp_path, number, as_json):
     command = [
         sys.executable,

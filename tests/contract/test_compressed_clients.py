@@ -114,6 +114,7 @@ def test_python_clients_transfer_only_patches_and_deltas(desk, compression, aggr
     assert list((desk.folder / "state").iterdir()) == []
 
 
+@pytest.mark.soak
 def test_join_with_urls_and_with_credentials(desk):
     file, trainer = start(desk, "Int4", {}, 2), desk.folder / "train.py"
     trainer.write_text(TRAINER)

@@ -13,6 +13,7 @@ from support.e2e.waiting import wait_for
 from support.earlier_release import export
 from support.member_scenario import MODEL, PATIENCE
 from support.secure_kit import SERIES_ID, identity_of
+from support.sweeps import soak
 
 from gradsharding.api.series import load_series
 
@@ -72,7 +73,7 @@ def release(tmp_path_factory):
 @pytest.mark.parametrize(
     ("kind", "discarded"),
     [
-        ("plain", 2),
+        soak("plain", 2),
         ("int8", 2),
         pytest.param("int8", 3, marks=pytest.mark.soak),
         pytest.param("late", 2, marks=pytest.mark.soak),

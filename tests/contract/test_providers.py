@@ -54,10 +54,7 @@ def fedadam(model, rounds):
 
 @pytest.mark.parametrize(
     "profile",
-    [
-        one if one in (AWS_KMS, R2) else pytest.param(one, marks=pytest.mark.soak)
-        for one in PROFILES
-    ],
+    [one if one is R2 else pytest.param(one, marks=pytest.mark.soak) for one in PROFILES],
     ids=str,
 )
 def test_fedadam_series_succeeds(desk):
@@ -98,7 +95,7 @@ def test_fedadam_series_succeeds(desk):
         (AWS_KMS, ["etag-is-md5"]),
         pytest.param(CEPH, [], marks=pytest.mark.soak),
         pytest.param(R2, ["parts-unequal"], marks=pytest.mark.soak),
-        (BRIEF_R2, ["parts-unequal"]),
+        pytest.param(BRIEF_R2, ["parts-unequal"], marks=pytest.mark.soak),
     ],
     ids=["aws", "aws-kms", "ceph", "r2", "brief-r2"],
 )
@@ -112,6 +109,7 @@ def test_doctor_accepts_store_that_runs_series(desk, limitations):
 
 
 @pytest.mark.parametrize("profile", [R2], ids=str)
+@pytest.mark.soak
 def test_round_with_unequal_parts_fails_at_first_rejection(desk):
     """The limitation that doctor reports as parts-unequal: F32 state for floats of two widths."""
     model = {"a": np.ones(ELEMENTS, np.float32), "b": np.ones(2 * ELEMENTS, np.float16)}

@@ -7,13 +7,14 @@ import safetensors.numpy
 from support.command_runs import values
 from support.forward_proxy import CERTIFICATE, forward_proxy
 from support.round_kit import mean
+from support.sweeps import soak
 
 pytestmark = pytest.mark.slow
 
 PASSWORD = "hunter2"
 
 
-@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("scheme", [soak("http"), "https"])
 def test_local_round_through_proxy(desk, scheme):
     updates = [(values(i), 10 + i) for i in range(2)]
     for i, update in enumerate(updates):

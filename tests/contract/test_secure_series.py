@@ -11,6 +11,7 @@ from support.cli_runner import CliRunner
 from support.command_runs import Desk
 from support.member_scenario import PATIENCE
 from support.secure_scenario import CHANGES, SecureScenario
+from support.sweeps import soak
 
 from gradsharding.client import Federation
 
@@ -61,7 +62,7 @@ def converted_file(folder):
     return folder / "model.npz", []
 
 
-@pytest.mark.parametrize("write_model", [sharded_folder, converted_file])
+@pytest.mark.parametrize("write_model", [sharded_folder, soak(converted_file)])
 def test_digest_of_init_holds_for_every_model(seaweedfs, tmp_path, write_model):
     desk = Desk(seaweedfs, tmp_path)
     model, config = write_model(tmp_path)

@@ -34,6 +34,7 @@ def test_sources_exist(target):
 
 
 @each_target
+@pytest.mark.soak
 def test_mutants_reach_more_lines_than_seeds(target):
     by_seeds, _ = line_coverage.measure(target, list(target.seeds()))
     by_mutants, _ = line_coverage.measure(target, list(mutants(target, 100)))

@@ -32,6 +32,7 @@ def test_no_violation_in_many_walks():
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("clause", Clause, ids=lambda clause: clause.name)
+@pytest.mark.soak
 def test_disabling_clause_causes_violation(clause):
     without = frozenset([clause])
     seeds = (*KNOWN_SEEDS, *range(MAX_WALKS))

@@ -3,6 +3,7 @@
 from math import comb, erfc, exp, log, sqrt
 
 import pytest
+from support.sweeps import soak
 
 from gradsharding.privacy import needed_noise, spent
 
@@ -93,7 +94,7 @@ def test_falls_back_to_rdp():
     ("rounds", "epsilon", "rate", "delta"),
     [
         (1, 0.5, 1.0, 1e-6),
-        (10, 0.1, 0.1, 1e-6),
+        soak(10, 0.1, 0.1, 1e-6),
         (10, 60.0, 1.0, 1e-5),
         pytest.param(100, 3.0, 1.0, 1e-5, marks=pytest.mark.soak),
         pytest.param(500, 8.0, 0.05, 1e-6, marks=pytest.mark.soak),

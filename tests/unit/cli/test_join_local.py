@@ -14,6 +14,7 @@ from support.memory_store import MemoryStore
 from support.secure_sites import BASE, Board
 from support.sharded_folders import save_shards
 from support.stepped_series import SteppedSeries, initial_tensors, model_key, update_key
+from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.cli.exits import FAILED
@@ -142,8 +143,7 @@ def stop():
     raise Stop
 
 
-@pytest.mark.parametrize("shard_size", [None, 1000])
-@pytest.mark.parametrize("kind", KINDS)
+@crossed(kind=KINDS, shard_size=[None, 1000])
 def test_local_values_reach_each_round_and_the_final_model(start, capsys, kind, shard_size):
     series = start(kind)
     (series.folder / "trained-2").unlink()

@@ -16,6 +16,7 @@ from support.memory_store import MemoryStore
 from support.secure_sites import Board
 from support.series_kit import series as series_resource
 from support.stepped_series import POINTER, SteppedSeries, model_key, update_key
+from support.sweeps import crossed
 
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
 from gradsharding.cli.joining.disk_space import find_shortage, occupied_bytes
@@ -127,8 +128,7 @@ def assert_predicts(needs, **measured):
         assert getattr(needs, name) == pytest.approx(size, abs=20_000), name
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("name", KINDS)
+@crossed(name=KINDS, dtype=DTYPES)
 def test_needs_match_real_rounds(start, monkeypatch, name, dtype):
     changes, kind = KINDS[name]
     series = start(dtype, changes)

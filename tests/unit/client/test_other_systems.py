@@ -13,6 +13,7 @@ import pytest
 import safetensors.numpy
 from support.other_systems import command
 from support.round_kit import checkpoint, tensors
+from support.sweeps import soak
 
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.model_files.filesystem import exclusive_lock
@@ -112,7 +113,7 @@ def test_simulation_enforces_windows_rules(machine):
     ("system", "name", "unavailable"),
     [
         ("win32", "Windows", ["run r.yaml", "plan r.yaml", "store --dir s3", "demo", "operator"]),
-        ("darwin", "macOS", ["store --dir s3", "demo"]),
+        soak("darwin", "macOS", ["store --dir s3", "demo"]),
     ],
 )
 def test_help_works_and_linux_commands_are_rejected(machine, system, name, unavailable):

@@ -10,6 +10,7 @@ from collections import deque
 import numpy as np
 import pytest
 from support.encoded_updates import BF16, encoded_update
+from support.sweeps import crossed
 
 from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import ModelWarning, UpdateError
@@ -104,8 +105,7 @@ def helpers():
     return [thread for thread in threading.enumerate() if thread.name == "gradsharding-spans"]
 
 
-@pytest.mark.parametrize("kernels", ["auto", "numpy"])
-@pytest.mark.parametrize("threads", THREADS)
+@crossed(threads=THREADS, kernels=["auto", "numpy"])
 def test_bits_are_those_of_the_release(files, tmp_path, monkeypatch, threads, kernels):
     monkeypatch.setenv("GRADSHARDING_KERNELS", kernels)
     assert digests(files, tmp_path, threads=threads) == RELEASED

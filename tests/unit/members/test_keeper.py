@@ -22,6 +22,7 @@ from support.access_world import (
 from support.memory_store import MemoryStore
 from support.round_kit import Clock, keys_under
 from support.stepped_series import model_key, update_key
+from support.sweeps import crossed
 
 from gradsharding.documents.invitation import Revocation
 from gradsharding.errors import StoreRefused, StoreUnreachable
@@ -263,8 +264,7 @@ def test_upload_survives_renewal_and_is_replaced_for_a_new_attempt(world):
     world.assert_uploads_are_those_of()
 
 
-@pytest.mark.parametrize("hook", ["before", "after"])
-@pytest.mark.parametrize("survivors", [["north"], []])
+@crossed(survivors=[["north"], []], hook=["before", "after"])
 def test_crash_at_every_request_converges_and_leaks_no_upload(world, hook, survivors):
     for limit in itertools.count():
         world.reset()

@@ -15,6 +15,7 @@ import safetensors.numpy
 from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 from support.stepped_series import POINTER, initial_tensors, model_key, noise, update_key
+from support.sweeps import soak
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
@@ -63,7 +64,7 @@ def has_update(series, number):
     return lambda: series.bucket.stat(update_key(number)) is not None
 
 
-@pytest.mark.parametrize("skew", [0, -(10**6), 10**6])
+@pytest.mark.parametrize("skew", [soak(0), -(10**6), 10**6])
 def test_site_outlives_its_urls_and_restarts(series, skew):
     series.skew = skew
     series.invite()

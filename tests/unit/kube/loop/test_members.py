@@ -8,6 +8,7 @@ from support.e2e.waiting import wait_for
 from support.member_series import UPDATES, access_document, evaluate_current_model, invite, members
 from support.operator_series import Training
 from support.round_kit import tensors, upload
+from support.sweeps import soak
 
 pytestmark = pytest.mark.slow
 
@@ -110,7 +111,7 @@ def test_unused_member_causes_event(world, training):
     assert (kind, "slow" in message) == ("Warning", True)
 
 
-@pytest.mark.parametrize("reason", ["Finished", "RoundFailed", "Suspended"])
+@pytest.mark.parametrize("reason", [soak("Finished"), soak("RoundFailed"), "Suspended"])
 def test_idle_series_keeps_renewing_after_restart(world, training, reason):
     if reason == "Finished":
         training.send(1)

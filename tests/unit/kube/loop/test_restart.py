@@ -17,7 +17,7 @@ def recorded(world):
     return {key for key in keys_under(world.bucket, OUTPUT + ".round/") if "/shards/" in key}
 
 
-@pytest.mark.parametrize("crash_at", soak_except(range(1, COUNT, 4), 9, 21, 33))
+@pytest.mark.parametrize("crash_at", soak_except(range(1, COUNT, 4), 21))
 def test_killed_at_a_store_operation(world, crash_at):
     first = world.operator(crash_at=crash_at)
     world.upload(1, 2)

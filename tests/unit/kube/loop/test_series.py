@@ -119,6 +119,7 @@ def test_retry_without_pointer_does_not_wait_for_replacements(world, training):
     assert training.created() == ["digits-1"] * 2
 
 
+@pytest.mark.soak
 def test_base_and_state_come_from_last_success(world, training):
     upload(world.bucket, "0.safetensors", tensors(0, 400), 1, "digits/")
     output = FEDAVG["output"] | {"statePrefix": "digits/{round}/state/"}
@@ -210,6 +211,7 @@ def test_retry_respects_limit(world, training):
     assert training.created() == ["digits-1"] * 4
 
 
+@pytest.mark.soak
 def test_skip_resumes_from_last_success(world, training):
     operator = world.operator()
     spoil(training, 2)
@@ -284,6 +286,7 @@ def test_raising_round_count_resumes_series(world, training):
     assert training.created() == ["digits-1", "digits-2"]
 
 
+@pytest.mark.soak
 def test_lowering_round_count_below_current_round(world, training):
     world.operator()
     training.send(1)
@@ -460,7 +463,7 @@ def test_deletion_marks_pointer_failed(world, training):
     )
 
 
-@pytest.mark.parametrize("crash_at", soak_except([1, 9, 18, 27, 36, 45, 60, 75], 18, 60))
+@pytest.mark.parametrize("crash_at", soak_except([1, 9, 18, 27, 36, 45, 60, 75], 60))
 def test_killed_at_a_store_operation(world, training, crash_at):
     first = world.operator(crash_at=crash_at)
     training.send(1, 2)

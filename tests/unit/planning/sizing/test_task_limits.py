@@ -9,6 +9,7 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, PREFIX, make_round, run, spec
 from support.small_updates import weights
+from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.task_builder import TaskBuilder
@@ -67,9 +68,9 @@ def advised_count(failure):
 @pytest.mark.parametrize(
     ("count", "key_bytes", "token", "function"),
     [
-        pytest.param(15_000, 8, 1000, {}, marks=pytest.mark.slow),
+        soak(15_000, 8, 1000, {}),
         (2000, 8, 10_000, {}),
-        pytest.param(8000, 880, 0, ON_LAMBDA, marks=pytest.mark.slow),
+        soak(8000, 880, 0, ON_LAMBDA),
     ],
     ids=["many updates", "long token", "long keys on Lambda"],
 )

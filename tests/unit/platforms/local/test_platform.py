@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from support.garbage import collected
 from support.memory_store import MemoryStore
+from support.soak_cases import soak_except
 from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
@@ -268,6 +269,7 @@ def test_staying_within_cap_succeeds(kind):
     assert invoke(command, caps=[kind]).outcome is Outcome.DONE
 
 
+@pytest.mark.parametrize("kind", soak_except(KINDS, "rlimit-data"), indirect=True)
 def test_out_of_memory_reducer_succeeds_with_lower_sizing(kind):
     """The parts must have the same ETags as with plenty of memory."""
     sizing = Sizing(8 * MIB, 8 * MIB, 16)

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.reducer.object_server import ObjectServer
 from support.reducer.shards import make_shard
+from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
@@ -170,7 +171,7 @@ def test_changed_settings_replace_the_reducer(pool, function, task, monkeypatch)
     assert reducers() == [pid_of(denied)]
 
 
-@pytest.mark.parametrize("caps", [None, ["rlimit-data"]], ids=["best", "rlimit"])
+@pytest.mark.parametrize("caps", [None, soak(["rlimit-data"])], ids=["best", "rlimit"])
 def test_memory_is_capped_released_and_measured_per_task(server, function, task, caps):
     large = make_shard(server, [("F32", 6 * MIB)], [1], 24 * MIB, range_bytes=MIB).task
     too_large = replace(large, sources=large.sources * 8, tuning=Tuning(24 * MIB, 8))

@@ -61,7 +61,9 @@ def alternating(pair):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("memory_mib", "pair"), cases([100, 160], [1_200, 240], keep=[(100, 240)]))
+@pytest.mark.parametrize(
+    ("memory_mib", "pair"), cases([100, 160], [1_200, 240], keep=[(100, 1_200)])
+)
 def test_many_runs_match_predicted_memory(memory_mib, pair):
     sources = {1_200: 2, 240: 5}[pair]
     runs = alternating(pair)
@@ -130,7 +132,7 @@ async def under_cap(task, memory_mib, origin):
         ["FedAvgM", "FedAdam"],
         ["F32", "BF16"],
         [False, True],
-        keep=[(256, "FedAvgM", "F32", False), (112, "FedAdam", "BF16", True)],
+        keep=[(112, "FedAdam", "BF16", True)],
     ),
 )
 def test_server_step_matches_predicted_memory(memory_mib, method, dtype, reads_state):
@@ -256,7 +258,7 @@ TWO_PASSES = {
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
-    ("memory_mib", "name"), cases([112, 256], TWO_PASSES, keep=[(112, "Bulyan"), (112, "noise")])
+    ("memory_mib", "name"), cases([112, 256], TWO_PASSES, keep=[(112, "Bulyan")])
 )
 def test_both_passes_match_predicted_memory(memory_mib, name):
     """Check both revisions: the measurement pass and the aggregation pass."""

@@ -16,7 +16,7 @@ from support.reducer.stepped import (
     outputs,
     without_first_part,
 )
-from support.sweeps import crossed
+from support.sweeps import crossed, soak
 
 from gradsharding.verification.reference import widen
 from gradsharding_reducer.task import (
@@ -64,7 +64,7 @@ def test_bits_do_not_depend_on_blocks_or_parts(server, name, patches):
     check(server, case, range_bytes=4096, part_bytes=9001)
 
 
-@pytest.mark.parametrize("name", ["noisy", "even median", "trimmed", "bulyan", "yogi"])
+@pytest.mark.parametrize("name", ["noisy", "even median", soak("trimmed"), soak("bulyan"), "yogi"])
 def test_encoded_updates_are_patched(server, name):
     case = Case.random(MODEL, encodings=("int4", "BF16", None, "int8", "F64"), **ROUNDS[name])
     case.state = check(server, case)[1:-1]

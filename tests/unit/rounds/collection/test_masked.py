@@ -273,7 +273,7 @@ def test_the_output_is_the_survivors_mean_with_the_metadata_of_the_base(bucket):
     assert b"signed by" not in body
 
 
-@pytest.mark.parametrize("method", ["FedAvg", "FedAdam"])
+@pytest.mark.parametrize("method", [soak("FedAvg"), "FedAdam"])
 def test_the_bits_do_not_depend_on_the_shards(bucket, method):
     state = {"output_statePrefix": "state/"} if method == "FedAdam" else {}
     results, counts = set(), set()
@@ -335,7 +335,7 @@ def large(dtype, members, streams=None, **function):
 @pytest.mark.parametrize(
     ("dtype", "upload", "members", "streams"),
     [
-        ("F32", 1 << 30, 100, 51 * 50),
+        soak("F32", 1 << 30, 100, 51 * 50),
         ("BF16", 2 << 30, 10, 10),
         soak("F32", 1 << 30, 10, 10),
         soak("BF16", 2 << 30, 100, 51 * 50),

@@ -22,6 +22,8 @@ from support.round_kit import (
     spec,
     upload,
 )
+from support.soak_cases import soak_except
+from support.sweeps import crossed
 
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.base import FunctionFailed, TimedOut
@@ -86,7 +88,7 @@ def test_bulyan_selects_updates_then_values(bucket, platform):
     assert verify(bucket, bucket, OUTPUT).difference is None
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", soak_except(METHODS, "MultiKrum"))
 def test_bits_are_independent_of_partitioning(bucket, platform, name):
     fill(bucket)
     found = set()
@@ -295,8 +297,7 @@ def test_selected_weights_are_capped(bucket, platform):
     assert verify(bucket, bucket, OUTPUT).difference is None
 
 
-@pytest.mark.parametrize("one", [(-1.0,), (1e308, 1e308), (1e305,)])
-@pytest.mark.parametrize("method", ["Krum", "FedAvg"])
+@crossed(method=["Krum", "FedAvg"], one=[(-1.0,), (1e308, 1e308), (1e305,)])
 def test_record_with_impossible_sums_is_remeasured(bucket, one, method):
     """Anyone with write access can store a record, which must not stop the round."""
     fill(bucket)

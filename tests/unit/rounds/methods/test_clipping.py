@@ -26,7 +26,7 @@ from support.round_kit import (
     spec,
     upload,
 )
-from support.sweeps import crossed
+from support.sweeps import crossed, soak
 
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.platforms.base import FunctionFailed
@@ -89,7 +89,7 @@ def test_every_method_matches_reference(bucket, platform, method, content):
     assert keys_under(bucket, OUTPUT) == [OUTPUT, OUTPUT + ".manifest.json"]
 
 
-@pytest.mark.parametrize("method", ["FedAvg", "FedAdam", "MultiKrum"])
+@pytest.mark.parametrize("method", [soak("FedAvg"), "FedAdam", soak("MultiKrum")])
 def test_bits_are_independent_of_partitioning(bucket, platform, method):
     fill(bucket)
     assert len(results_of_every_cut(bucket, platform, method, clipped, go)) == 1

@@ -121,8 +121,8 @@ def test_result_is_the_documented_formula(late, aggregation):
     ("aggregation", "patch"),
     [
         ({}, None),
-        (CLIPPING, "Int8"),
-        ({"method": "FedAvgM", "serverMomentum": 0.9}, None),
+        soak(CLIPPING, "Int8"),
+        soak({"method": "FedAvgM", "serverMomentum": 0.9}, None),
         soak({"method": "FedYogi"} | CLIPPING, None),
         ({"method": "FedAdam"}, "Int4"),
         soak(NOISE, None),

@@ -11,6 +11,7 @@ import safetensors.numpy
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import document, every_cut, make_round, run, spec, tensors, upload
+from support.soak_cases import soak_except
 from support.sweeps import soak
 
 from gradsharding.planning.sizing.memory import Sizing
@@ -32,8 +33,8 @@ PARAMETERS = {
 CLIPPED = {"base": {"key": "base.safetensors"}, "clipping": {"maxNorm": 100.0}}
 NOISY = {"weighting": "Uniform", "noise": {"multiplier": 0.5, "secretName": "noise"}}
 ROUNDS = [*METHODS, "clipped", "clipped, with noise"]
-KILLED = ("FedAvg", "FedAdam", "Krum")
-"""A plain round, one with optimizer state, and one that measures first."""
+KILLED = ("FedAdam", "Krum")
+"""A round with optimizer state, and one that measures first."""
 
 
 def wanted(name, key, **changes):
@@ -84,7 +85,9 @@ def assert_is_the_reference(bucket, key):
 
 
 @pytest.mark.parametrize("exhaustive", [False, soak(True)])
-@pytest.mark.parametrize("name", ROUNDS)
+@pytest.mark.parametrize(
+    "name", soak_except(ROUNDS, "FedAvg", "FedMedian", *KILLED, "clipped, with noise")
+)
 def test_bits_do_not_depend_on_shards_memory_or_retries(bucket, name, exhaustive):
     fill(bucket, name)
     seen = set()

@@ -32,6 +32,7 @@ from support.round_kit import (
     output_tensors,
     run,
 )
+from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing.tuning import Tuning
@@ -103,8 +104,8 @@ def test_collapsed_variance_is_not_negative(bucket, method, aggregation):
     ("method", "patch", "aggregation"),
     [
         ("FedAdam", "Int4", CLIPPED),
-        ("FedMedian", "Int8", {"weighting": "Uniform"}),
-        ("MultiKrum", "Int4", {"keep": 2}),
+        soak("FedMedian", "Int8", {"weighting": "Uniform"}),
+        soak("MultiKrum", "Int4", {"keep": 2}),
     ],
 )
 def test_bits_do_not_depend_on_the_partitioning(bucket, method, patch, aggregation):

@@ -17,7 +17,9 @@ from support.role_kit import (
     run_round,
 )
 from support.round_kit import PREFIX, upload, upload_checkpoint
+from support.soak_cases import soak_except
 from support.split_rounds import loaded
+from support.sweeps import soak
 
 from gradsharding.reason import Reason
 
@@ -38,7 +40,9 @@ def excluded(finished):
     }
 
 
-@pytest.mark.parametrize("method", FLOAT_METHODS)
+@pytest.mark.parametrize(
+    "method", soak_except(FLOAT_METHODS, "FedAvg", "FedMedian", "Krum", "FedAdam")
+)
 def test_differing_updates_are_excluded(bucket, method):
     fill(bucket, models(CLIENTS, (0, "e.weight", slice(None)), (4, "c.scales", 32)))
     reasons = excluded(run_round(bucket, "out", method))
@@ -74,7 +78,7 @@ def test_majority_is_of_whole_updates(bucket, method):
     assert [reason for reason, _ in failures] == [Reason.QUANTIZED_DISAGREES]
 
 
-@pytest.mark.parametrize("method", ["FedAvg", "FedAdam"])
+@pytest.mark.parametrize("method", [soak("FedAvg"), "FedAdam"])
 def test_exclusions_do_not_depend_on_partitioning(bucket, method):
     changes = [(0, "c.qweight", 7), (1, "c.qweight", 7), (1, "e.weight", 9), (5, "e.weight", -1)]
     fill(bucket, models(CLIENTS, *changes))

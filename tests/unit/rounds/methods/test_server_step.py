@@ -522,7 +522,6 @@ class World:
     ("exclude", "moment", "stride"),
     [
         (False, "after", 7),
-        (True, "before", 11),
         soak(False, "after", 1),
         soak(False, "before", 1),
         soak(True, "before", 1),

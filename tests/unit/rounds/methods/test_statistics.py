@@ -83,7 +83,7 @@ def test_other_tensors_and_their_state_are_unaffected(bucket, method):
 
 @pytest.mark.parametrize(
     ("method", "aggregation"),
-    [soak("FedAdam", CLIPPING), ("FedAdam", NOISE), ("MultiKrum", CLIPPING), ("Bulyan", {})],
+    [soak("FedAdam", CLIPPING), ("FedAdam", NOISE), soak("MultiKrum", CLIPPING), ("Bulyan", {})],
     ids=["clipped", "noisy", "MultiKrum", "Bulyan"],
 )
 def test_bits_do_not_depend_on_partitioning_or_resuming(bucket, method, aggregation):

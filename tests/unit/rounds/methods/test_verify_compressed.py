@@ -9,6 +9,7 @@ import safetensors.numpy
 from support.encoded_updates import BF16, DELTAS, encoded_checkpoint, encoded_update
 from support.role_models import BASE, CLIPPING, NOISE, SECRET, aggregate
 from support.round_kit import OUTPUT, PREFIX
+from support.soak_cases import soak_except
 from support.sweeps import crossed, soak
 
 from gradsharding.errors import RoundFailed
@@ -38,7 +39,7 @@ ROUNDS = {name: {"method": name} | settings for name, settings in METHODS.items(
     "noise-adam": {"method": "FedAdam"} | NOISE,
 }
 PATCHED = ("FedAvg", "FedMedian", "MultiKrum", "FedAvgM", "noise-adam")
-"""One round of each kind. The others are verified with patches only by `make soak`."""
+"""One round of each kind. The others are verified with a base or patches only by `make soak`."""
 # No size is a multiple of a quantization block, and "a" and "b" are adjacent in one run.
 FLOATS = {
     "a": ("f4", (50, 90)),
@@ -136,7 +137,7 @@ def flip(bucket, key, name, offset):
     bucket.put(key, bytes(body))
 
 
-@pytest.mark.parametrize("name", ROUNDS)
+@pytest.mark.parametrize("name", soak_except(ROUNDS, *PATCHED))
 def test_base_plus_aggregate_matches(bucket, platform, name):
     fill(bucket)
     document = run_round(bucket, platform, name)
