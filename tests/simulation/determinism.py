@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from gradsharding import parallel
+from gradsharding.api.spec import parse_round
 from gradsharding.client.series.access import renewal
 from gradsharding.client.transfer import receiving
 from gradsharding.store.wire.connections import Connections
@@ -32,6 +33,15 @@ def deterministic(scheduler, network):
         else:
             real_sleep(seconds)
 
+    parsed = {}
+
+    def parse_once(resource):
+        """Save a tenth of the CPU time: every step parses the same few rounds."""
+        text = repr(resource)
+        if text not in parsed:
+            parsed[text] = parse_round(resource)
+        return parsed[text]
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("time.time", scheduler.clock)
         patch.setattr("time.monotonic", scheduler.clock)
@@ -46,4 +56,5 @@ def deterministic(scheduler, network):
         patch.setattr(renewal, "_keep_renewing", _nothing)  # every poll renews too
         patch.setattr(Watch, "start", _nothing)
         patch.setattr(Connections, "send", staticmethod(network.send))
+        patch.setattr("gradsharding.api.series.parse_round", parse_once)
         yield

@@ -61,7 +61,8 @@ def change_members(world, random):
 
 
 def discard_round(world, random):
-    number = random.randint(1, world.pointer.round)
+    newest = world.pointer.round
+    number = random.choice([newest, random.randint(1, newest), random.randint(1, newest)])
     world.discard(number, rounds=world.spec["rounds"] + random.choice([0, 2]))
 
 

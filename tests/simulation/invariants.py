@@ -104,12 +104,24 @@ def check_step(world, runner):
     position = runner.position
     if runner.outset.move != world.scheduler.moves or runner.is_overtaken or pointer is None:
         return
+    # Retention by a second runner is noticed only with the next round.
+    if position.reason is Reason.COLLECTING and position.summary and len(world.runners) == 1:
+        _check_best_remains(world.ledger, position.summary.best)
     is_held = position.reason in (Reason.SUSPENDED, Reason.MODEL_MISSING)
     if is_held and position.number is not None:
         message = f"the pointer is {pointer.state} during the hold {position.reason}"
         require(pointer.state is not SeriesState.COLLECTING, message)
         is_discarded = round_of(pointer.model.key) in world.ledger.dropped
         require(not (pointer.has_ended and is_discarded), f"{message}, with a discarded model")
+
+
+def _check_best_remains(ledger, best):
+    if best is None:
+        return
+    number = round_of(best.model)
+    require(number not in ledger.dropped, f"the best model {number} is discarded")
+    is_pruned = not ledger.has_model(number) and number not in ledger.deleted_by_user
+    require(not is_pruned, f"the best model {number} is pruned")
 
 
 def check_models(world):
@@ -151,8 +163,6 @@ def _check_finished(world, newest):
     require(has_patience or pointer.round == world.spec["rounds"], "the series finished early")
     if (best := world.status.summary.best) is not None:
         number = round_of(best.model)
-        require(number not in ledger.dropped, f"the best model {number} is discarded")
-        is_pruned = not ledger.has_model(number) and number not in ledger.deleted_by_user
-        require(not is_pruned, f"the best model {number} is pruned")
+        _check_best_remains(ledger, best)
         expected = _undisputed_best(world, world.series)
         require(expected in (None, number), f"the best model is {expected}, not {number}")

@@ -41,8 +41,11 @@ def run_seed(seed):
 
 def _disturb(world, choices):
     scheduler = world.scheduler
-    scheduler.fault_rate = choices.choice([0, 0.001, 0.004])
-    pauses = [choices.uniform(0, choices.choice([2, 8, 16])) for _ in range(choices.randint(3, 8))]
+    scheduler.fault_rate = choices.choice([0, 0.002, 0.006])
+    if choices.random() < 0.25:
+        scheduler.count("start second runner")
+        world.start_runner(RIVAL)
+    pauses = [choices.uniform(0, choices.choice([1, 4, 14])) for _ in range(choices.randint(3, 7))]
     user = Process("user")
 
     def act():
@@ -55,8 +58,11 @@ def _disturb(world, choices):
         event(world, choices)
         return pauses.pop()
 
+    # Some faults need a history, such as pruned rounds, and a round that is still open.
+    quiet_rounds = choices.choice([0, 1, world.spec["rounds"] - 1])
+    scheduler.run(30, until=lambda: len(world.ledger.counted) >= quiet_rounds)
     # As an actor, the user also moves while a runner is in the middle of a step.
-    scheduler.spawn(user, act, pauses.pop())
+    scheduler.spawn(user, act, choices.uniform(0, 2))
     while user.is_alive:
         scheduler.run(1)
 

@@ -151,7 +151,9 @@ class SeriesStepper:
         action = next_action(session.series, progress, rounds, recorded)
         decision = self._take(action, rounds)
         rejections = action.running.rejections if isinstance(action, Wait) else None
-        renewal = session.renew_access(rejections)
+        # A renewal that fails must not keep an announced round from starting.
+        is_starting = isinstance(decision.command, StartRound)
+        renewal = 0.0 if is_starting else session.renew_access(rejections)
         position = decision.position
         if position is not None:
             assert position.number is not None
