@@ -1,6 +1,7 @@
 """What a site does when a round does not go as usual: deadlines, missed rounds and restarts."""
 
 import gc
+import logging
 import shutil
 import time
 import weakref
@@ -20,7 +21,6 @@ from gradsharding.documents.invitation import read_urls
 from gradsharding.errors import SettingsError, StoreRefused, UpdateError
 from gradsharding.training import Site
 from gradsharding.training.files import SiteFiles
-from gradsharding.training.messages import log
 
 SITES = ("north", "south")
 
@@ -206,6 +206,7 @@ def test_argument_that_overrides_another_invitation_warns(
 
 
 def test_name_and_rounds_reach_the_screen_without_logging(start_series, monkeypatch, capsys):
+    log = logging.getLogger("gradsharding.training")
     monkeypatch.setattr(log, "propagate", False)  # hides pytest's handlers
     series = start_series(Counter(), ["north"], 1)
     with Site(Counter(), **series.arguments("north")) as site:

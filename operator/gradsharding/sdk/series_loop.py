@@ -174,13 +174,16 @@ class SeriesRun:
         except (StoreError, ResourceError) as error:
             if self._attempt is None:
                 raise
-            if not self._is_failing:  # the round itself may still succeed
-                task = "update the pointer or renew the members' access"
-                self._notify(f"warning: cannot {task}, retrying: {error}")
-            self._is_failing = True
+            self._warn_once(error)  # the round itself may still succeed
             return Decision(None, _ERROR_RETRY_SECONDS)
         self._is_failing = False
         return decision
+
+    def _warn_once(self, error: Exception) -> None:
+        if not self._is_failing:
+            task = "renew the members' access or update the pointer"
+            self._notify(f"warning: cannot {task}, retrying: {error}")
+        self._is_failing = True
 
     async def _wait(self, seconds: float) -> None:
         """Serve the members until the next step is due, the round has news or the file changes."""
@@ -200,8 +203,9 @@ class SeriesRun:
             rejections = None if self._round is None else self._round.rejections
             try:
                 await asyncio.to_thread(self._session.renew_access, rejections)
-            except (StoreError, ResourceError):
-                return  # the step tries again, and reports it
+            except (StoreError, ResourceError) as error:
+                self._warn_once(error)
+                return  # the step tries again
 
     def _start(self, start: StartRound, mean_seconds: float | None) -> None:
         assert start.round.opened is not None
