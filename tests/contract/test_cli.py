@@ -40,6 +40,7 @@ def desk(aws_s3, tmp_path):
     aws_s3.remove_bucket(desk.name)
 
 
+@pytest.mark.soak  # The guides' tests run a round with the CLI.
 @pytest.mark.slow
 def test_round_end_to_end(desk):
     bad = values(3)

@@ -86,6 +86,7 @@ def check_result(desk, levels, residuals=2):
     assert final["steps"].tolist() == [7]
 
 
+@pytest.mark.soak  # tests/e2e has a real run of this feature.
 @pytest.mark.parametrize(
     ("compression", "aggregation"),
     [

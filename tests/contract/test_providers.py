@@ -52,6 +52,7 @@ def fedadam(model, rounds):
     return model
 
 
+@pytest.mark.soak  # test_strict_stores.py covers the equal parts that R2 requires.
 @pytest.mark.parametrize(
     "profile",
     [one if one is R2 else pytest.param(one, marks=pytest.mark.soak) for one in PROFILES],

@@ -27,6 +27,7 @@ def play(desk):
         runner.kill()
 
 
+@pytest.mark.soak  # tests/e2e has a real run of this feature.
 def test_secure_series_survives_killed_site_and_new_roster(seaweedfs, tmp_path):
     desk = Desk(seaweedfs, tmp_path)
     play(desk)

@@ -11,6 +11,7 @@ from support import role_models
 from support import round_kit as kit
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
+from support.sweeps import soak
 
 from gradsharding import sdk
 from gradsharding.errors import UpdateError
@@ -87,10 +88,10 @@ def round_output(bucket, names, weights, method, **parameters):
     ("method", "weights", "parameters"),
     [
         ("FedAvg", [3, 1, 7, 2, 5], {}),
-        ("FedMedian", None, {}),
+        soak("FedMedian", None, {}),
         ("FedTrimmedAvg", None, {"beta": 0.25}),
         ("MultiKrum", [3, 1, 7, 2, 5], {"byzantine": 1, "keep": 3}),
-        ("Bulyan", None, {}),
+        soak("Bulyan", None, {}),
     ],
 )
 def test_result_is_bit_identical_to_round(bucket, method, weights, parameters):

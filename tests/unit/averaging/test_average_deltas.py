@@ -9,6 +9,7 @@ import safetensors.numpy
 from support import round_kit as kit
 from support.encoded_updates import BF16, decoded, encoded_checkpoint, encoded_update
 from support.round_fixtures import bucket, platform, store
+from support.soak_cases import soak_except
 
 from gradsharding import sdk
 from gradsharding.cli import main
@@ -71,7 +72,12 @@ def test_encoded_deltas_average_to_a_delta():
         assert file.get_tensor("w").tobytes() == expected.astype("f4").tobytes()
 
 
-@pytest.mark.parametrize("method", [name for name, one in METHODS.items() if one.takes("F32")])
+@pytest.mark.parametrize(
+    "method",
+    soak_except(
+        [name for name, one in METHODS.items() if one.takes("F32")], "FedAvg", "Krum", "FedAdam"
+    ),
+)
 def test_base_plus_deltas_is_bit_identical_to_round(bucket, platform, method):
     names, base = deltas(), save("base.safetensors", encoded_update(model(9), metadata={}))
     result = sdk.average(names, "out.safetensors", base=base, method=method)

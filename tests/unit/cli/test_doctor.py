@@ -40,6 +40,7 @@ def facts(out):
     return {one["name"]: one for one in json.loads(out)["facts"]}
 
 
+@pytest.mark.soak  # tests/contract/test_providers.py runs `doctor` on a compatible store.
 def test_compatible_store_passes(bucket, command, places):
     status, out, err = command("doctor", "http://127.0.0.1:9000", "--bucket", "federation")
     assert status == 0, err

@@ -132,6 +132,7 @@ def test_skip_policy_skips_failed_rounds(bucket, command, series_file):
     assert json.loads(out)["rounds"] == []
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_retry_policy_limits_attempts(bucket, command, series_file):
     fill(bucket, spoil=[1])
     updates = series()["spec"]["template"]["updates"] | {"deadlineSeconds": 1}

@@ -125,6 +125,7 @@ def listening_addresses(processes):
     return {row[1].partition(":")[0] for row in listeners}
 
 
+@pytest.mark.soak  # CI runs the README's trial, and the next test resumes one.
 @real
 def test_failed_trial_resumes_with_edits_and_more_rounds(desk):
     # Each of these would break the trial if it were used.

@@ -228,7 +228,7 @@ def random_layout(rng):
     return TensorLayout(TensorLayout.of(tensors).tensors, frozenset(copied * rng.randint(0, 1)))
 
 
-@pytest.mark.parametrize("seed", soak_except(range(60), *range(20)))
+@pytest.mark.parametrize("seed", soak_except(range(60), *range(8)))
 def test_any_layout_gives_valid_tasks_within_their_bounds(seed):
     rng = random.Random(seed)
     layout, tuning = random_layout(rng), Tuning(min_part=4096)

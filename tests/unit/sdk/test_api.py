@@ -210,6 +210,7 @@ def test_series_keeps_its_reducer_between_rounds(bucket, series_resource):
     assert not Path("/proc", first.removeprefix("pid ")).exists()
 
 
+@pytest.mark.soak  # The tests of `doctor` cover failed checks.
 def test_check_store_reports_failed_check(seaweedfs, bucket, series_resource):
     bucket.put("digits/latest.json", b"{}")
     seen = []

@@ -7,6 +7,7 @@ from support.memory_store import MemoryStore
 from support.resumed_series import FROM_SECOND, STRICT, keep_records, manifest, run
 from support.round_kit import keys_under
 from support.series_kit import POINTER, pointer
+from support.sweeps import soak
 
 from gradsharding.errors import ResourceError
 from gradsharding.verification.verify import verify
@@ -87,8 +88,8 @@ def test_failed_round_runs_again_from_the_same_state(bucket):
         (None, "Int8", STRICT, {"momentum", "variance"}),
         ("Int8", None, STRICT, {"momentum", "variance"}),
         ("Int8", "Int4", STRICT, {"momentum", "variance", "residual"}),
-        (None, "Int8", MEAN, set()),
-        ("Int4", "Int8", MEAN, {"residual"}),
+        soak(None, "Int8", MEAN, set()),
+        soak("Int4", "Int8", MEAN, {"residual"}),
     ],
 )
 def test_continued_series_changes_compression(bucket, old, new, template, kept):

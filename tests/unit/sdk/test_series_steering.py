@@ -123,6 +123,7 @@ def test_run_does_not_start_with_an_entry_for_a_later_round(bucket, run):
     assert outputs(bucket) == []
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_series_waits_while_the_remaining_model_is_gone(bucket, run):
     fill(bucket)
     run.start(series()).result()
@@ -157,6 +158,7 @@ def send_losses(bucket, losses):
         send_loss(bucket, number, loss)
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_patience_finishes_the_series_until_it_is_raised(bucket, run):
     send_losses(bucket, [0.9, 1.0, 0.5, 0.5, 0.7, 0.1])
     result = run.start(patient(2)).result()

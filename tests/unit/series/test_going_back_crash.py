@@ -90,6 +90,7 @@ def assert_recovered(bucket, expected):
     assert not bucket.store.content(bucket.name).uploads
 
 
+@pytest.mark.soak  # tests/e2e has a real run of this feature.
 def test_series_ends_as_if_it_had_never_been_ruined(ruined, expected):
     assert_recovered(ruined, expected)
 

@@ -5,6 +5,7 @@ import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries, model_key, noise, update_key
+from support.sweeps import soak
 
 from gradsharding.api.series import parse_series
 from gradsharding.client.series.local_update import local_update
@@ -153,7 +154,7 @@ def test_weights_that_were_widened_after_training_are_reported(start, compressio
 
 
 @each_transfer
-@pytest.mark.parametrize("dtype", [np.float16, np.float32])
+@pytest.mark.parametrize("dtype", [np.float16, soak(np.float32)])
 def test_untrained_update_is_reported_once(start, compression, dtype):
     series = start(compression)
     client = series.client()

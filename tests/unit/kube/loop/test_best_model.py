@@ -26,6 +26,7 @@ def evaluate(world, losses):
         evaluate_current_model(world.bucket, member, loss)
 
 
+@pytest.mark.soak  # tests/unit/evaluation and tests/simulation cover the logic.
 def test_status_and_pointer_compare_models_on_common_sites(world, training):
     goal = {"evaluation": {}, "best": {"metric": "loss"}}
     send_scores(world, 1, 0.5, "123")

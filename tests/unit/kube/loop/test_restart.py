@@ -111,6 +111,7 @@ def test_status_is_preserved_across_restart(world, eager):
     assert times[0] == times[1]
 
 
+@pytest.mark.soak  # The test of a paused operator also runs two.
 def test_two_operators_at_once(world):
     operators = [world.operator(), world.operator()]
     world.upload(1, 2)

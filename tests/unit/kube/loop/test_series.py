@@ -134,6 +134,7 @@ def test_base_and_state_come_from_last_success(world, training):
     assert second["state"] == {"prefix": "digits/1/state/"}
 
 
+@pytest.mark.soak  # tests/e2e has a real run of this feature.
 def test_learning_rate_changes_from_next_round(world, training):
     upload(world.bucket, "0.safetensors", tensors(0, 400), 1, "digits/")
     output = FEDAVG["output"] | {"statePrefix": "digits/{round}/state/"}
@@ -256,6 +257,7 @@ def test_series_fails_if_no_round_succeeds(world, training):
     assert training.pointer().state is SeriesState.FAILED
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_suspended_series_starts_no_round(world, training):
     world.operator()
     training.apply(rounds=2)
@@ -272,6 +274,7 @@ def test_suspended_series_starts_no_round(world, training):
     assert training.created() == ["digits-1", "digits-2"]
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_raising_round_count_resumes_series(world, training):
     world.operator()
     training.send(1)

@@ -47,6 +47,7 @@ def test_open_round_is_abandoned_and_a_lost_state_starts_from_zeros(world, train
     assert len(training.events("StateReset")) == 1
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_finished_series_waits_for_the_remaining_model_and_continues(world, training):
     training.send(1, 2, 3)
     training.apply(rounds=2)
@@ -73,6 +74,7 @@ def test_ignored_initial_model_is_reported(world, training):
     assert training.events("InitialModelIgnored")[0][0] == "Warning"
 
 
+@pytest.mark.soak  # tests/simulation covers the logic.
 def test_patience_finishes_the_series_until_it_is_raised(world, training):
     for number, loss in enumerate([0.9, 0.5, 0.6, 0.7], 1):
         send_loss(world.bucket, number, loss, "12")

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.reducer.object_server import ObjectServer
 from support.reducer.shards import make_shard
+from support.soak_cases import soak_except
 from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
@@ -189,7 +190,7 @@ def test_memory_is_capped_released_and_measured_per_task(server, function, task,
         assert invoke(pool, function, large).outcome is Outcome.DONE
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("number", soak_except([signal.SIGKILL, signal.SIGTERM], signal.SIGKILL))
 def test_reducer_that_died_while_idle_is_replaced(pool, function, task, number):
     async def after_death(platform):
         (idle,) = reducers()

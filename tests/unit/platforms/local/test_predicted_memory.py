@@ -123,6 +123,7 @@ async def under_cap(task, memory_mib, origin):
         await platform.release()
 
 
+@pytest.mark.soak  # The encoded round also takes a server step with state.
 @pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def go(layout, method, choose, left_out=(), **changes):
         return finished, None
 
 
-@pytest.mark.parametrize("seed", [*range(12), *map(soak, range(12, 24))])
+@pytest.mark.parametrize("seed", [*range(4), *map(soak, range(4, 24))])
 def test_random_model_verifies_or_is_rejected(seed):
     choose = random.Random(seed)
     layout = {
@@ -73,7 +73,7 @@ def test_random_model_verifies_or_is_rejected(seed):
     assert difference is None
 
 
-@pytest.mark.parametrize("seed", [*range(8), *map(soak, range(8, 16))])
+@pytest.mark.parametrize("seed", [*range(3), *map(soak, range(3, 16))])
 def test_random_selection_verifies(seed):
     choose = random.Random(seed)
     layout = {f"t{i}": (choose.choice(DTYPES), shape_of(choose)) for i in range(12)}

@@ -110,6 +110,7 @@ def test_verify_reports_model_and_state_bytes(bucket, platform):
     assert reported[-1] == (found.bytes_read, found.bytes_read)
 
 
+@pytest.mark.soak  # test_every_method.py checks this for FedAdam.
 @pytest.mark.parametrize("method", [name if name == "FedAdam" else soak(name) for name in METHODS])
 def test_the_bits_do_not_depend_on_shards_memory_or_retries(bucket, method):
     fill(bucket, 5)

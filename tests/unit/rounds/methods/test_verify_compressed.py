@@ -137,7 +137,7 @@ def flip(bucket, key, name, offset):
     bucket.put(key, bytes(body))
 
 
-@pytest.mark.parametrize("name", soak_except(ROUNDS, *PATCHED))
+@pytest.mark.parametrize("name", soak_except(ROUNDS, "FedAvg", "noise-adam"))
 def test_base_plus_aggregate_matches(bucket, platform, name):
     fill(bucket)
     document = run_round(bucket, platform, name)
@@ -160,14 +160,21 @@ def test_two_rounds_with_patches_match(bucket, platform, number, name):
     assert check(bucket, second["output_key"], 1 << 20) is None
 
 
-@pytest.mark.parametrize("name", ["FedAvg", "FedMedian", "Bulyan", "noise"])
+@pytest.mark.parametrize(
+    "name", soak_except(["FedAvg", "FedMedian", "Bulyan", "noise"], "FedAvg", "Bulyan")
+)
 def test_encoded_deltas_without_a_base_match(bucket, platform, name):
     fill(bucket)
     run_round(bucket, platform, name, base=False)
     assert check(bucket) is None
 
 
-@pytest.mark.parametrize("name", ["FedAvg", "FedTrimmedAvg", "MultiKrum", "FedAdam", "clipped"])
+@pytest.mark.parametrize(
+    "name",
+    soak_except(
+        ["FedAvg", "FedTrimmedAvg", "MultiKrum", "FedAdam", "clipped"], "FedTrimmedAvg", "FedAdam"
+    ),
+)
 def test_weights_of_mixed_dtypes_match(bucket, platform, name):
     fill(bucket, encoded=False)
     run_round(bucket, platform, name, base=name in ("FedAdam", "clipped"), content="Weights")
