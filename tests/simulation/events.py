@@ -68,7 +68,8 @@ def discard_round(world, random):
 
 def delete_old_rounds(world, _random):
     """Act like a lifecycle rule, which spares only the newest rounds."""
-    for number in range(1, world.ledger.counted[-2]):
+    counted = [number for number in world.ledger.counted if number <= world.spec["rounds"]]
+    for number in range(1, min(counted[-2:], default=1)):
         world.delete_folder(number)
 
 

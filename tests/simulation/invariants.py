@@ -136,7 +136,7 @@ def check_end(world):
     check_models(world)
     for number in world.spec.get("discardedRounds", ()):
         require(number not in ledger.counted, f"the discard of round {number} is ignored")
-    newest = ledger.before(world.spec["rounds"] + 1)
+    newest = max(number for number in [0, *ledger.counted] if number <= world.spec["rounds"])
     message = f"the series rests with {status.reason}: {status.message}"
     match status.reason:
         case Reason.FINISHED:

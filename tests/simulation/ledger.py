@@ -47,6 +47,8 @@ class Ledger:
         self.deleted_by_user = set()
         self.lost_states = set()
         """The rounds whose predecessor had no stored state when they were committed."""
+        self._forks = set()
+        """Pairs of a skipped round that ran again, and a later one that the user had cut off."""
 
     @property
     def counted(self):
@@ -54,7 +56,16 @@ class Ledger:
         return sorted(set(self.manifests) - self.dropped)
 
     def before(self, number):
-        return max((other for other in self.counted if other < number), default=0)
+        """Return the round whose model this one has to start from."""
+        earlier = [other for other in self.counted if other < number]
+        return max((other for other in earlier if (other, number) not in self._forks), default=0)
+
+    def ancestors(self, number):
+        """List the rounds that a model descends from, newest first."""
+        if number == 0:
+            return []
+        parent = self.before(number)
+        return [parent, *self.ancestors(parent)]
 
     def has_model(self, number):
         return model_key(number) in self.objects
@@ -72,12 +83,20 @@ class Ledger:
             self.models[number] = safetensors.numpy.load(stored.body)
             self.model_rounds[stored.etag] = number
         elif key == f"{model_key(number)}.manifest.json":
-            self.manifests[number] = json.loads(stored.body)
-            if f"{self.before(number)}/state/momentum.safetensors" not in self.objects:
-                self.lost_states.add(number)
+            self._record_commit(number, json.loads(stored.body))
         elif key.startswith("restarts/"):
             for restart in json.loads(stored.body)["history"]:
                 self.dropped |= {*restart["discarded"], *restart["abandoned"]}
         elif update := re.fullmatch(r"\d+/updates/(\w+)\.safetensors", key):
             own = [training for training in self.trainings if training.site == update[1]]
             self.updates.setdefault((key, stored.etag), own[-1])
+
+    def _record_commit(self, number, manifest):
+        if number not in self.manifests:
+            limits = [spec["rounds"] for spec in self.specs[1:]]
+            for later in self.manifests:
+                if any(number <= limit < later for limit in limits):
+                    self._forks.add((number, later))
+        self.manifests[number] = manifest
+        if f"{self.before(number)}/state/momentum.safetensors" not in self.objects:
+            self.lost_states.add(number)

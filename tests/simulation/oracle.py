@@ -15,37 +15,43 @@ MIN_QUANTIZED = 4096
 
 def wrong_models(ledger):
     """Yield a message for each fault in the rounds that count."""
-    spec = ledger.specs[0]
-    chain = [0, *ledger.counted]
-    used = set()
+    aggregation = ledger.specs[0]["template"]["aggregation"]
     states = {}
-    for number in chain[1:]:
-        for training in ledger.participants(number):
-            update = (training.site, training.round)
-            if update in used:
-                yield f"round {number} uses the update {update} again"
-            used.add(update)
-            if training.base != ledger.before(training.round):
-                yield f"round {number} uses an update that was trained on model {training.base}"
-                return
-            if number - training.round > spec.get("lateUpdates", {}).get("maxStaleness", 0):
-                yield f"round {number} uses the expired update {update}"
+    for number in ledger.counted:
+        if faults := list(_wrong_updates(ledger, number)):
+            yield from faults
+            return
+        source = ledger.before(number)
         if number in ledger.lost_states and not ledger.manifests[number].get("state_before"):
-            states = {}
+            source = None
         for name in sorted(ledger.models[0]):
-            change = _mean_delta(ledger, chain, number, name)
-            state = states.get(name, (0.0, 0.0))
-            step, states[name] = _optimize(spec["template"]["aggregation"], change, *state)
+            change = _mean_delta(ledger, number, name)
+            state = states.get((source, name), (0.0, 0.0))
+            step, states[number, name] = _optimize(aggregation, change, *state)
             if not _matches(ledger, number, name, step):
                 yield f"the tensor {name} of model {number} differs from the oracle's"
 
 
-def _mean_delta(ledger, chain, number, name):
+def _wrong_updates(ledger, number):
+    max_staleness = ledger.specs[0].get("lateUpdates", {}).get("maxStaleness", 0)
+    ancestors = ledger.ancestors(number)
+    used = {(one.site, one.round) for other in ancestors[:-1] for one in ledger.participants(other)}
+    for training in ledger.participants(number):
+        update = (training.site, training.round)
+        if update in used:
+            yield f"round {number} uses the update {update} again"
+        if training.base != max(other for other in ancestors if other < training.round):
+            yield f"round {number} uses an update that was trained on model {training.base}"
+        if number - training.round > max_staleness:
+            yield f"round {number} uses the expired update {update}"
+
+
+def _mean_delta(ledger, number, name):
     exponent = ledger.specs[0].get("lateUpdates", {}).get("exponent", 0)
     trainings = ledger.participants(number)
     total = 0.0
     for training in trainings:
-        staleness = chain.index(number) - 1 - chain.index(training.base)
+        staleness = ledger.ancestors(number).index(training.base)
         discount = (1 + staleness) ** -exponent
         total += training.weight * discount * training.delta[name].astype(np.float64)
     return total / sum(training.weight for training in trainings)

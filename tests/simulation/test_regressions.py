@@ -118,6 +118,17 @@ def test_round_beyond_a_lowered_limit_is_closed_while_it_aggregates(start):
     assert world.settle() is Reason.FINISHED
 
 
+def test_lowering_rounds_to_a_deleted_round_does_not_train_it_again(start):
+    world = start(rounds=2)
+    world.settle()
+    world.delete_folder(1)
+    world.edit(rounds=1)
+    assert world.settle() is Reason.MODEL_MISSING
+    assert world.pointer.model.key == model_key(2)
+    world.edit(rounds=2)
+    assert world.settle() is Reason.FINISHED
+
+
 def test_member_is_removed_despite_a_bad_discard_in_the_same_edit(start):
     world = start(rounds=9, members=members("ab"))
     world.reach(1)

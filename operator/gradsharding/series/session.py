@@ -29,6 +29,7 @@ from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.series.progress import EarlyStop, SeriesProgress
 from gradsharding.series.quorum import describe_shortage
 from gradsharding.series.ranking import Ranker
+from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import read_restarts
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
@@ -199,6 +200,7 @@ class SeriesSession:
         With ``resume``, a round that was planned outside a cluster keeps its spec.
         """
         with _blocked_as(Reason.MODEL_MISSING):
+            self._check_not_deleted()
             model = model_after(self.series, self.output, self.progress.last_successful_round)
         if self._access is not None and model is not None:
             with _blocked_as(Reason.INVALID_SPEC):
@@ -210,6 +212,23 @@ class SeriesSession:
             spec = start_round(self.series, self.output, self.progress, resume=resume)
         self._maintenance.claim_prefix(self.progress)
         return replace(spec, best_metric=self.series.best_metric)
+
+    def _check_not_deleted(self) -> None:
+        """Raise ResourceError if ``rounds`` was lowered to deleted rounds, which would run again."""
+        series = self.series
+        stored = self.pointer.stored
+        number = self.progress.current
+        if stored is None or number is None or stored.round <= series.last_round:
+            return
+        if read_record(self.output, series.output_key(number)) is not None:
+            return
+        if read_record(self.output, series.output_key(stored.round)) is None:
+            return  # the pointer is all that is left of an earlier series
+        raise ResourceError(
+            f"spec.rounds ends the series with round {series.last_round}, but it had reached round "
+            f"{stored.round}, and round {number} has been deleted: raise spec.rounds again, or "
+            "restore the deleted rounds"
+        )
 
     def renew_access(self, rejections: RoundRejections | None = None) -> float:
         """Serve invitations, revoke removed members, renew URLs and freeze evaluations, if due.
