@@ -129,6 +129,16 @@ def test_lowering_rounds_to_a_deleted_round_does_not_train_it_again(start):
     assert world.settle() is Reason.FINISHED
 
 
+def test_lowering_rounds_applies_after_going_back(start):
+    world = start()
+    world.reach(3)
+    world.discard(3)
+    world.settle()
+    world.edit(rounds=1)
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.model.key == model_key(1)
+
+
 def test_member_is_removed_despite_a_bad_discard_in_the_same_edit(start):
     world = start(rounds=9, members=members("ab"))
     world.reach(1)

@@ -96,7 +96,7 @@ class RoundOutcomes:
         series = self._series
         stored = self._stored_rounds()
         newest = self._newest_committed(stored)
-        restart = series.restarts.latest
+        restart = self._latest_restart()
         if restart is not None and restart.round > series.first_round:
             # Every dropped round precedes the restart, so a later manifest counts.
             is_pending = newest is None or newest[0] < restart.round
@@ -106,6 +106,13 @@ class RoundOutcomes:
             return None
         number, manifest = newest
         return self._position(number + 1, number, self._skipped_before(number, manifest, stored))
+
+    def _latest_restart(self) -> Restart | None:
+        """Ignore a return to a model beyond a lowered ``rounds``, which drops only later rounds."""
+        for restart in reversed(self._series.restarts.history):
+            if restart.model_round is None or restart.model_round <= self._series.last_round:
+                return restart
+        return None
 
     def _stored_rounds(self) -> StoredRounds:
         try:
