@@ -4,10 +4,12 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
-from support.stepped_series import SteppedSeries, model_key, noise, update_key
+from support.stepped_series import POINTER, SteppedSeries, model_key, noise, update_key
 from support.sweeps import soak
 
 from gradsharding.api.series import parse_series
+from gradsharding.client import Federation, UrlAccess
+from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.transfers.restored import restored_weights
 from gradsharding.client.sources.shards import OpenFiles
@@ -207,11 +209,19 @@ def test_missing_tensor_that_may_be_trained_is_still_rejected(start, compression
         client.upload(INITIAL, num_examples=1)
 
 
-def test_urls_that_were_sized_for_narrow_weights_still_take_them(start, monkeypatch):
-    limit = INITIAL["frozen"].nbytes * 3 // 4
-    monkeypatch.setattr("gradsharding.client.connection.url_access.MAX_PUT_BYTES", limit)
+class SmallUrls(UrlAccess):
+    """Scales sizes, so that a single PUT holds three quarters of the model."""
+
+    def cut(self, key, size, part_bytes):
+        limit = INITIAL["frozen"].nbytes * 3 // 4
+        super().cut(key, size * MAX_PUT_BYTES // limit, part_bytes)
+        return super().cut(key, size, part_bytes)
+
+
+def test_urls_that_were_sized_for_narrow_weights_still_take_them(start):
     series = start()
-    client = series.client()
+    access = SmallUrls(series.urls(), series.bucket.name)
+    client = Federation(access, POINTER, client="a", state_dir=series.state)
     tensors = loaded(series, client)
     tensors["head"] += 1
     client.upload(tensors, num_examples=1)

@@ -269,7 +269,6 @@ def test_staying_within_cap_succeeds(kind):
     assert invoke(command, caps=[kind]).outcome is Outcome.DONE
 
 
-@pytest.mark.soak  # tests/e2e has a real run of this feature.
 @pytest.mark.parametrize("kind", soak_except(KINDS, "rlimit-data"), indirect=True)
 def test_out_of_memory_reducer_succeeds_with_lower_sizing(kind):
     """The parts must have the same ETags as with plenty of memory."""
