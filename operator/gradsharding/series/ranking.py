@@ -86,6 +86,7 @@ class Ranker:
         newest = series.first_round - 1 if last is None else last
         restart = series.restarts.latest
         end = newest if restart is None else max(newest, restart.round - 1)
+        end = min(end, series.last_round)
         is_rewound = end + 1 < self._next_unread  # a manifest was deleted to run its round again
         if is_rewound or self._has_changed_gap(end):
             self._reset()

@@ -59,7 +59,8 @@ def test_final_and_best_model_ignore_discarded_rounds(start, command, tmp_path):
     assert [row["discarded"] for row in report["rounds"]] == [False, True, True, False]
     assert report["rounds"][3]["started_from"] == "digits/1/model.safetensors"
     assert report["best"] == result["best"]
-    assert report["best"]["value"] == 0.875
+    # The updates of the discarded round 2 scored the model that remains.
+    assert (report["best"]["model"], report["best"]["value"]) == ("digits/1/model.safetensors", 0.5)
     ancestry = report["ancestry"]
     assert [(made["round"], made["parent"]) for made in ancestry["rounds"]] == [(1, None), (4, 1)]
     assert [made["round"] for made in ancestry["discarded"]] == [2, 3]

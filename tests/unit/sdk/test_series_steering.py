@@ -105,7 +105,7 @@ def test_discard_abandons_the_open_round_and_ignores_one_that_has_not_started(bu
     fill(bucket, rounds=[1, 2])
     run.start(series(rounds=4)).until_pointer(COLLECTING, 3)
     run.save(series(rounds=4, discardedRounds=[4]))
-    assert "round 4" in run.until_said("the edit is ignored")
+    assert "round 4" in run.until_said("DiscardIgnored")
 
     run.save(series(rounds=4, discardedRounds=[2]))
     assert run.until_pointer(COLLECTING, 4).model.key == "digits/1/model.safetensors"

@@ -103,6 +103,7 @@ def test_too_few_members_are_reported_before_any_round(bucket, count):
 
 
 def test_status_counts_members_behind_metrics_and_best(bucket):
+    bucket.put("digits/0.safetensors", b"model")
     history = History(bucket)
     history.end()
     history.end(NAMES)

@@ -293,6 +293,13 @@ def test_best_ignores_discarded_models(world):
     assert play(world, session, 3).best.model == model_key(2)
 
 
+def test_best_stays_within_rounds_that_were_lowered_after_going_back(world):
+    session = started(world, fedadam(best=LOSS), 5, 4, 3, 1)
+    discard(session, 4)
+    discard(session, 4, rounds=2)
+    assert play(world, session).best.model == model_key(1)
+
+
 def test_evaluations_of_discarded_models_neither_rank_nor_delay(world):
     def evaluate(loss, *members):
         now = pointer(world)
