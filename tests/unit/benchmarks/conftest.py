@@ -52,7 +52,10 @@ def render_run():
     from reporting import formatting, pages
 
     def render(name, run):
-        text = pages.render(f"micro/{name}.md", micro={name: [json.loads(json.dumps(run))]})
+        run = json.loads(json.dumps(run))
+        # A section names its machine only if that differs from the page's.
+        run["surroundings"]["machine"] = "another machine"
+        text = pages.render(f"micro/{name}.md", micro={name: [run]})
         assert formatting.MISSING not in text
         assert run["surroundings"]["machine"] in text
         return text
