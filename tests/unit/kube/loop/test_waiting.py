@@ -22,7 +22,7 @@ DISCOVERY = "/apis/gradsharding.dev/v1alpha1"
 QUIET = ("waiting: ", "Request attempt", "OS signals are ignored")
 """Expected log lines: logged once, filtered by logs.py, or specific to tests."""
 HASTY = replace(FAST, request=3.0)
-SOON = replace(HASTY, poll=0.1, reconcile_age=1.0)
+SOON = replace(HASTY, poll=0.1)
 
 
 @pytest.fixture(autouse=True)
@@ -203,7 +203,7 @@ def test_rejected_writes_are_retried(world, status):
 
     world.cluster.before_write = refuse
     refused.set()
-    world.operator(timing=replace(SOON, reconcile_age=LIMIT))
+    world.operator(timing=SOON)
     world.upload(1, 2)
     world.apply(updates_maxCount=2)
     world.cluster.wait(lambda: len(tries) > 12, "more tries than Kopf's own")
@@ -244,7 +244,7 @@ def test_dead_daemon_restarts_loop(world, caplog):
             raise main_error(400)
 
     world.cluster.before_write = refuse
-    world.operator(timing=SOON)
+    world.operator(timing=replace(SOON, reconcile_age=1.0))
     world.upload(1, 2)
     world.apply(updates_maxCount=2)
     world.wait_for_end("True", "Succeeded")

@@ -16,14 +16,18 @@ def logged():
         logger: logger.level
         for logger in [root, *map(logging.getLogger, list(root.manager.loggerDict))]
     }
+    # Pytest's own handlers get the filter too, and would hide these records from later tests.
+    filters = {handler: list(handler.filters) for handler in handlers}
     configure(as_json=True)
     (ours,) = (handler for handler in root.handlers if handler not in handlers)
     ours.setStream(io.StringIO())
     yield lambda: [json.loads(line) for line in ours.stream.getvalue().splitlines()]
     root.removeHandler(ours)
+    for handler, original in filters.items():
+        handler.filters[:] = original
     quiet.handlers[:], quiet.propagate = quiet_handlers, propagate
-    for logger, level in levels.items():
-        logger.setLevel(level)
+    for logger in [root, *map(logging.getLogger, list(root.manager.loggerDict))]:
+        logger.setLevel(levels.get(logger, logging.NOTSET))
 
 
 def test_routine_kopf_records_are_dropped(logged):
