@@ -47,3 +47,10 @@ def test_yaml_block_has_a_store_that_works_in_a_cluster(resource):
 
 def test_both_kinds_are_documented():
     assert {one.values[0]["kind"] for one in YAML_BLOCKS + HERE_DOCUMENTS} == PARSERS.keys()
+
+
+def test_readme_shows_the_sample_round():
+    """The README's output of `kubectl get` comes from a run of the sample."""
+    (shown,) = [one.values[0] for one in YAML_BLOCKS if one.id == "README.md-AggregationRound"]
+    sample = yaml.safe_load((ROOT / "crds/samples/round.yaml").read_text())
+    assert parse_round(shown) == parse_round(sample)
