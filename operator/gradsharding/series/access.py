@@ -132,7 +132,9 @@ class MemberServices:
         was_open = stored is not None and not stored.has_ended
         is_closing = new.state is SeriesState.AGGREGATING and is_unmoved and was_open
         # A runner that has fallen behind must not set the documents back. Its write will fail.
-        if is_closing or self._reader.read() != stored:
+        keeps_documents = is_closing or self._reader.read() != stored
+        self._reader.expect(new)
+        if keeps_documents:
             return put()
         self._evaluations.offer(new)
         if new.has_ended and new.evaluation is not None:

@@ -35,10 +35,7 @@ class RoundOutcomes:
     def __call__(self, spec: RoundSpec) -> RoundEnd | None:
         """Return the round's outcome, or None if it has not ended."""
         key = spec.output.key
-        manifest = committed_manifest(self._output, key)
-        if manifest is not None:
-            if manifest.spec_digest != spec.digest():
-                self._check_owner(spec, manifest, read_record(self._output, key))
+        if self._has_succeeded(spec):
             return RoundEnd.SUCCEEDED
         if self._is_spent(spec):
             return RoundEnd.FAILED
@@ -52,6 +49,13 @@ class RoundOutcomes:
             record is not None and record.digest in failed and not record.conflict(self._series)
         )
         return RoundEnd.FAILED if is_own else None
+
+    def _has_succeeded(self, spec: RoundSpec) -> bool:
+        key = spec.output.key
+        manifest = committed_manifest(self._output, key)
+        if manifest is not None and manifest.spec_digest != spec.digest():
+            self._check_owner(spec, manifest, read_record(self._output, key))
+        return manifest is not None
 
     def _is_spent(self, spec: RoundSpec) -> bool:
         """Return whether a secure round has lost its result or its base, and so cannot resume."""
@@ -86,8 +90,9 @@ class RoundOutcomes:
         """
 
         def ended(spec: RoundSpec) -> RoundEnd | None:
-            end = self(spec)
-            return None if end is RoundEnd.FAILED and spec.name in running else end
+            if spec.name not in running:
+                return self(spec)
+            return RoundEnd.SUCCEEDED if self._has_succeeded(spec) else None
 
         return series_progress(self._series, ended, since or self._after_newest())
 

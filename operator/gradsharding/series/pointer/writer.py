@@ -7,6 +7,7 @@ everything that the step has observed may be out of date.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from typing import TYPE_CHECKING
 
@@ -34,6 +35,13 @@ class PointerWriter:
         self._etag: str | None = None
         """None if no pointer existed."""
         self._unexplained = 0
+        self._expected: dict[str, bytes] = {}
+        """The body that this process is writing, by the ETag that most stores will give it."""
+
+    def expect(self, pointer: Pointer) -> None:
+        """Save ``read`` a request if it finds this pointer."""
+        body = pointer.to_json()
+        self._expected = {hashlib.md5(body, usedforsecurity=False).hexdigest(): body}
 
     def read(self) -> Pointer | None:
         """Read the pointer. Raises ResourceError if it is invalid or belongs to another series."""
@@ -44,7 +52,9 @@ class PointerWriter:
         if info is not None and info.etag == self._etag:
             return self.stored
         # If it is overwritten in between, the ETag is stale and the next write fails safely.
-        body = None if info is None else self._bucket.get(key)
+        body = None
+        if info is not None:
+            body = self._expected.get(info.etag) or self._bucket.get(key)
         if info is None or body is None:
             self.stored = self._etag = None
             return None
@@ -92,6 +102,7 @@ class PointerWriter:
         key = self._series.pointer.key
         body = pointer.to_json()
         etag = self._etag
+        self.expect(pointer)
         is_written = bucket.put_new(key, body) if etag is None else bucket.put_over(key, body, etag)
         # A retried request is rejected if its first response was lost.
         if self.read() == pointer or is_written:
