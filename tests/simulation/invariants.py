@@ -150,6 +150,9 @@ def check_end(world):
             require(not ledger.has_model(newest), message)
         case Reason.MEMBERS_EXPIRED:
             require(status.expired and world.has_expired, message)
+        case Reason.OUTPUT_EXISTS:
+            outdated = [one for one in ledger.trainings if one.base < newest < one.round]
+            require(any(f"/{one.round}/updates/" in message for one in outdated), message)
         case _:
             require(False, message)
 

@@ -49,7 +49,8 @@ class Runner:
             self.scheduler.wake(actor, 0.5)
 
     def step(self, series, rounds, recorded):
-        if series != self.session.series:
+        # A runner cannot tell whether a write that it finds after an edit came before the edit.
+        if series != self.session.series and self.session.pointer.stored == self.world.pointer:
             self.is_overtaken = False
         self.outset = Outset.of(self.world)
         try:

@@ -154,3 +154,16 @@ def test_setting_changed_from_1_to_true_applies_from_the_next_round(start):
     world.settle()
     received = {(one.round, json.dumps(one.settings["amp"])) for one in world.ledger.trainings}
     assert received == {(1, "1"), (2, "true")}
+
+
+def test_updates_from_before_a_skipped_round_succeeded_are_not_used(start):
+    world = start(rounds=2, min_count=2, onRoundFailure="Skip", history=0)
+    world.sites["b"].stop()
+    assert world.settle() is Reason.ROUND_FAILED
+    world.edit(onRoundFailure="Stop")
+    world.start_sites()
+    assert world.settle() is Reason.OUTPUT_EXISTS
+    assert world.ledger.counted == [1]
+    world.bucket.delete(["2/updates/a.safetensors"])
+    world.reach(2)
+    assert world.settle() is Reason.FINISHED

@@ -209,7 +209,9 @@ class SeriesSession:
         with _blocked_as(Reason.INVALID_SPEC):
             check_model_digest(self.series, self.output, self.progress.current, model)
         with _blocked_as(Reason.OUTPUT_EXISTS):
-            spec = start_round(self.series, self.output, self.progress, resume=resume)
+            spec = start_round(
+                self.series, self._updates, self.output, self.progress, resume=resume
+            )
         self._maintenance.claim_prefix(self.progress)
         return replace(spec, best_metric=self.series.best_metric)
 

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 def start_round(
-    series: SeriesSpec, output: Bucket, progress: SeriesProgress, *, resume: bool
+    series: SeriesSpec, updates: Bucket, output: Bucket, progress: SeriesProgress, *, resume: bool
 ) -> RoundSpec:
     """Check that the current round's output keys are free, record it, and return its spec.
 
@@ -52,6 +52,8 @@ def start_round(
             raise ResourceError(f"Round {number} has already started. {cause}")
         settings = settings_of(spec) | {SECURE: stored.settings.get(SECURE)}
         spec = with_settings(series, number, before, settings) or spec
+    if stored is not None and stored.conflict(series) is None:
+        _check_not_rebased(series, updates, number, before, stored)
     if resume:
         spec = _planned(series, output, number, before, spec, stored) or spec
     _, etag = read_both(
@@ -72,6 +74,21 @@ def start_round(
     if record != stored:
         write_record(output, spec.output.key, record)
     return spec
+
+
+def _check_not_rebased(
+    series: SeriesSpec, updates: Bucket, number: int, before: int | None, stored: RoundRecord
+) -> None:
+    """Raise ResourceError if the round has updates from before a skipped round was made up for."""
+    if before not in stored.skipped or series.pointer is None:
+        return
+    bucket, prefix = series.updates_location(number)
+    if any(info.size for info in updates.list(prefix)):
+        raise ResourceError(
+            f"{bucket}/{prefix} has updates that were trained while round {before} was skipped. "
+            f"That round has succeeded since, so round {number} starts from another model: delete "
+            "these updates"
+        )
 
 
 def _check_outputs(

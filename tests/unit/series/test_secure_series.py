@@ -186,7 +186,7 @@ def test_round_whose_result_was_deleted_does_not_run_again(world):
 def test_round_whose_base_was_deleted_does_not_resume_from_another(world):
     first = opened(world, series()).progress
     second = replace(first, current=2, last_successful_round=1, succeeded=1)
-    start_round(series(), world.bucket, second, resume=True)
+    start_round(series(), world.bucket, world.bucket, second, resume=True)
     assert world.session(series()).observe().skipped == (1, 2)
     world.bucket.put(model_key(1), b"a model that has lost only its manifest")
     assert world.session(series()).observe().current == 1
