@@ -54,7 +54,9 @@ def _check_direction(world, runner, old, new):
         stops_skipping = has_skipped and series.on_round_failure != "Skip"
         message = f"the pointer moves back from round {old.round} to {new.round}"
         require(is_shortened or stops_skipping, message)
-        require(not runner.is_overtaken, f"{message}, over another runner's")
+        # Operators share their spec, and a runner is not behind a round that it has run too.
+        is_current = world.mode == "operator" or old.round in runner.known_rounds
+        require(is_current or not runner.is_overtaken, f"{message}, over another runner's")
     previous = round_of(old.model.key)
     if round_of(new.model.key) < previous:
         is_wanted = is_shortened or previous in world.ledger.dropped
@@ -108,7 +110,9 @@ def check_step(world, runner):
     if position.reason is Reason.COLLECTING and position.summary and len(world.runners) == 1:
         _check_best_remains(world.ledger, position.summary.best)
     is_held = position.reason in (Reason.SUSPENDED, Reason.MODEL_MISSING)
-    if is_held and position.number is not None:
+    # A runner cannot tell whether a write that it finds after an edit came before the edit.
+    yields = len(world.runners) > 1 and runner.session.has_rival
+    if is_held and position.number is not None and not yields:
         message = f"the pointer is {pointer.state} during the hold {position.reason}"
         require(pointer.state is not SeriesState.COLLECTING, message)
         is_discarded = round_of(pointer.model.key) in world.ledger.dropped

@@ -27,6 +27,7 @@ class RoundDriver:
         options = RoundOptions(
             started=owned.opened,
             keeps_deadline=True,
+            keeps_result=True,
             awaits_platform=True,
             clock=world.scheduler.clock,
             **options,

@@ -29,6 +29,7 @@ class Runner:
         )
         self.position = None
         self.outset = None
+        self.known_rounds = ()
         self.is_overtaken = False
         """Whether another runner wrote the pointer after this one's start, edit or write."""
         self.round_actors = []
@@ -49,10 +50,10 @@ class Runner:
             self.scheduler.wake(actor, 0.5)
 
     def step(self, series, rounds, recorded):
-        # A runner cannot tell whether a write that it finds after an edit came before the edit.
-        if series != self.session.series and self.session.pointer.stored == self.world.pointer:
+        if series != self.session.series:
             self.is_overtaken = False
         self.outset = Outset.of(self.world)
+        self.known_rounds = tuple(rounds)
         try:
             decision = self.stepper.step(series, rounds, recorded)
         except SeriesBlocked as error:

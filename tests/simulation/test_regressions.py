@@ -1,11 +1,12 @@
 """Features that once failed in combination. The invariants do most of the checking."""
 
 import json
+from math import inf
 
 import pytest
-from simulation.features import members
+from simulation.features import members, series_spec
 from simulation.ledger import model_key
-from simulation.world import RIVAL
+from simulation.world import MAIN, RIVAL, simulated
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.reason import Reason
@@ -17,7 +18,8 @@ KEEP_TWO = {"rounds": 2}
 def test_stale_runner_does_not_publish_the_discarded_model(start, rounds):
     world = start(rounds=2)
     world.start_runner(RIVAL)
-    world.reach(2, SeriesState.AGGREGATING)
+    world.reach(2)
+    world.run_until(lambda: world.bucket.list_uploads(model_key(2)))
     world.runners[RIVAL].process.frozen_until = world.scheduler.now + 10
     world.reach(2, SeriesState.FINISHED)
     world.sites["b"].training_seconds = 11
@@ -167,3 +169,29 @@ def test_updates_from_before_a_skipped_round_succeeded_are_not_used(start):
     world.bucket.delete(["2/updates/a.safetensors"])
     world.reach(2)
     assert world.settle() is Reason.FINISHED
+
+
+def test_operator_finishes_after_a_rival_has_ended_a_longer_series():
+    with simulated("operator", series_spec(rounds=3, history=0)) as world:
+        world.reach(2)
+        main = world.runners[MAIN].process
+        main.frozen_until = inf
+        world.start_runner(RIVAL)
+        world.settle()
+        world.stop_runner(RIVAL)
+        world.edit(rounds=2)
+        main.frozen_until = 0.0
+        assert world.settle() is Reason.FINISHED
+        assert world.pointer.model.key == model_key(2)
+
+
+def test_late_start_of_a_pruned_round_keeps_its_manifest():
+    with simulated("run", series_spec(rounds=4, retention={"rounds": 2})) as world:
+        world.reach(1)
+        main = world.runners[MAIN].process
+        main.frozen_until = inf
+        world.start_runner(RIVAL)
+        world.settle()
+        main.frozen_until = 0.0
+        world.scheduler.run(30)
+        assert world.bucket.stat(model_key(1) + ".manifest.json")

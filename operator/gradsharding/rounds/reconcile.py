@@ -109,6 +109,8 @@ class RoundOptions:
         started: Start of the active and collection deadlines, in Unix seconds.
         keeps_deadline: Store the collection deadline, and prefer a stored one to ``started``. A
             round that this process finds overdue without a quorum gets a new one.
+        keeps_result: Do not discard a manifest whose output is gone. Another runner of the series
+            may have finished the round, and pruned its model since.
         awaits_platform: Wait for an unusable platform instead of failing.
         wait: If False, treat the collection deadline as reached.
         rerun: The round may already have run under this UID. If the first reconciliation finds it
@@ -122,6 +124,7 @@ class RoundOptions:
 
     started: float
     keeps_deadline: bool = False
+    keeps_result: bool = False
     awaits_platform: bool = False
     wait: bool = True
     rerun: bool = False
@@ -196,7 +199,7 @@ class Round:
         An outcome that this release cannot read is left for ``reconcile`` to report, and so is the
         failure of a secure round.
         """
-        discard_earlier_run(self.context)
+        discard_earlier_run(self.context, keeps_result=self._options.keeps_result)
 
     def reconcile(self, calls: Calls, intent: Intent = Intent.RUN) -> Step:
         """Reconcile once. Raises StoreError, after which it is safe to retry."""

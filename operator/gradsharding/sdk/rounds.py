@@ -167,6 +167,7 @@ async def run_on_platform(
     options = RoundOptions(
         started=time.time() if opened is None else opened,
         keeps_deadline=opened is not None,
+        keeps_result=opened is not None,
         awaits_platform=opened is not None,
         wait=wait,
         rerun=True,

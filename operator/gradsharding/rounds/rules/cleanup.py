@@ -136,8 +136,8 @@ def _delete_outcomes_last(bucket: Bucket, found: Sequence[str]) -> None:
             bucket.delete(batch)
 
 
-def discard_earlier_run(context: Context) -> None:
-    """Discard a failure, or a result whose output was deleted.
+def discard_earlier_run(context: Context, *, keeps_result: bool) -> None:
+    """Discard a failure and, without ``keeps_result``, a result whose output was deleted.
 
     Leave unreadable outcomes, and the failure of a secure round, whose sites never take part twice.
     """
@@ -146,7 +146,8 @@ def discard_earlier_run(context: Context) -> None:
     round_store = context.round_store
     # The manifest affects the listing only through the deletions below, which list again.
     manifest, listing = read_both(round_store.manifest, round_store.observe)
-    if manifest is not None and manifest.round == context.uid and output.stat(keys.output) is None:
+    has_result = manifest is not None and manifest.round == context.uid
+    if has_result and not keeps_result and output.stat(keys.output) is None:
         # Another process may have finished the round meanwhile.
         remove_states_without_model(output, keys)
         clear_round_store(output, keys)

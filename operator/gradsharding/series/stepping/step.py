@@ -325,7 +325,9 @@ class SeriesStepper:
         session = self.session
         assert position.number is not None
         delay = math.inf if position.ended else self._idle_seconds
-        if self._is_overtaken(position.number, rounds):
+        # Operators share their spec, and none takes another step once the series has succeeded.
+        is_binding = position.ended and not self._in_process
+        if not is_binding and self._is_overtaken(position.number, rounds):
             return Decision(position, delay)
         state = SeriesState.FINISHED if position.ended else SeriesState.FAILED
         session.publish(Announcement(state, position.number))
