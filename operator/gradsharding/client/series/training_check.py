@@ -42,6 +42,7 @@ _WIDENED = (
     "{dtype}, which lets the site correct that error"
 )
 _SAMPLED_TENSORS = 32
+_PROBED_VALUES = 16
 _MIN_ROUNDED_VALUES = 16
 """Training does not move this many values exactly to their rounding by chance."""
 
@@ -96,13 +97,18 @@ def _hidden_dtype(pairs: Pairs) -> str | None:
             continue
         values = next(_tiles(tensor))
         for dtype in ("BF16", "F16"):
-            if not np.array_equal(values, floats.rounded(values, dtype)):
+            # Rounding a tile is slow, and a few values of full precision already rule a dtype out.
+            if not _fits(values[:_PROBED_VALUES], dtype) or not _fits(values, dtype):
                 continue
             start = next(original.tiles())
             is_only_rounded = (values != start) & (values == floats.rounded(start, dtype))
             if is_only_rounded.sum() >= _MIN_ROUNDED_VALUES:
                 return dtype
     return None
+
+
+def _fits(values: Doubles, dtype: str) -> bool:
+    return np.array_equal(values, floats.rounded(values, dtype))
 
 
 def _tiles(tensor: Tensor) -> Iterator[Doubles]:
