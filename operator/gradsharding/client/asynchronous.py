@@ -141,6 +141,12 @@ class AsyncFederation:
 
         return await asyncio.to_thread(self._federation.look, until)
 
+    async def poll_if_due(self, poll_seconds: float = POLL_SECONDS) -> Pointer | None:
+        """Follow the pointer while training, as ``Federation.poll_if_due`` does."""
+        import asyncio
+
+        return await asyncio.to_thread(self._federation.poll_if_due, poll_seconds)
+
     async def wait(
         self,
         *,

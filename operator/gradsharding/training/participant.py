@@ -163,29 +163,32 @@ class Participant:
         )
 
     def watch(self) -> None:
-        """Read the pointer once, to learn whether the round that is being trained is over.
+        """Read the pointer if that is due, to learn whether the round that is being trained is over.
 
         Raises:
             SeriesFailed: The series has failed.
             MemberRemoved: The invitation was revoked.
         """
         current = self._current
-        if current is not None and not current.has_ended and not self._accepts(current.round):
+        if current is None or current.has_ended:
+            return
+        if not self._accepts(current.round, is_training=True):
             # Or the coordinator could reopen a secure round, and have a shortened training count.
             self._federation.leave_round()
             self.is_round_over = True
 
-    def _accepts(self, number: int) -> bool:
+    def _accepts(self, number: int, *, is_training: bool = False) -> bool:
         """Check whether an update for the round can still count, or the pointer is unreadable."""
         try:
-            latest = self._poll()
+            latest = self._poll(is_training=is_training)
         except (StoreError, ResourceError):
             return True
         return latest is not None and latest.accepts(number)
 
-    def _poll(self) -> Pointer | None:
+    def _poll(self, *, is_training: bool = False) -> Pointer | None:
         self._last_poll = time.monotonic()
-        latest = self._federation.poll(until=self._last_poll)
+        federation = self._federation
+        latest = federation.poll_if_due() if is_training else federation.poll(until=self._last_poll)
         if latest is not None:
             _check_running(latest)
         return latest

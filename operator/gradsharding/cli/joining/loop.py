@@ -24,7 +24,7 @@ from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.cli.ui.terminal import format_bytes, format_count, print_error, print_message
 from gradsharding.cli.ui.transfer import StepBars
 from gradsharding.client.connection.url_access import URLS_EXPIRED
-from gradsharding.client.connection.waiting import retry_until_reachable
+from gradsharding.client.connection.waiting import idle_pause, retry_until_reachable
 from gradsharding.client.errors import TooLate
 from gradsharding.client.series.assignment import Assignment
 from gradsharding.client.series.federation import Federation
@@ -135,9 +135,12 @@ class JoinLoop:
     def _follow(self) -> int:
         poll_seconds = self._options.poll_seconds
         previous = None
+        changed = time.monotonic()
         wait = partial(self._federation.wait, poll_seconds=poll_seconds, tell=print_message)
         while True:
             current = self._with_valid_urls(wait)
+            if current != previous:
+                changed = time.monotonic()
             if current.state is SeriesState.FAILED:
                 message = f"series {current.series} failed in round {current.round}"
                 if not self._options.wait_for_restart:
@@ -145,20 +148,25 @@ class JoinLoop:
                     return FAILED
                 if current != previous:
                     print_message(f"{message}; waiting for it to restart")
-                time.sleep(poll_seconds)
+                self._sleep_idle(changed)
             elif current.state is SeriesState.FINISHED:
                 # The pointer changes again when the best model is known.
                 if previous is None or current != replace(previous, best=current.best):
                     self._finish(current)
                 if not self._options.wait_for_rounds:
                     return DONE
-                time.sleep(poll_seconds)
+                self._sleep_idle(changed)
             else:
                 if (roster := current.roster) and (previous is None or previous.roster != roster):
                     names = ", ".join(roster.names)
                     print_message(f"secure aggregation with {names}; threshold {roster.threshold}")
                 self._take_part(current)
             previous = current
+
+    def _sleep_idle(self, since: float) -> None:
+        options = self._options
+        idle_seconds = time.monotonic() - since
+        time.sleep(idle_pause(options.poll_seconds, idle_seconds, is_secure=options.is_secure))
 
     def _finish(self, current: Pointer) -> None:
         print_message(f"series {current.series} finished after round {current.round}")
@@ -271,7 +279,7 @@ class JoinLoop:
         seconds, advice = self._evaluation_limit(current)
 
         def is_needed() -> bool:
-            self._is_open(current)  # raises if the member was removed
+            self._is_open(current, is_training=True)  # raises if the member was removed
             return True  # the result counts even after the round has closed
 
         try:
@@ -325,13 +333,16 @@ class JoinLoop:
             scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
             print_message(f"evaluated the model: {scores}")
 
-    def _is_open(self, current: Pointer) -> bool:
+    def _is_open(self, current: Pointer, *, is_training: bool = False) -> bool:
         """Check whether an update for the round can still count, or the pointer is unreadable.
 
         Raises MemberRemoved, which stops the trainer.
         """
         try:
-            latest = self._federation.poll(until=time.monotonic())
+            if is_training:
+                latest = self._federation.poll_if_due(self._options.poll_seconds)
+            else:
+                latest = self._federation.poll(until=time.monotonic())
         except (StoreError, ResourceError):
             return True
         return latest is not None and latest.accepts(current.round)
@@ -354,7 +365,7 @@ class JoinLoop:
         files.write_settings(self._assignment)
         print_message(f"round {current.round} of {current.rounds}: {options.trainer}")
         environment = trainer_environment(self._assignment, files)
-        is_open = partial(self._is_open, current)
+        is_open = partial(self._is_open, current, is_training=True)
         status = run_trainer(options.command, environment, is_open, options.poll_seconds)
         if status is None:
             print_message(f"round {current.round} no longer accepts updates: stopped the trainer")
@@ -427,8 +438,9 @@ class JoinLoop:
             print_error("warning", f"skipping round {current.round}: {error}")
             if isinstance(error, NonFiniteDelta) and self._options.is_secure:
                 self._count_divergence()
+            skipped = time.monotonic()
             while self._retry(self._federation.poll) == current:
-                time.sleep(self._options.poll_seconds)
+                self._sleep_idle(skipped)
             return
         except UpdateError:
             # Unchanged options must run the trainer again, since it may have been corrected.

@@ -1,4 +1,4 @@
-"""Wait for a round, retrying through store outages."""
+"""Schedule a site's reads of the pointer, and wait for a round through store outages."""
 
 from __future__ import annotations
 
@@ -29,6 +29,15 @@ _APPROACH = 3
 _IDLE_SECONDS = 300.0
 _IDLE_FACTOR = 1.25
 """After ``_IDLE_SECONDS`` a default interval grows by this factor, which pays for the quick polls."""
+_IDLE_RATIO = 600
+"""Later, it is the idle time divided by this."""
+_MAX_IDLE_PAUSE = 10.0
+"""A site may start the round after a long wait this late, and still has to meet its deadline."""
+_ROUND_RATIO = 2000
+"""Until the pointer changes, a pause is at least the site's work on the round divided by this."""
+_TRAINING_RATIO = 3
+"""While a site trains, a default interval is the time since it began divided by this."""
+_MAX_TRAINING_PAUSE = 30.0
 
 
 class DefaultInterval(float):
@@ -36,6 +45,7 @@ class DefaultInterval(float):
 
 
 POLL_SECONDS = DefaultInterval(2.0)
+JOIN_POLL_SECONDS = DefaultInterval(1.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +53,46 @@ class Pause:
     """Why a site has nothing to do yet."""
 
     reason: str
+
+
+def idle_pause(poll_seconds: float, idle_seconds: float, *, is_secure: bool = False) -> float:
+    """Return the longest pause of a waiting site that has seen no change for ``idle_seconds``."""
+    if idle_seconds <= _IDLE_SECONDS or not isinstance(poll_seconds, DefaultInterval):
+        return poll_seconds
+    pause = poll_seconds * _IDLE_FACTOR
+    if is_secure:  # a site that is late for the first phase misses the whole round
+        return pause
+    return max(pause, min(idle_seconds / _IDLE_RATIO, _MAX_IDLE_PAUSE))
+
+
+class TrainingSchedule:
+    """A site's schedule of pointer reads while it works on one round.
+
+    Such a read only saves the rest of a training that can no longer count. Reads therefore become
+    rare, and frequent again at the deadline, when the round is likely to close.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._begun = clock()
+        self._last_read = self._begun
+
+    def take_read(self, poll_seconds: float, past_deadline: float = -inf) -> bool:
+        """Return whether to read now. The caller asks every ``poll_seconds``.
+
+        ``past_deadline`` is the seconds since the round's deadline, and negative before it.
+        """
+        if not isinstance(poll_seconds, DefaultInterval):
+            return True
+        now = self._clock()
+        event = self._begun
+        if past_deadline >= 0:
+            event = max(event, now - past_deadline)
+        pause = min((self._last_read - event) / _TRAINING_RATIO, _MAX_TRAINING_PAUSE)
+        if now < self._last_read + pause:
+            return False
+        self._last_read = now
+        return True
 
 
 class PollSchedule:
@@ -53,9 +103,15 @@ class PollSchedule:
     outlasts a ``wait``, so short timeouts do not restart the quick polls.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = time.monotonic, *, is_secure: bool = False
+    ) -> None:
         self._clock = clock
-        self._created = clock()
+        self._is_secure = is_secure
+        self._begun = clock()
+        """When the last wait ended."""
+        self._worked = 0.0
+        """The seconds from then to the upload, or 0 once the pointer has changed."""
         self._event = self._uploaded = -inf
         self._expected: float | None = None
         self._earliest = 0.0
@@ -65,10 +121,12 @@ class PollSchedule:
     def record_upload(self) -> None:
         """Start the wait for the round after the one that has this site's update."""
         self._event = self._uploaded = self._clock()
+        self._worked = self._uploaded - self._begun
 
     def record_change(self) -> None:
         """Record that the pointer has changed."""
         self._event = self._clock()
+        self._worked = 0.0
 
     def record_round(self, sites: int) -> None:
         """End a wait with a round in which about this many sites take part."""
@@ -77,17 +135,17 @@ class PollSchedule:
             self._earliest = min(waited, self._expected or 0.0)
             self._expected = waited
         self._uploaded = -inf
+        self._begun = self._clock()
         self._sites = sites
 
     def pause(self, longest: float, took: float) -> float:
         """Return the seconds to sleep after a read that ``took`` this long."""
         now = self._clock()
-        is_idle = now - max(self._event, self._created) > _IDLE_SECONDS
-        if is_idle and isinstance(longest, DefaultInterval):
-            longest *= _IDLE_FACTOR
+        idle_seconds = now - max(self._event, self._begun)
+        longest = idle_pause(longest, idle_seconds, is_secure=self._is_secure)
         waited = now - self._uploaded
         quick = quick_pause(now - self._event, waited, self._expected)
-        quick = max(quick, (self._earliest - waited) / _APPROACH)
+        quick = max(quick, (self._earliest - waited) / _APPROACH, self._worked / _ROUND_RATIO)
         shortest = max(QUICKEST_SECONDS, longest / _MAX_SPEEDUP, self._sites / _READS_PER_SECOND)
         return float(min(longest, max(quick, shortest, took)))
 

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import suppress
+from math import inf
 
 from gradsharding.store.wire.response import Response
 
@@ -42,6 +43,10 @@ class DeadlineEstimate:
     def record_upload(self, started: float) -> None:
         """Record an upload, with its encoding, that began at this time of ``time.monotonic``."""
         self._upload_seconds = time.monotonic() - started
+
+    def seconds_past(self, deadline: float | None) -> float:
+        """Return the seconds since a deadline by the store's clock. Negative until it passes."""
+        return -inf if deadline is None else time.time() + self._offset - deadline
 
     def for_round(self, deadline: float | None) -> float | None:
         """Like ``finish_by``, but None for a pointer without a deadline."""

@@ -21,7 +21,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from gradsharding.api.pointer import Model, Pointer, SeriesState
-from gradsharding.client.connection.waiting import POLL_SECONDS, Pause, PollSchedule, Waiting, warn
+from gradsharding.client.connection.waiting import (
+    POLL_SECONDS,
+    Pause,
+    PollSchedule,
+    TrainingSchedule,
+    Waiting,
+    warn,
+)
 from gradsharding.client.download import download
 from gradsharding.client.errors import IdentityRequired
 from gradsharding.client.series.assignment import Assignment
@@ -153,7 +160,10 @@ class Federation:
         self._config_changes = ConfigChanges(self._access.identity, state_dir)
         self._restart = RestartRecord(self._access.identity, state_dir)
         self._hold = RestartHold()
-        self._schedule = PollSchedule()
+        self._schedule = PollSchedule(time.monotonic, is_secure=pinned is not None)
+        self._training = TrainingSchedule(time.monotonic)
+        self._latest: Pointer | None = None
+        """The last pointer that any method read."""
         self._current: Pointer | None = None
         self._assignment: Assignment | None = None
         self._downloaded: Pointer | None = None
@@ -247,7 +257,32 @@ class Federation:
     def look(self, until: float = inf) -> Pointer | None:
         """Read the pointer once; the same as ``poll``."""
         self._check_open()
-        return self._access.read_pointer(until)
+        self._latest = self._access.read_pointer(until)
+        return self._latest
+
+    def poll_if_due(self, poll_seconds: float = POLL_SECONDS) -> Pointer | None:
+        """Follow the pointer while training. Most calls make no request, and none is retried.
+
+        The pause between reads is a third of the time since the round was entered, or since its
+        deadline, and at most 30 s.
+
+        Args:
+            poll_seconds: The pause between the calls. If it is given, every call reads the pointer.
+
+        Returns:
+            The pointer as of the last read, or None if there was none.
+
+        Raises:
+            MemberRemoved: The invitation was revoked.
+            ResourceError: The object is not a valid pointer.
+            StoreError: The store rejected the request or is unreachable.
+        """
+        self._check_open()
+        deadline = None if self._latest is None else self._latest.deadline
+        if self._training.take_read(poll_seconds, self._access.estimate.seconds_past(deadline)):
+            return self.poll(until=time.monotonic())
+        self._access.check_membership(until=time.monotonic())
+        return self._latest
 
     def wait(
         self,
@@ -273,8 +308,8 @@ class Federation:
         Args:
             timeout_seconds: How long to wait.
             poll_seconds: The longest pause between reads of the pointer, which is read more often
-                while the next round is due. The default grows to 2.5 s after five minutes without
-                a change. With secure aggregation, it also limits the pauses in an open phase.
+                while the next round is due. After five minutes without a change, the default grows
+                slowly to 10 s. With secure aggregation, it also limits the pauses in an open phase.
             tell: Callback receiving one message per outage, the reason if a round did not use this
                 client's update, and warnings about its URLs. By default they are logged.
             more_rounds: If the series has finished, keep waiting until ``spec.rounds`` is raised.
@@ -357,6 +392,7 @@ class Federation:
         """Make a pointer's round the current one. A repeated ``wait`` keeps the downloaded files."""
         previous = self._current
         self._current = pointer
+        self._training = TrainingSchedule(time.monotonic)
         settings = pointer.trainer_settings
         assignment = Assignment(
             pointer.round,

@@ -1,8 +1,17 @@
 """A site reads the pointer often while the next round is due, at no cost to an idle site."""
 
+from itertools import pairwise
+from math import inf
+
 import pytest
 
-from gradsharding.client.connection.waiting import POLL_SECONDS, DefaultInterval, PollSchedule
+from gradsharding.client.connection.waiting import (
+    POLL_SECONDS,
+    DefaultInterval,
+    PollSchedule,
+    TrainingSchedule,
+    idle_pause,
+)
 
 HOUR = 3600
 
@@ -96,3 +105,52 @@ def test_steady_rounds_need_few_reads_and_are_noticed_at_once():
 
 def test_one_slow_round_does_not_delay_the_next():
     assert site_after(0.3, 60).wait(0.3)[-1] <= 0.03
+
+
+def test_default_interval_grows_only_in_a_long_wait():
+    site = Site()
+    assert max(site.wait(299)) == 2
+    assert site.wait(3 * HOUR)[-1] == 10
+    site.schedule.record_change()
+    assert site.wait(0.1)[-1] == 0.02
+
+
+def test_secure_site_stays_in_time_for_the_first_phase():
+    assert idle_pause(POLL_SECONDS, 24 * HOUR, is_secure=True) == 2.5
+
+
+def test_long_training_saves_the_quickest_reads_until_the_pointer_changes():
+    site = Site()
+    site.now += 600
+    site.schedule.record_upload()
+    assert min(site.wait(10)) == 0.3
+    site.schedule.record_change()
+    assert site.wait(0.1)[-1] == 0.02
+
+
+def training_reads(poll_seconds, deadline=inf):
+    """Return the times of the reads in ten minutes of training."""
+    now = 0
+    schedule = TrainingSchedule(lambda: now)
+    reads = []
+    while (now := now + poll_seconds) <= 600:
+        if schedule.take_read(poll_seconds, now - deadline):
+            reads.append(now)
+    return reads
+
+
+def test_training_site_reads_rarely():
+    reads = training_reads(DefaultInterval(1))
+    assert reads[:3] == [1, 2, 3]
+    assert len(reads) <= 31
+    assert max(later - earlier for earlier, later in pairwise(reads)) == 30
+
+
+def test_training_site_reads_right_after_the_deadline():
+    reads = training_reads(DefaultInterval(1), deadline=400.5)
+    assert {401, 402, 403} <= set(reads)
+    assert len(reads) <= 42
+
+
+def test_explicit_interval_holds_during_training():
+    assert len(training_reads(1.0)) == 600

@@ -190,7 +190,7 @@ def join(
             min=0.02,
             max=3600,
             metavar="SECONDS",
-            help="Longest pause between reads of the pointer. The default grows by a quarter after five idle minutes.",
+            help="Longest pause between reads of the pointer. The default grows to 30 while training, and to 10 in a long wait.",
         ),
     ] = 1,
     verbose: Annotated[
@@ -210,7 +210,7 @@ def join(
         from gradsharding.cli.joining.preflight import Preflight
         from gradsharding.cli.joining.workspace import STATE, Workspace
         from gradsharding.client import Federation, Invitation
-        from gradsharding.client.connection.waiting import DefaultInterval
+        from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
         from gradsharding.client.transfer.file_names import file_name_problem
 
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
@@ -221,7 +221,7 @@ def join(
         if isnan(poll):
             raise typer.BadParameter("--poll must be a number of seconds, not nan.")
         if (origin := context.get_parameter_source("poll")) and origin.name == "DEFAULT":
-            poll = DefaultInterval(poll)
+            poll = JOIN_POLL_SECONDS
         if (identity is None) != (roster is None) or (share_metrics and identity is None):
             raise typer.BadParameter("Secure aggregation needs both --identity and --roster.")
         if identity is not None and evaluator and not share_metrics:

@@ -61,6 +61,9 @@ class SeriesAccess:
         self.estimate.observe_clock(response, sent, time.time())
         return Pointer.from_json(response.body, f"{self.store.bucket}/{key}")
 
+    def check_membership(self, until: float) -> None:
+        """Raise MemberRemoved if the site's access was revoked, without reading the pointer."""
+
     def covers(self, pointer: Pointer) -> bool:  # noqa: ARG002
         """Check whether the site can already reach the model and the update of this pointer."""
         return True

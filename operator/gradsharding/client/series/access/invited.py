@@ -72,6 +72,10 @@ class InvitedAccess(SeriesAccess):
         self._last_pointer = pointer
         return pointer
 
+    def check_membership(self, until: float) -> None:
+        """Raise MemberRemoved if the access document says so. It is read only if that is due."""
+        self._renewal.refresh(until)
+
     def covers(self, pointer: Pointer) -> bool:
         """Check whether the URLs are for this pointer. Documents are written before pointers."""
         model = pointer.model
