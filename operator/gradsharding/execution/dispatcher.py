@@ -38,6 +38,7 @@ from gradsharding.platforms.base import (
     Platform,
     Throttled,
     Unreachable,
+    WaitReason,
 )
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.outcome import Attempt, attempt_of
@@ -49,6 +50,10 @@ log = logging.getLogger(__name__)
 
 Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 """Builds a task with new URLs. Runs in a thread; raises StoreError or RoundFailed."""
+
+
+def _blocks(wait_reason: WaitReason | None) -> bool:
+    return wait_reason is not None and wait_reason[0] != Reason.REDUCING
 
 
 class Dispatcher:
@@ -258,8 +263,19 @@ class Dispatcher:
             async with asyncio.timeout(seconds):
                 await self.changed.wait()
         is_overdue = self._reconciliation_began < self._blocked_until <= self._clock()
-        if is_overdue or self._platform.trouble != self._known_wait_reason:
+        if is_overdue or self._has_new_wait_reason():
             self.changed.set()
+
+    def _has_new_wait_reason(self) -> bool:
+        # All queued rounds see each change of the pods, and would reconcile just to reword a message.
+        if self.is_queued and not _blocks(self._known_wait_reason):
+            return False
+        return self._platform.trouble != self._known_wait_reason
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the round only waits for other rounds to free a slot of a working function."""
+        return bool(self._queueing) and not self._underway and not _blocks(self._platform.trouble)
 
     def hold(self) -> None:
         """Cancel queued invocations. Running ones finish, and their results count."""

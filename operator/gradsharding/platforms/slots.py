@@ -7,12 +7,23 @@ from contextlib import asynccontextmanager
 
 
 class Slots:
-    """A semaphore of ``limit`` slots that serves waiting rounds round-robin, so none starves."""
+    """A semaphore of ``limit`` slots that serves waiting rounds in order of arrival.
+
+    A round's turn lasts for up to ``limit`` calls. With one call per turn, all rounds of a burst
+    would finish at its end; with no bound, a huge round would starve the others.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.in_use = 0
         self._waiting: OrderedDict[str, deque[asyncio.Future[None]]] = OrderedDict()
+        self._served = 0
+        """Number of calls served in the turn of the first waiting round."""
+
+    def resize(self, limit: int) -> None:
+        """Change the number of slots. Calls that hold one keep it."""
+        self.limit = limit
+        self._serve()
 
     @asynccontextmanager
     async def take(self, round_: str) -> AsyncIterator[None]:
@@ -42,10 +53,15 @@ class Slots:
 
     def _serve(self) -> None:
         while self.in_use < self.limit and self._waiting:
-            round_, queue = self._waiting.popitem(last=False)
+            round_, queue = next(iter(self._waiting.items()))
             turn = queue.popleft()
-            if queue:
-                self._waiting[round_] = queue  # to the back of the line
+            self._served += 1
+            if not queue:
+                del self._waiting[round_]
+                self._served = 0
+            elif self._served >= self.limit:
+                self._waiting.move_to_end(round_)
+                self._served = 0
             if not turn.done():
                 self.in_use += 1
                 turn.set_result(None)

@@ -316,6 +316,31 @@ def test_queueing_does_not_count_as_no_progress(bucket):
     assert asyncio.run(scenario()).succeeded
 
 
+def test_queued_round_wakes_only_when_a_blocker_comes_or_goes(bucket):
+    fill(bucket)
+
+    async def scenario():
+        platform = InlinePlatform(bucket.origin)
+        slots = Slots(1)
+        platform.turn = slots.take
+        stepped = Stepped(bucket, platform)
+        dispatcher = stepped.dispatcher
+        woke = []
+        async with slots.take("another round"):
+            await stepped.until_calls()
+            while not dispatcher.is_queued:
+                await asyncio.sleep(0)
+            for reason in ("Reducing", "FunctionsNotStarting", "Reducing"):
+                dispatcher.begin_reconciliation()
+                platform.trouble = (reason, "waiting")
+                await dispatcher.wait(0)
+                woke.append(dispatcher.changed.is_set())
+            await dispatcher.stop()
+        return woke
+
+    assert asyncio.run(scenario()) == [False, True, True]
+
+
 def test_progress_of_one_shard_prevents_failing_another(bucket):
     """Shard 0 waits a long time. Shard 1 finishes between two reconciliations, just in time."""
     fill(bucket)

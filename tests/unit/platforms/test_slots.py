@@ -70,6 +70,19 @@ def test_rounds_take_turns():
     run(scenario)
 
 
+def test_rounds_finish_in_order_but_a_huge_round_yields():
+    async def scenario():
+        line = Line(2)
+        for name in ("x1", "x2", "a1", "a2", "a3", "a4", "b1", "c1", "b2", "c2"):
+            line.join(name)
+        await line.settle()
+        for position in range(10):
+            await line.leave(line.order[position])
+        assert line.order[2:] == ["a1", "a2", "b1", "b2", "c1", "c2", "a3", "a4"]
+
+    run(scenario)
+
+
 def test_new_request_does_not_overtake_waiters():
     async def scenario():
         line = Line(1)

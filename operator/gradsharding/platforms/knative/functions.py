@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
+from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.knative.api import API_ERRORS, KnativeApi
 from gradsharding.platforms.knative.monitor import FunctionMonitor
 from gradsharding.platforms.knative.pods import killed_for_memory
-from gradsharding.platforms.knative.service import PodSettings
+from gradsharding.platforms.knative.preparation import SharedService
+from gradsharding.platforms.knative.service import PodSettings, service_name
 from gradsharding.platforms.knative.timing import KnativeTiming
 from gradsharding.platforms.slots import Slots
 
@@ -34,6 +36,16 @@ class KnativeFunctions:
     """Monotonic time of each function's last pod deletion after a kill."""
     timing: KnativeTiming = field(default_factory=KnativeTiming)
     monitors: dict[tuple[str, str], FunctionMonitor] = field(default_factory=dict)
+    services: dict[tuple[str, str], SharedService] = field(default_factory=dict)
+
+    def service_of(self, namespace: str, function: FunctionSpec) -> SharedService:
+        """Return a function's Service."""
+        key = (namespace, service_name(function, self.pods))
+        if key not in self.services:
+            self.services[key] = SharedService(
+                self.api, namespace, function, self.pods, self.timing, self.is_running
+            )
+        return self.services[key]
 
     def was_replaced(self, namespace: str, name: str, started: float) -> bool:
         """Whether a request sent at monotonic time ``started`` may have reached a deleted pod."""

@@ -5,9 +5,8 @@ import gzip
 import json
 import time
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from math import inf
 from typing import Any
 
@@ -27,11 +26,12 @@ from gradsharding.platforms.base import (
     WaitReason,
     not_starting,
 )
-from gradsharding.platforms.knative.api import API_ERRORS, Json
+from gradsharding.platforms.knative.api import API_ERRORS
 from gradsharding.platforms.knative.errors import is_about_the_object, refused
 from gradsharding.platforms.knative.functions import KnativeFunctions
-from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait, condition
-from gradsharding.platforms.knative.service import build_service, needs_patch, service_name
+from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait
+from gradsharding.platforms.knative.preparation import PullSecretMissing, SharedService
+from gradsharding.platforms.knative.service import service_name
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.platforms.slots import Slots
 from gradsharding.reason import Reason
@@ -39,8 +39,6 @@ from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, R
 
 MAX_RESPONSE_BYTES = 32 << 20
 """Limit after decompression. Pairwise sums for 256 updates take a few megabytes."""
-
-GIVEN_UP_AFTER = timedelta(minutes=11)
 
 GZIP_FROM = 256 << 10
 MAX_REQUEST_BYTES = KNATIVE.capabilities.task_bytes
@@ -66,6 +64,7 @@ class KnativePlatform:
         self._last_watched = time.monotonic()
         self._last_pod_shortage = -inf
         """Monotonic time at which ready pods were last fewer than invocations."""
+        self._ready_pods = 0
         self._invocations = 0
         self._is_unrouted = False
         """Whether the wait for an address has timed out, which ready pods do not resolve."""
@@ -81,15 +80,18 @@ class KnativePlatform:
         Raises RoundFailed, or Unreachable if the caller should retry.
         """
         try:
-            await self._check_pull_secrets()
             if (name := service_name(function, self._functions.pods)) != self._service:
                 self._service = name
                 self._wait = self._new_wait()
             self._deletions = self._monitor.deletions
-            service = await self._ensure(function)
+            service = self._functions.service_of(self._namespace, function)
+            await service.join(self._owner)
             self.trouble = self._pod_wait_reason
             async with self._watched():
                 self._url = await self._address(service)
+        except PullSecretMissing as error:
+            self.trouble = (Reason.PULL_SECRET_MISSING, str(error))
+            raise Unreachable(str(error)) from None
         except ApiException as error:
             why = refused(error)
             # After a deletion by the monitor, the cause of that deletion is the better report.
@@ -113,97 +115,35 @@ class KnativePlatform:
         except API_ERRORS as error:
             raise Unreachable(type(error).__name__) from None
 
-    async def _check_pull_secrets(self) -> None:
-        """Check that pull secrets exist; a failed revision would only report a registry error."""
-        for secret in self._functions.pods.pull_secrets:
-            if await self._functions.api.lacks_secret(self._namespace, secret):
-                why = (
-                    f"pull secret {secret} not found in namespace {self._namespace}: create it, "
-                    "or remove it from the operator's GRADSHARDING_FUNCTION_PULL_SECRETS"
-                )
-                self.trouble = (Reason.PULL_SECRET_MISSING, why)
-                raise Unreachable(why)
-
-    async def _ensure(self, function: FunctionSpec) -> Json:
-        name = self._service
-        api = self._functions.api
-        for scale in (0, 1):
-            try:
-                current = await api.get_service(self._namespace, name)
-            except ApiException as error:
-                if error.status != 404 or not is_about_the_object(error):
-                    raise
-                current = None
-            owners = self._owners(current)
-            now = datetime.now(UTC)
-            used = now.isoformat(timespec="seconds")
-            wanted = build_service(
-                function, self._functions.pods, self._namespace, owners, used, scale
-            )
-            try:
-                if current is None:
-                    return await api.create_service(wanted)
-                if not needs_patch(current, wanted, now):
-                    return current
-                wanted["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"]
-                return await api.patch_service(self._namespace, name, wanted)
-            except ApiException as error:
-                if scale == 0 and "initial-scale" in (error.body or ""):
-                    continue
-                if error.status == 409:
-                    raise Unreachable(f"function {name} was modified concurrently") from None
-                raise
-        raise AssertionError("unreachable")
-
-    def _owners(self, current: Json | None) -> list[Mapping[str, Any]]:
-        """Return the Service's running owners, followed by this round."""
-        others = current["metadata"].get("ownerReferences", []) if current else []
-        own_uid = self._owner["uid"]
-        return [
-            owner
-            for owner in others
-            if owner["uid"] != own_uid and self._functions.is_running(owner["uid"])
-        ] + [self._owner]
-
-    async def _address(self, service: Json) -> str:
-        """Wait until the current generation has an address.
-
-        Knative never retries a revision that missed its progress deadline, so such a Service is
-        deleted and the next try recreates it.
-        """
-        timing = self._functions.timing
-        started = time.monotonic()
-        while True:
-            status = service.get("status", {})
-            url = status.get("address", {}).get("url")
-            if url and status.get("observedGeneration") == service["metadata"]["generation"]:
-                routed = condition(service, "RoutesReady")
-                if routed.get("status") == "True":
-                    self._is_unrouted = False
-                    return str(url)
-            waited = time.monotonic() - started
-            if waited > timing.ready:
-                why = (
-                    f"Knative Service {self._service} has no address after {timing.ready:.0f} s"
-                    f"{_why_not_ready(service)}"
-                )
-                if self.trouble is None or self.trouble[0] is Reason.REDUCING:
-                    self._report(not_starting(why))
-                self._is_unrouted = True
-                if _was_given_up(service):
-                    with suppress(ApiException):
-                        await self._functions.api.delete_service(service)
-                raise Unreachable(why)
-            await asyncio.sleep(0.2 if waited < timing.quiet else timing.inspection)
-            service = await self._functions.api.get_service(self._namespace, self._service)
+    async def _address(self, service: SharedService) -> str:
+        """Wait for the Service's address, and report a timeout unless its cause is known."""
+        try:
+            url = await service.address()
+        except Unreachable as error:
+            if self.trouble is None or self.trouble[0] is Reason.REDUCING:
+                self._report(not_starting(error.detail))
+            self._is_unrouted = True
+            raise
+        self._is_unrouted = False
+        return url
 
     @asynccontextmanager
     async def turn(self, round_: str) -> AsyncIterator[None]:
         """Acquire one of the function's slots, which rounds share."""
         function = self._function
         assert function is not None, "prepare comes first"
-        async with self._watched(), self._slots(function).take(round_):
+        slots = self._slots(function)
+        if not slots.in_use:  # an earlier shortage of pods may be over
+            slots.resize(function.max_concurrency)
+        async with self._watched(), slots.take(round_):
             yield
+
+    def _fit_slots_to_pods(self, function: FunctionSpec) -> None:
+        """Make surplus invocations wait for a slot, where no timeout runs, instead of for a pod.
+
+        One spare slot keeps Knative asking for another pod.
+        """
+        self._slots(function).resize(min(function.max_concurrency, self._ready_pods + 1))
 
     def _slots(self, function: FunctionSpec) -> Slots:
         return self._functions.slots_of(self._namespace, self._service, function.max_concurrency)
@@ -319,6 +259,8 @@ class KnativePlatform:
         if status == 503:
             raise Throttled("no capacity for another invocation (503)")
         if status == 504 and self._last_pod_shortage > started:
+            if self._ready_pods:
+                self._fit_slots_to_pods(function)
             # The timeout included waiting for a pod, so the function is not at fault.
             raise Throttled("too few pods were ready for all invocations (504)")
         if status == 504:
@@ -359,6 +301,9 @@ class KnativePlatform:
             found = await self._monitor.inspect(wanted, wait.is_long(time.monotonic()))
             if found is None or wait is not self._wait:  # or an invocation responded meanwhile
                 continue
+            self._ready_pods = found.ready
+            if self._function and found.ready >= self._slots(self._function).limit:
+                self._fit_slots_to_pods(self._function)
             if found.ready < wanted:
                 self._last_pod_shortage = time.monotonic()
             is_queued = self._function is not None and not self._invocations
@@ -391,21 +336,6 @@ async def _text(response: aiohttp.ClientResponse) -> str:
         if len(found) > MAX_RESPONSE_BYTES:
             raise FunctionFailed(f"the function's response exceeds {MAX_RESPONSE_BYTES >> 20} MiB")
     return found.decode(errors="replace")
-
-
-def _was_given_up(service: Json) -> bool:
-    """Whether no revision was ever ready within the ten minutes that Knative waits for one."""
-    created = datetime.fromisoformat(service["metadata"]["creationTimestamp"])
-    is_old = datetime.now(UTC) - created > GIVEN_UP_AFTER
-    return is_old and not service.get("status", {}).get("latestReadyRevisionName")
-
-
-def _why_not_ready(service: Json) -> str:
-    """Return Knative's reason and message as the end of a sentence, or an empty string."""
-    ready = condition(service, "Ready")
-    if not ready.get("reason"):
-        return ""
-    return f", {ready['reason']}: {ready.get('message', '')}"[:500]
 
 
 def _detail(text: str) -> str:

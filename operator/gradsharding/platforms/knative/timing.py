@@ -13,6 +13,9 @@ class KnativeTiming:
     """Time to wait for a Service's address before the round retries, and for a pod before the
     round reports that it is blocked although Kubernetes gives no cause."""
 
+    batch: float = 2.0
+    """Interval between writes of a Service that many rounds use. It is shorter for fewer rounds."""
+
     oom: float = 10.0
     """Time that the kubelet may take to report OOMKilled after a 502."""
 

@@ -416,8 +416,8 @@ def test_created_once_then_shared():
 def test_finished_rounds_are_removed_from_owners():
     async def run():
         async with world() as here:
-            await here.make("a")
             here.functions.is_running = lambda uid: uid != "a"
+            await here.make("a")
             await here.make("b")
             (service,) = here.api.services.values()
             assert [owner["uid"] for owner in service["metadata"]["ownerReferences"]] == ["b"]
