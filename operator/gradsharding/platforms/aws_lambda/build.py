@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import RoundFailed
+from gradsharding.platforms.aws_lambda.clients import SharedClients
 from gradsharding.reason import Reason
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ class CallableFunctions:
 
     allowed: tuple[str, ...]
     profile: str | None = None
+    clients: SharedClients = field(default_factory=SharedClients, compare=False, repr=False)
 
 
 def build_lambda(spec: RoundSpec, host: PlatformHost) -> Platform:
@@ -41,4 +43,6 @@ def build_lambda(spec: RoundSpec, host: PlatformHost) -> Platform:
             "GRADSHARDING_LAMBDA_FUNCTIONS",
         )
     region = function.region or region_of(name) or spec.store.region
-    return LambdaPlatform(function.function_name, region, profile=offered.profile)
+    return LambdaPlatform(
+        function.function_name, region, profile=offered.profile, clients=offered.clients
+    )

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing.task_size import oversized_remedy
+from gradsharding.platforms.aws_lambda.clients import SharedClient, SharedClients
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
 from gradsharding.platforms.aws_lambda.readiness import Readiness, check
 from gradsharding.platforms.aws_lambda.response import (
@@ -37,6 +38,9 @@ PLAIN_BYTES = 256 << 10
 """Larger tasks are sent gzipped."""
 SENT_BYTES = LAMBDA.capabilities.task_bytes
 
+POOL_CONNECTIONS = 1000
+"""Idle connections that a client may keep for all of its rounds: Lambda's default concurrency."""
+
 CONNECT_SECONDS = 10.0
 KEEPALIVE_SECONDS = 60
 """The idle time before TCP keepalive probes start. AWS NAT gateways drop a connection at 350 s."""
@@ -55,6 +59,7 @@ class LambdaPlatform:
         endpoint: The Lambda endpoint. Defaults to AWS_ENDPOINT_URL_LAMBDA, then to AWS.
             AWS_ENDPOINT_URL is ignored, because it refers to the store.
         startup_seconds: The time to wait for a response beyond the function's timeout.
+        clients: The clients to share with other rounds. By default, none are shared.
     """
 
     name = LAMBDA.label
@@ -68,6 +73,7 @@ class LambdaPlatform:
         profile: str | None = None,
         endpoint: str | None = None,
         startup_seconds: float = LAMBDA.capabilities.startup_seconds,
+        clients: SharedClients | None = None,
     ) -> None:
         self._function = function_name
         self._region = region
@@ -75,7 +81,8 @@ class LambdaPlatform:
         self._endpoint = endpoint
         self._startup_seconds = startup_seconds
         self._client: Any = None
-        self._was_refused = False
+        self._clients = clients or SharedClients()
+        self._shared: SharedClient | None = None
         self._memory_mb = 0
         self._release: ReleaseCheck | None = None
         self.trouble: WaitReason | None = None
@@ -94,13 +101,9 @@ class LambdaPlatform:
             InvocationError: Lambda is unreachable, or the function is being created or updated.
                 The caller should retry.
         """
-        # A client keeps the credentials that it found first, even if the user has replaced them.
-        if self._client is None or self._was_refused:
-            refused = self._client
-            self._client = await self._in_thread(lambda: self._connect(function))
-            self._was_refused = False
-            if refused is not None:
-                refused.close()
+        shared = self._shared_client(function)
+        self._client = await self._in_thread(lambda: shared.get(lambda: self._connect(function)))
+        self._region = self._client.meta.region_name
         configuration = await self._in_thread(self._configuration)
         ready = Readiness.of(configuration)
         why = "" if ready.ready else f"the Lambda function {self._function} {ready.why}"
@@ -137,10 +140,21 @@ class LambdaPlatform:
 
     async def release(self) -> None:
         """Close idle connections. The function stays deployed."""
-        client = self._client
         self._client = None
-        if client is not None:
-            client.close()
+        if self._shared is not None:
+            self._shared.leave()
+            self._shared = None
+
+    def _shared_client(self, function: FunctionSpec) -> SharedClient:
+        """Return this round's client, or after a refusal one that loads the credentials again."""
+        if self._shared is not None:
+            if not self._shared.was_refused:
+                return self._shared
+            self._shared.leave()
+        timeout = function.timeout_seconds + self._startup_seconds
+        settings = (self._function, self._region, self._profile, self._endpoint, timeout)
+        self._shared = self._clients.join(settings)
+        return self._shared
 
     def _connect(self, function: FunctionSpec) -> Any:
         if find_spec("boto3") is None:
@@ -149,7 +163,7 @@ class LambdaPlatform:
                 "boto3 is not installed: run pip install '.[lambda]' in the checkout",
             )
         with self._errors("lambda:GetFunctionConfiguration"):
-            client = connect(
+            return connect(
                 self._region,
                 self._profile,
                 self._endpoint,
@@ -157,11 +171,9 @@ class LambdaPlatform:
                 read_timeout=function.timeout_seconds + self._startup_seconds,
                 # The round decides on retries, after checking the shard records.
                 retries={"total_max_attempts": 1},
-                max_pool_connections=function.max_concurrency,
+                max_pool_connections=POOL_CONNECTIONS,
                 tcp_keepalive=True,  # a call may be silent for 15 minutes
             )
-        self._region = client.meta.region_name
-        return client
 
     def _configuration(self) -> Mapping[str, Any]:
         with self._errors("lambda:GetFunctionConfiguration"):
@@ -202,14 +214,15 @@ class LambdaPlatform:
 
         from gradsharding.platforms.aws_lambda.errors import map_client_error, unreachable_error
 
+        shared = self._shared
         try:
             yield
         except (BotoCoreError, ClientError, HTTPClientError, OSError) as error:
             permanent = map_client_error(
                 error, self._function, self._region, permission, "operator.json"
             )
-            if permanent is not None:
-                self._was_refused = True
+            if permanent is not None and shared is not None:
+                shared.was_refused = True
             raise permanent or unreachable_error(error) from None
 
     @staticmethod

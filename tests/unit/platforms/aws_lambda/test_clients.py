@@ -1,0 +1,36 @@
+"""Concurrent rounds share a boto3 client, which the credentials of their requests reveal."""
+
+import asyncio
+
+import pytest
+from support.lambda_platform import FUNCTION, RESULT, TASK
+
+from gradsharding.errors import RoundFailed
+from gradsharding.platforms.aws_lambda.clients import SharedClients
+from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
+
+
+@pytest.mark.parametrize(
+    ("first_round", "key"), [("running", "x"), ("finished", "renewed"), ("refused", "renewed")]
+)
+def test_client_is_shared_while_in_use_and_accepted(fake, monkeypatch, first_round, key):
+    async def run():
+        clients = SharedClients()
+        first = LambdaPlatform("gradsharding-f", clients=clients)
+        second = LambdaPlatform("gradsharding-f", clients=clients)
+        await first.prepare(FUNCTION)
+        if first_round == "finished":
+            await first.release()
+        if first_round == "refused":
+            fake.response = (403, b"{}", {"x-amzn-ErrorType": "ExpiredTokenException"})
+            with pytest.raises(RoundFailed):
+                await first.invoke(TASK, 1)
+            fake.response = (200, RESULT, {})
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "renewed")
+        await second.prepare(FUNCTION)
+        await first.release()
+        await second.invoke(TASK, 1)
+        await second.release()
+
+    asyncio.run(run())
+    assert f"Credential={key}/" in fake.headers[-1]["Authorization"]
