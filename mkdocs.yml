@@ -115,6 +115,7 @@ nav:
       - benchmarks/summary.md
       - benchmarks/results.md
       - benchmarks/cost.md
+      - benchmarks/operator.md
       - benchmarks/reliability.md
       - benchmarks/methodology.md
       - benchmarks/running.md

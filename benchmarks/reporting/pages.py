@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from harness.results import Run
 
 DOCS = Path(__file__).parents[2] / "docs" / "benchmarks"
-PAGES = ("summary.md", "results.md", "cost.md")
+PAGES = ("summary.md", "results.md", "cost.md", "operator.md")
 """Each has a template. ``methodology.md`` holds no results and is edited directly."""
 
 _MEMORY_WORKLOAD = "GPT-2 Large, 2953 MiB, N=4"
@@ -174,6 +174,7 @@ def _environment() -> Environment:
         for name in ("folds", "label", "median", "number", "span", "spread", "times")
     }
     environment.globals |= {
+        "estimates": estimates,
         "large_model": large_model,
         "main_environment": lambda: ResultFile(RESULTS).environment,
         "prices": PRICES,

@@ -1,0 +1,1 @@
+"""One operator with hundreds of series. Start reading at ``phases.py``."""

@@ -1,0 +1,162 @@
+"""Measure one operator that runs hundreds of series.
+
+    python benchmarks/many_series.py --endpoint URL --operator-image NAME:TAG --reducer-image NAME:TAG
+
+Needs kubectl, Helm, an otherwise idle cluster with Knative, and MinIO, whose root user is in
+AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The default cluster is the one from `make kind`, not the
+current context. The run creates and removes one namespace, Helm release and bucket. If the cluster
+has no CRDs, the release installs them, and they stay.
+
+Phases:
+  alone         the rounds of one series
+  waiting       what the operator uses for --series waiting series
+  beside        the rounds of one series beside them
+  burst         all of them deliver at once
+  kill          the same, and the operator is killed meanwhile
+  waiting-most  `waiting` with --most series
+  beside-most   `beside` with --most series
+
+Each phase is saved when it ends. With the default workload, the run finally replaces the same phases
+in benchmarks/results/micro/many_series.json, and renders docs/benchmarks/.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import uuid
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from harness.arguments import parser_for, positive
+from kubernetes import config
+
+from suites.many_series.phases import PhaseFailed, Phases, say
+from suites.many_series.release import CommandFailed, Release
+from suites.many_series.store import Store
+from suites.micro.recording import add_output_option, record, save_parts
+from suites.scaling.cluster import KIND_CONTEXT
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser, Namespace
+
+_NAME = "many_series"
+_PHASES = ("alone", "waiting", "beside", "burst", "kill", "waiting-most", "beside-most")
+_WORKLOAD = {
+    "series": (300, "number of series"),
+    "most": (1000, "number of series in the last two phases"),
+    "samples": (6, "timed rounds per phase"),
+    "settle": (60, "seconds before waiting is measured"),
+    "window": (40, "seconds for which waiting is measured"),
+}
+
+
+def main() -> int:
+    """Install the operator, measure and clean up. Returns 1 if a phase failed."""
+    parser = _parser()
+    options = parser.parse_args()
+    if options.most < options.series:
+        parser.error(f"--most must be at least --series, not {options.most}")
+    name = f"many-series-{uuid.uuid4().hex[:6]}"
+    try:
+        # An empty name would select the current context.
+        release = Release(options.context or KIND_CONTEXT, name)
+    except config.ConfigException as error:
+        parser.error(
+            f"cannot load the context {options.context!r}: run `make kind`, or pass --context ({error})"
+        )
+    keys = (os.environ.get("AWS_ACCESS_KEY_ID", ""), os.environ.get("AWS_SECRET_ACCESS_KEY", ""))
+    if not all(keys):
+        parser.error("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to MinIO's root user")
+    if not (shutil.which("kubectl") and shutil.which("helm")):
+        parser.error("kubectl and helm must be on the PATH")
+    store = Store(options.endpoint.rstrip("/"), keys, name)
+    try:
+        with ExitStack() as cleanup:
+            say(f"creating the bucket, namespace and release {name}")
+            store.create()
+            cleanup.callback(store.remove)
+            release.create_namespace()
+            cleanup.callback(release.remove)
+            cleanup.callback(say, "cleaning up")
+            if options.keep:
+                cleanup.pop_all()
+            release.install(options.operator_image, options.reducer_image, store.endpoint, keys)
+            return _measure(release, store, options)
+    except CommandFailed as error:
+        raise SystemExit(str(error)) from None
+
+
+def _measure(release: Release, store: Store, options: Namespace) -> int:
+    phases = Phases(release, store, options.timeout)
+    rounds = partial(phases.rounds, options.samples)
+    waiting = partial(phases.waiting, options.settle, options.window)
+    steps = {
+        "alone": (0, rounds),
+        "waiting": (options.series, waiting),
+        "beside": (options.series, rounds),
+        "burst": (options.series, partial(phases.burst, kills=False)),
+        "kill": (options.series, partial(phases.burst, kills=True)),
+        "waiting-most": (options.most, waiting),
+        "beside-most": (options.most, rounds),
+    }
+    surroundings = {
+        "command": f"python benchmarks/{_NAME}.py",  # the arguments name private hosts
+        "kubernetes": release.kubernetes_version(),
+    }
+    runs: list[dict[str, Any]] = []
+    for part in sorted(set(options.only), key=_PHASES.index):
+        count, measure = steps[part]
+        say(f"phase {part}")
+        try:
+            phases.grow_to(count)
+            results = measure()
+        except (PhaseFailed, CommandFailed) as error:
+            results = {"error": str(error), "restarts": release.restarts()}
+        if results.get("exact", count) < count:
+            results["error"] = f"only {results['exact']} series have the exact model"
+        print(part, json.dumps(results), flush=True)
+        run = record(results, part=part, series=count)
+        run["surroundings"] |= surroundings
+        runs.append(run)
+        save_parts(_NAME, runs, options.output, is_default=False)
+        if "error" in results:
+            break  # the next phase would measure this one's backlog
+    is_default = all(getattr(options, name) == default for name, (default, _) in _WORKLOAD.items())
+    if is_default and options.output is None:
+        save_parts(_NAME, runs, None, is_default=True)
+    return int("error" in runs[-1]["results"])
+
+
+def _parser() -> ArgumentParser:
+    parser = parser_for(__doc__)
+    parser.add_argument(
+        "--endpoint", required=True, metavar="URL", help="MinIO, for this process and for pods"
+    )
+    for image in ("operator", "reducer"):
+        parser.add_argument(
+            f"--{image}-image", required=True, metavar="NAME:TAG", help=f"the {image}'s image"
+        )
+    parser.add_argument(
+        "--context", default=KIND_CONTEXT, help="kube context to run in (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--only", nargs="+", choices=_PHASES, default=_PHASES, metavar="PHASE", help="phases to run"
+    )
+    for name, (default, meaning) in _WORKLOAD.items():
+        parser.add_argument(
+            f"--{name}", type=positive, default=default, help=f"{meaning} (default: {default})"
+        )
+    parser.add_argument(
+        "--timeout",
+        type=positive,
+        default=600,
+        help="seconds to wait for the operator before a phase fails (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--keep", action="store_true", help="leave the namespace, the release and the bucket"
+    )
+    add_output_option(parser)
+    return parser

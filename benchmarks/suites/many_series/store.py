@@ -1,0 +1,111 @@
+"""The benchmark's bucket on MinIO, and what coordinators and sites do in it."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import json
+import time
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+import urllib3
+from minio import Minio
+
+from gradsharding.api.pointer import Pointer
+from gradsharding.api.series import parse_series
+from gradsharding.documents.keys import MANIFEST_SUFFIX
+from gradsharding.series.access import MemberServices
+from gradsharding.store.credentials import static
+from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.update_key import update_key
+from suites.many_series import figures, workload
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Iterable
+
+_INVITATION_SECONDS = 7 * 86400
+
+
+class Store:
+    """One bucket for all series. Thread-safe."""
+
+    def __init__(self, endpoint: str, keys: tuple[str, str], name: str) -> None:
+        self.endpoint = endpoint
+        self.keys = keys
+        self._bucket = S3Bucket.connect(endpoint, name, workload.REGION, static(*keys))
+        address = urlsplit(endpoint)
+        secure = address.scheme == "https"
+        self._minio = Minio(address.netloc, *keys, secure=secure, region=workload.REGION)
+
+    def create(self) -> None:
+        """Create the bucket. Fails if it exists."""
+        self._minio.make_bucket(self._bucket.name)
+
+    def remove(self) -> None:
+        """Delete the bucket with its objects."""
+        # The client has no method for this header, which saves deleting each object.
+        self._minio._execute("DELETE", self._bucket.name, headers={"x-minio-force-delete": "true"})
+
+    def prepare(self, series: str) -> dict[str, Any]:
+        """Upload a series' initial model, invite its members and return its resource."""
+        bucket = self._bucket
+        resource = workload.resource(series, self.endpoint, bucket.name)
+        bucket.put(workload.model_key(series, 0), workload.initial_model())
+        # The SDK's ``invite`` would check the store once per member.
+        services = MemberServices(parse_series(resource), bucket, bucket, bucket)
+        for member in workload.MEMBERS:
+            services.invite(member, _INVITATION_SECONDS, replaces=False)
+        return resource
+
+    def deliver(self, series: str, number: int, members: Iterable[str]) -> float:
+        """Upload the updates of some members, and return the Unix time at which that ended."""
+        prefix = workload.updates_prefix(series, number)
+        for member in members:
+            self._bucket.put(update_key(prefix, member), workload.update(series, number, member))
+        return time.time()
+
+    def current_round(self, series: str) -> int:
+        """Return the round that the pointer names, or 0 if there is no pointer yet."""
+        key = workload.pointer_key(series)
+        body = self._bucket.get(key)
+        return 0 if body is None else Pointer.from_json(body, key).round
+
+    def finished(self, number: int, names: Iterable[str]) -> dict[str, float]:
+        """Return the Unix time of a round's manifest, for each of the series that has one."""
+        series_of = {workload.model_key(name, number) + MANIFEST_SUFFIX: name for name in names}
+        # Our own listing would round the times to seconds.
+        listed = self._minio.list_objects(self._bucket.name, workload.models_prefix(number))
+        return {
+            series_of[entry.object_name]: entry.last_modified.timestamp()
+            for entry in listed
+            if entry.object_name in series_of and entry.last_modified is not None
+        }
+
+    def is_exact(self, series: str, number: int) -> bool:
+        """Return whether a round's model exists and equals NumPy's."""
+        model = self._bucket.get(workload.model_key(series, number))
+        return model is not None and workload.is_exact(series, number, model)
+
+    def requests(self) -> Counter[str]:
+        """Return the S3 requests that MinIO has served, by operation."""
+        url = f"{self.endpoint}/minio/metrics/v3/api/requests"
+        headers = {"Authorization": f"Bearer {self._metrics_token()}"}
+        response = urllib3.request("GET", url, headers=headers, timeout=60)
+        if response.status != 200:
+            raise SystemExit(f"{url} responded with {response.status}: use MinIO's root user")
+        return figures.counts(response.data.decode(), "minio_api_requests_total", "name")
+
+    def _metrics_token(self) -> str:
+        """Return a token like that of ``mc admin prometheus generate``."""
+        access_key, secret_key = self.keys
+        header = {"alg": "HS512", "typ": "JWT"}
+        claims = {"iss": "prometheus", "sub": access_key, "exp": int(time.time()) + 600}
+        signed = ".".join(_encoded(json.dumps(part).encode()) for part in (header, claims))
+        signature = hmac.digest(secret_key.encode(), signed.encode(), "sha512")
+        return f"{signed}.{_encoded(signature)}"
+
+
+def _encoded(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).decode().rstrip("=")
