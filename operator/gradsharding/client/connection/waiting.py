@@ -33,8 +33,10 @@ _IDLE_RATIO = 600
 """Later, it is the idle time divided by this."""
 _MAX_IDLE_PAUSE = 10.0
 """A site may start the round after a long wait this late, and still has to meet its deadline."""
-_ROUND_RATIO = 2000
-"""Until the pointer changes, a pause is at least the site's work on the round divided by this."""
+_UPLOADED_RATIO = 1000
+_CHANGED_RATIO = 5000
+"""A pause is at least the site's work on the round divided by these: after its upload, and once the
+pointer has changed. A long round gains nothing from the quickest polls."""
 _TRAINING_RATIO = 3
 """While a site trains, a default interval is the time since it began divided by this."""
 _MAX_TRAINING_PAUSE = 30.0
@@ -111,7 +113,8 @@ class PollSchedule:
         self._begun = clock()
         """When the last wait ended."""
         self._worked = 0.0
-        """The seconds from then to the upload, or 0 once the pointer has changed."""
+        """The seconds from then to the upload."""
+        self._quickest = 0.0
         self._event = self._uploaded = -inf
         self._expected: float | None = None
         self._earliest = 0.0
@@ -122,11 +125,12 @@ class PollSchedule:
         """Start the wait for the round after the one that has this site's update."""
         self._event = self._uploaded = self._clock()
         self._worked = self._uploaded - self._begun
+        self._quickest = self._worked / _UPLOADED_RATIO
 
     def record_change(self) -> None:
         """Record that the pointer has changed."""
         self._event = self._clock()
-        self._worked = 0.0
+        self._quickest = self._worked / _CHANGED_RATIO
 
     def record_round(self, sites: int) -> None:
         """End a wait with a round in which about this many sites take part."""
@@ -145,7 +149,7 @@ class PollSchedule:
         longest = idle_pause(longest, idle_seconds, is_secure=self._is_secure)
         waited = now - self._uploaded
         quick = quick_pause(now - self._event, waited, self._expected)
-        quick = max(quick, (self._earliest - waited) / _APPROACH, self._worked / _ROUND_RATIO)
+        quick = max(quick, (self._earliest - waited) / _APPROACH, self._quickest)
         shortest = max(QUICKEST_SECONDS, longest / _MAX_SPEEDUP, self._sites / _READS_PER_SECOND)
         return float(min(longest, max(quick, shortest, took)))
 

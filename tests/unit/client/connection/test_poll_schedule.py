@@ -119,13 +119,13 @@ def test_secure_site_stays_in_time_for_the_first_phase():
     assert idle_pause(POLL_SECONDS, 24 * HOUR, is_secure=True) == 2.5
 
 
-def test_long_training_saves_the_quickest_reads_until_the_pointer_changes():
+def test_long_training_saves_the_quickest_reads():
     site = Site()
     site.now += 600
     site.schedule.record_upload()
-    assert min(site.wait(10)) == 0.3
+    assert min(site.wait(10)) == 0.6
     site.schedule.record_change()
-    assert site.wait(0.1)[-1] == 0.02
+    assert site.wait(0.1)[-1] == 0.12
 
 
 def training_reads(poll_seconds, deadline=inf):

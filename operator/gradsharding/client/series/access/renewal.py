@@ -54,7 +54,7 @@ from gradsharding.store.wire.web_pages import is_web_page
 log = logging.getLogger(__name__)
 
 _MIN_INTERVAL = 0.25
-_MAX_INTERVAL = 30.0
+MAX_INTERVAL = 30.0
 """The most seconds between reads, which limits how late a removal is noticed."""
 _CLOSE_SECONDS = 2.0
 """How long ``close`` waits for a request of the thread. A silent store must not delay an exit."""
@@ -243,7 +243,7 @@ class InvitationRenewal:
             parsed = self._parse(response)
             if isinstance(parsed, Revocation):
                 self.removal = parsed.revoked
-                return _MAX_INTERVAL
+                return MAX_INTERVAL
             document = parsed
             self._check_origins(document.all_urls())
             if document.urls is not None:
@@ -267,7 +267,7 @@ class InvitationRenewal:
                 f"{format_time(working.expires)}: ask the coordinator to keep the series running"
             )
         seconds = min(document.lifetime, margin) / _READS_PER_RENEWAL
-        return min(max(seconds, _MIN_INTERVAL), _MAX_INTERVAL)
+        return min(max(seconds, _MIN_INTERVAL), MAX_INTERVAL)
 
     def _request_any(self, until: float) -> tuple[Invitation, Response]:
         """Try each known URL, since one dies early if the credentials that signed it do."""
