@@ -28,8 +28,9 @@ def environment_for(store: EmbeddedStore) -> dict[str, str]:
 class Commands(contextlib.ExitStack):
     """Runs ``gradsharding`` in a folder, and stops the remaining processes on exit."""
 
-    def __init__(self, store: EmbeddedStore, folder: Path) -> None:
+    def __init__(self, store: EmbeddedStore, folder: Path, python: str = sys.executable) -> None:
         super().__init__()
+        self._python = python
         self._folder = folder
         self._logs: dict[subprocess.Popen[bytes], Path] = {}
         self._environment = environment_for(store)
@@ -41,7 +42,7 @@ class Commands(contextlib.ExitStack):
         log = self._folder / f"{len(self._logs)}.log"
         with log.open("wb") as output:
             process = subprocess.Popen(
-                [sys.executable, "-m", "gradsharding", *arguments],
+                [self._python, "-m", "gradsharding", *arguments],
                 cwd=self._folder,
                 env={**self._environment, **(variables or {})},
                 stdout=output,

@@ -1,0 +1,1 @@
+"""The bill for waiting. Start reading at ``main``."""
