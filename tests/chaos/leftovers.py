@@ -50,7 +50,7 @@ def wait_for_cleanup(find, log, clock=time.monotonic, sleep=time.sleep):
 
 
 def _kept_keys(rounds):
-    keys = {POINTER, model_key(0)}
+    keys = {POINTER, f"{POINTER}.access/.invited.json", model_key(0)}
     for number in range(1, rounds + 1):
         keys.update(round_keys(number))
         keys.add(model_key(number) + MANIFEST_SUFFIX)

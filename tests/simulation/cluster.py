@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from simulation.rounds import RoundDriver, observed
-from simulation.runner import Runner
+from simulation.runner import AGAIN, Runner
 
 from gradsharding.rounds.results import unusable_updates
 from gradsharding.rounds.state.step import Intent
@@ -54,7 +54,7 @@ class Cluster:
         if round_.end is not None and round_.uid in self.terminating:
             del self.rounds[round_.number]
         for operator in self._world.runners.values():
-            self._world.scheduler.wake(operator.actor)
+            operator.wake()
 
 
 class Operator(Runner):
@@ -83,7 +83,7 @@ class Operator(Runner):
                 cluster.delete(old)
             self._call_api("write the status")
             if series is not self.world.series or recorded != cluster.recorded:
-                return 0.0  # a conflict
+                return AGAIN  # a conflict
             cluster.recorded = (position.number, position.tries)
             cluster.finished_spec = series if position.ended else None
         if position is not None:
@@ -95,7 +95,7 @@ class Operator(Runner):
             case DeleteRound(round_):
                 self._call_api(f"delete round {round_.number}")
                 cluster.delete(round_)
-        return min(decision.delay, decision.renewal)
+        return AGAIN if cluster.finished_spec is series else decision
 
     def _call_api(self, description):
         self.scheduler.before_request(description, is_write=True)
@@ -109,14 +109,17 @@ class Operator(Runner):
             members=lambda: members_of(world.series, round_.spec),
         )
         self._driven.add(round_.uid)
-        self.round_actors.append(self.spawn(partial(self._reconcile, round_, driver)))
+        actor = self.spawn(partial(self._reconcile, round_, driver))
+        self.round_actors.append((actor, driver))
 
     def _reconcile(self, round_, driver):
         cluster = self._cluster
         current = cluster.get(round_)
         if current is None or current.end is not None:
             return None
+        if not driver.is_due():
+            return driver.delay
         step = driver.reconcile(Intent.DELETE if round_.uid in cluster.terminating else Intent.RUN)
         lag = self.scheduler.random.choice([0.0, 0.2, 1.5])
         self.scheduler.spawn(self.process, partial(cluster.report, round_, step), lag)
-        return None if step.finished else step.delay
+        return None if step.finished else driver.delay

@@ -3,7 +3,7 @@
 from functools import partial
 
 from simulation.rounds import RoundDriver, observed
-from simulation.runner import Runner
+from simulation.runner import AGAIN, Runner
 
 from gradsharding.series.edits import members_of
 from gradsharding.series.stepping.step import DeleteRound, StartRound
@@ -37,8 +37,8 @@ class LocalRunner(Runner):
             case DeleteRound():
                 self._round = None
                 self._driver = None
-                return 0.0
-        return min(decision.delay, decision.renewal)
+                return AGAIN
+        return decision
 
     def _start(self, start):
         self._round = start.round
@@ -51,13 +51,16 @@ class LocalRunner(Runner):
             unusable=lambda: start.unusable,
             members=lambda: members_of(self.series, start.spec),
         )
-        self.round_actors = [self.spawn(partial(self._reconcile, self._driver))]
+        actor = self.spawn(partial(self._reconcile, self._driver))
+        self.round_actors = [(actor, self._driver)]
 
     def _reconcile(self, driver):
         if driver is not self._driver:
             return None
         if not self._is_prepared:
             driver.round.prepare_rerun()
+        if not driver.is_due():
+            return driver.delay
         step = driver.reconcile()
         if driver is not self._driver:  # it was stopped during a request
             return None
@@ -66,5 +69,5 @@ class LocalRunner(Runner):
         self._round = observed(known, step)
         if self._round != known or step.deadline not in (None, self._deadline):
             self._deadline = step.deadline
-            self.scheduler.wake(self.actor)
-        return None if step.finished else step.delay
+            self.wake()
+        return None if step.finished else driver.delay

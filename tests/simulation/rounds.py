@@ -1,6 +1,7 @@
 """Drive the product's ``Round``, and run the real reducer in place of a platform."""
 
 from dataclasses import replace
+from math import inf
 
 from simulation.scheduler import require
 
@@ -30,13 +31,33 @@ class RoundDriver:
             keeps_result=True,
             awaits_platform=True,
             clock=world.scheduler.clock,
+            timing=world.round_timing,
             **options,
         )
         self.round = Round(owned.spec, owned.uid, world.bucket, world.bucket, options)
         self._world = world
         self._calls = Calls()
+        self.due = 0.0
+
+    def is_due(self):
+        """Peek, as ``Runner.wait`` does, and return whether to reconcile."""
+        return self._world.scheduler.now >= self.due or self.round.peek()
+
+    @property
+    def delay(self):
+        return max(0.0, min(self.round.peek_delay, self.due - self._world.scheduler.now))
 
     def reconcile(self, intent=Intent.RUN):
+        self.due = inf
+        delay = 0.0
+        try:
+            step = self._reconcile(intent)
+            delay = step.delay
+        finally:
+            self.due = min(self.due, self._world.scheduler.now + delay)
+        return step
+
+    def _reconcile(self, intent):
         step = self.round.reconcile(self._calls, intent)
         if step.finished is not None:
             reason = step.finished.reason

@@ -1,6 +1,8 @@
 """What both kinds of runner share: a process that takes the product's step."""
 
+from contextlib import suppress
 from functools import partial
+from math import inf
 
 from simulation.invariants import Outset, check_step
 from simulation.scheduler import Process
@@ -12,10 +14,11 @@ from gradsharding.series.stepping.step import Decision, SeriesStepper
 
 RETRY_SECONDS = 1.0
 BLOCKED_SECONDS = 10.0
+AGAIN = Decision(None, 0.0)
 
 
 class Runner:
-    """Subclasses define ``in_process``, and ``advance``, which is one move of the series."""
+    """Subclasses define ``in_process``, and ``advance``, which returns a step's decision."""
 
     def __init__(self, world, name):
         self.world = world
@@ -24,16 +27,36 @@ class Runner:
         self.series = world.series
         bucket = world.bucket
         self.session = SeriesSession(self.series, bucket, bucket, bucket, self.scheduler.clock)
-        self.stepper = SeriesStepper(
-            self.session, in_process=self.in_process, running_seconds=30, idle_seconds=10
-        )
+        self.stepper = SeriesStepper(self.session, in_process=self.in_process)
         self.position = None
         self.outset = None
         self.known_rounds = ()
         self.is_overtaken = False
         """Whether another runner wrote the pointer after this one's start, edit or write."""
         self.round_actors = []
-        self.actor = self.spawn(self.advance)
+        self._step_due = 0.0
+        self.actor = self.spawn(self._move)
+
+    def wake(self):
+        self._step_due = 0.0
+        self.scheduler.wake(self.actor)
+
+    def _move(self):
+        """Poll, as both real runners do, until a step is due."""
+        scheduler = self.scheduler
+        poll = None
+        if scheduler.now < self._step_due:
+            with suppress(StoreUnreachable, SeriesBlocked):
+                poll = self.stepper.poll()
+        if poll is None:
+            self._step_due = inf
+            try:
+                decision = self.advance()
+            except StoreUnreachable:
+                decision = Decision(None, RETRY_SECONDS)
+            self._step_due = min(self._step_due, scheduler.now + decision.delay)
+            poll = decision.poll
+        return max(0.0, min(poll, self._step_due - scheduler.now))
 
     def spawn(self, move):
         def retrying():
@@ -45,8 +68,9 @@ class Runner:
         return self.scheduler.spawn(self.process, retrying)
 
     def wake_rounds(self):
-        """Stand in for the quick listings by which a round notices an update."""
-        for actor in self.round_actors:
+        """Reconcile the rounds after an edit or a deletion."""
+        for actor, driver in self.round_actors:
+            driver.due = 0.0
             self.scheduler.wake(actor, 0.5)
 
     def step(self, series, rounds, recorded):

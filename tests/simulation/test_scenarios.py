@@ -117,7 +117,7 @@ def test_late_update_counts_in_the_next_round(start):
 
 def test_expired_members_hold_the_series_until_they_are_invited_again(start):
     world = start(members=members("ab"), onRoundFailure="Skip")
-    world.reach(1, SeriesState.AGGREGATING)
+    world.run_until(lambda: world.bucket.list_uploads(model_key(1)))
     world.expire_access()
     assert world.settle() is Reason.MEMBERS_EXPIRED
     assert world.status.expired == ("a", "b")

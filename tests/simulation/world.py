@@ -28,6 +28,7 @@ from support.memory_store import MemoryStore
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.reason import Reason
+from gradsharding.rounds.state.timing import Timing
 from gradsharding.series.access import MemberServices
 from gradsharding.series.restart_record import with_restarts
 
@@ -75,6 +76,8 @@ class World:
         """What every site reports for the model of each round."""
         self.platform_returns = 0.0
         self.has_expired = False
+        self.round_timing = Timing(quickest=0.5).in_series()
+        """Quicker peeks would only cost CPU time. A test of requests sets the product's default."""
         self._thread = threading.current_thread()
         store.now = scheduler.clock
         store.before = self._before_request
@@ -138,7 +141,7 @@ class World:
             self.start_runner()
         self.runners[MAIN].series = self.series
         for runner in self.runners.values():
-            self.scheduler.wake(runner.actor)
+            runner.wake()
             runner.wake_rounds()
 
     def discard(self, number, **changes):
@@ -208,9 +211,6 @@ class World:
             self.ledger.record_write(key)
             if key == POINTER:
                 self._follow_pointer()
-        if operation == "http PUT":
-            for runner in self.runners.values():
-                runner.wake_rounds()
         self.scheduler.after_request(operation in WRITES)
 
     def _follow_pointer(self):

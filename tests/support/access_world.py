@@ -91,7 +91,7 @@ class World:
 
     def step(self, session, *rounds):
         """Take a whole step, as ``run`` does."""
-        stepper = SeriesStepper(session, in_process=True, running_seconds=30, idle_seconds=10)
+        stepper = SeriesStepper(session, in_process=True)
         return stepper.step(session.series, {one.number: one for one in rounds}, (-1, 1))
 
     def open(self, session):

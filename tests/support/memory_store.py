@@ -184,6 +184,10 @@ class MemoryBucket:
             stored = content.stored(key, version_id)
         return None if stored is None else _response_info(key, stored)
 
+    def etag(self, key: str) -> str | None:
+        info = self.stat(key)
+        return None if info is None else info.etag
+
     def read(
         self, key: str, start: int, length: int, etag: str, version_id: str | None = None
     ) -> bytes:

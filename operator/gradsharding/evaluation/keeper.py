@@ -17,6 +17,7 @@ from gradsharding.documents.evaluation import (
     Evaluation,
     ModelEvaluations,
     ModelId,
+    evaluation_key,
     read_record,
     record_key,
     with_arrivals,
@@ -26,11 +27,12 @@ from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.members.documents import concurrently
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.store import Bucket
+from gradsharding.store.arrivals import Arrivals, KnownEtags
 
 _log = logging.getLogger(__name__)
 
 FINAL_POLL_SECONDS = 2.0
-"""The time between listings while a series only waits for evaluations."""
+"""The time between checks while a series only waits for evaluations."""
 
 RECENT_MODELS = 10
 """Open models that are listed each time and can be written. An absent member keeps many open."""
@@ -49,7 +51,10 @@ class EvaluationKeeper:
         self.series = series
         """The spec. Its members may be replaced at any time."""
         self.failure: StoreError | None = None
+        self.closed = 0
+        """How many records have stopped accepting evaluations since this keeper was created."""
         self._home = home
+        self._arrivals = Arrivals(home)
         self._pointer_key = series.pointer.key
         self._clock = clock
         self._is_enabled = publishes_evaluations(series)
@@ -105,8 +110,30 @@ class EvaluationKeeper:
                 self._offered = model
                 self._next_unread = number + 1
 
+    def is_due(self) -> bool:
+        """Return whether ``advance`` may have anything to do, without a listing."""
+        if self.failure is not None:
+            return True
+        senders: dict[str, dict[str, str | None]] = {}
+        recent = self.open_models
+        for number, record in self._open.items():
+            awaited = self._awaited_for(record)
+            if not awaited or self._is_overdue(record):
+                return True
+            if number in recent:
+                for name, known in self._known_etags(number, awaited):
+                    senders.setdefault(name, {}).update(known)
+        return self._arrivals.check_next(list(senders.values()))
+
+    def _known_etags(self, number: int, names: list[str]) -> Iterator[tuple[str, KnownEtags]]:
+        prefix = self.series.evaluations_prefix(number)
+        etags = dict(self._objects.get(number, {}).keys())
+        for name in names:
+            key = evaluation_key(prefix, name)
+            yield name, {key: etags.get(key)}
+
     def advance(self, pointer: Pointer | None) -> float:
-        """Freeze the records that are complete or overdue. Returns the seconds until more is due."""
+        """Freeze the records that are complete or overdue. Returns ``delay``."""
         self.failure = None
         self.offer(pointer)
         recent = self.open_models
@@ -116,6 +143,10 @@ class EvaluationKeeper:
             if number in recent or self._is_overdue(record) or not self._awaited_for(record):
                 with self._recording_failure():
                     self._collect(record)
+        return self.delay(pointer)
+
+    def delay(self, pointer: Pointer | None) -> float:
+        """Return the most seconds until ``is_due`` should be asked again."""
         has_ended = pointer is not None and pointer.has_ended
         return FINAL_POLL_SECONDS if has_ended and self.awaited is not None else math.inf
 
@@ -142,6 +173,7 @@ class EvaluationKeeper:
         )
         if stored is not None and (stored.frozen is not None or stored.model != found.model):
             del self._open[opened.number], self._objects[opened.number]
+            self.closed += 1
             if stored is frozen:  # otherwise another runner was first
                 _log.info(
                     "series %s: froze the evaluations of model %d, with %d of %d members",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from math import inf
 
@@ -33,11 +34,15 @@ MEMBERS_POLL_SECONDS = 0.5
 PEEK_SECONDS = 5.0
 """The timeout of a peek. A reconciliation then follows, which can report an outage."""
 
+_QUEUED_FACTOR = 4
+"""A round that waits behind others reconciles this much less often, since hundreds may do so."""
+
 
 class Runner:
     """Drive a round from one event loop.
 
     ``ca_pem`` holds additional CA certificates for reducers. ``noise_secret`` seeds the noise.
+    ``peek_turn`` receives the interval of a peek, and holds it back until it may run.
     """
 
     def __init__(
@@ -49,11 +54,15 @@ class Runner:
         pauses: Pauses | None = None,
         sleep: Sleep = asyncio.sleep,
         noise_secret: bytes | None = None,
+        peek_turn: Callable[[float], AbstractAsyncContextManager[object]] = nullcontext,
+        members_poll_seconds: float = MEMBERS_POLL_SECONDS,
     ) -> None:
         self.round = round_
         self.platform = platform
         self.dispatcher = make_dispatcher(round_, platform, ca_pem, pauses, noise_secret)
         self._sleep = sleep
+        self._peek_turn = peek_turn
+        self._members_poll_seconds = members_poll_seconds
         self._spin_guard = SpinGuard()
         self._is_collecting = False
         self._reconciliation: asyncio.Future[Step] | asyncio.Future[bool] | None = None
@@ -83,6 +92,9 @@ class Runner:
         # A split output needs one immediate reconciliation for each of its files.
         completed_output = step.phase is RoundPhase.COMPLETING and step.plan is not None
         delay = self._spin_guard.delay(step.delay, completed_output or step.finished is not None)
+        context = self.round.context
+        if dispatcher.is_queued and context.spec.active_deadline_seconds is None:
+            delay *= _QUEUED_FACTOR
         return replace(step, delay=delay), calls
 
     async def _reconcile(self, calls: Calls, intent: Intent) -> Step:
@@ -107,7 +119,7 @@ class Runner:
         clock = asyncio.get_running_loop().time
         end = clock() + seconds
         while self._is_collecting:
-            pause = min(MEMBERS_POLL_SECONDS, self._peek_due - clock())
+            pause = min(self._members_poll_seconds, self._peek_due - clock())
             if pause >= seconds:
                 break
             await dispatcher.wait(max(0.0, pause))
@@ -121,10 +133,11 @@ class Runner:
     async def _peek(self) -> bool:
         """Return whether to reconcile now, as after a slow peek: the store may be unreachable."""
         self._peek_due = inf
-        if self.is_reconciling or self.dispatcher.changed.is_set():
-            return False
-        self._reconciliation = peek = in_thread(self.round.peek)
-        await asyncio.wait([peek], timeout=PEEK_SECONDS)
+        async with self._peek_turn(self.round.peek_delay):
+            if self.is_reconciling or self.dispatcher.changed.is_set():
+                return True
+            self._reconciliation = peek = in_thread(self.round.peek)
+            await asyncio.wait([peek], timeout=PEEK_SECONDS)
         if not peek.done():
             return True
         self._peek_due = asyncio.get_running_loop().time() + self.round.peek_delay

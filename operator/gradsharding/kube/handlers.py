@@ -15,7 +15,7 @@ from gradsharding.kube.rounds.status import is_terminal, must_write, project
 from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
 from gradsharding.kube.runtime.logs import NextPass
 from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Finished
+from gradsharding.rounds.state.step import Finished, RoundPhase
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
         reconciler.mark_alive()
         await _write(reconciler, memo.status, body, patch, memo)
         raise NextPass(timing.write_retry)
-    wait = min(memo.get("due", 0.0) - operator.monotonic(), timing.wait)
+    wait = min(memo.get("due", 0.0) - operator.monotonic(), memo.get("longest_wait", 0.0))
     # A new generation means that the round was suspended or resumed, or has other members.
     if wait > 0 and memo.generation == body["metadata"]["generation"]:
         await reconciler.wait(min(wait, timing.write_retry) if patch.fns else wait)
@@ -52,6 +52,8 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
         raise NextPass(timing.write_retry)  # another operator finished first: keep its status
     memo["due"] = operator.monotonic() + done.delay
     memo["generation"] = generation
+    is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.observed.blocker is None
+    memo["longest_wait"] = timing.secret_check if is_waiting else timing.wait
     new = project(old, done.observed, body["spec"], generation, operator.clock())
     finished = done.observed.finished
     since = operator.monotonic() - memo.get("written", -1e9)
@@ -61,6 +63,8 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
         rejection = done.observed.rejection
         for kind, reason, message in operator.reporter.events(uid, old, new, rejection):
             kopf.event(body, type=kind, reason=reason, message=message)
+    elif new != old:  # the next reconciliation may be minutes away
+        memo["due"] = min(memo.due, memo.written + timing.counters)
     if finished is not None:
         memo["ended"] = True
         _report_end(operator, reconciler, finished)
@@ -124,6 +128,14 @@ def _report_end(operator: Operator, reconciler: RoundReconciler, finished: Finis
     operator.metrics.rounds.labels(*labels).inc()
     result = {"succeeded": finished.succeeded, "detail": finished.message}
     log.info("round ended: %s", finished.reason, extra={**reconciler.identity.log_fields, **result})
+
+
+async def on_round_edit(body: kopf.Body, memo: kopf.Memo, **_: Any) -> None:
+    """Wake a waiting round that was suspended or resumed, or has other members."""
+    operator: Operator = memo.operator
+    reconciler = operator.reconcilers.get(body["metadata"]["uid"])
+    if reconciler is not None:
+        reconciler.note(body)
 
 
 async def on_round_over(type: str | None, body: kopf.Body, memo: kopf.Memo, **_: Any) -> None:  # noqa: A002 - Kopf's name

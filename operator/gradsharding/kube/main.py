@@ -58,6 +58,7 @@ def registry() -> kopf.OperatorRegistry:
     # Covers what the two handlers above miss: rounds finished by another operator, and rounds
     # deleted without waiting for the finalizer.
     kopf.on.event(*ROUNDS, registry=result, id="let-go", when=is_over)(handlers.on_round_over)
+    kopf.on.event(*ROUNDS, registry=result, id="edit", when=is_running)(handlers.on_round_edit)
     # Series need no finalizer: Kubernetes deletes their rounds, which clean up after themselves.
     kopf.on.event(*SERIES, registry=result, id="series")(on_series_event)
     kopf.on.event(

@@ -158,6 +158,7 @@ def wire(
         replace(wiring.pauses, blocked=start_limit),
     )
 
+    metrics.queued.set_function(lambda: factory.queue.queued)
     series_api = SeriesApi(client, wiring.timing.request)
 
     def make_reconciler(

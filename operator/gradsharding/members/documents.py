@@ -5,6 +5,7 @@ can overwrite a notice that it has not seen.
 """
 
 import hashlib
+import json
 import math
 import re
 import secrets
@@ -78,6 +79,8 @@ class Documents:
     def __init__(self, bucket: Bucket, pointer_key: str) -> None:
         self._bucket = bucket
         self._prefix = f"{pointer_key}.access/"
+        self.signal_key = f"{self._prefix}.invited.json"
+        """Changes with every invitation, so that a runner finds one without listing."""
         self._pattern = re.compile(re.escape(self._prefix) + r"([^/]+)/\.[0-9a-f]{32}\.json")
         self._known: dict[str, tuple[str, Entry | Exception | None]] = {}
         """The ETag and content of each key. None stands for a notice."""
@@ -121,6 +124,11 @@ class Documents:
             # Where the ETag is not the MD5, the next listing causes one read.
             self._remember(key, hashlib.md5(body, usedforsecurity=False).hexdigest(), document)
         return is_written
+
+    def signal_invitation(self) -> None:
+        """Make the runners list the documents. Only the object's ETag matters."""
+        body = json.dumps({"change": secrets.token_hex(8)})
+        self._bucket.put(self.signal_key, body.encode())
 
     def due(self, key: str) -> float:
         """Return when the document that was just written must be renewed."""

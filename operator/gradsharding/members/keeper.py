@@ -21,6 +21,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import NamedTuple
 
@@ -34,19 +35,31 @@ from gradsharding.documents.invitation import (
     Revocation,
 )
 from gradsharding.documents.urls import ObjectLocation
-from gradsharding.errors import ModelWarning, StoreRefused, StoreUnreachable
+from gradsharding.errors import ModelWarning, StoreError, StoreRefused, StoreUnreachable
 from gradsharding.members.documents import Documents, Entry, Record, concurrently
 from gradsharding.members.expiry import ExpiredMembers
 from gradsharding.members.grants import Grant, member_grant, published_objects, update_of
 from gradsharding.members.receipts import Offer, Receipts
 from gradsharding.members.signing import Signer, credentials_warnings
 from gradsharding.store import Bucket
+from gradsharding.store.arrivals import Arrivals
+from gradsharding.store.credentials import Credentials
 
 _log = logging.getLogger(__name__)
 
 POLL_SECONDS = 5.0
 ENDED_POLL_SECONDS = 30.0
-"""The time between listings, which find new invitations, while a series runs and otherwise."""
+"""The time between checks for the signal of a new invitation, while a series runs and otherwise."""
+
+LISTING_SECONDS = 300.0
+ENDED_LISTING_SECONDS = 600.0
+"""The longest time between passes. Earlier releases of ``invite`` give no signal."""
+
+_LISTING_GROWTH = 4
+"""Invitations tend to follow an edit or race with a new round, so passes back off from there."""
+
+_TROUBLED_SECONDS = 30.0
+"""The longest time between passes while a member is expired or cannot be served."""
 
 GRACE_SECONDS = 3600
 """How long an invitation waits for its member to appear in the runner's list."""
@@ -54,6 +67,7 @@ GRACE_SECONDS = 3600
 _ANNOUNCING_SECONDS = 60
 """How long a document may be ahead of the pointer, which its writer is about to write."""
 
+_BATCH_SECONDS = 0.5
 _ATTEMPTS = 5
 
 
@@ -99,6 +113,13 @@ class AccessKeeper:
         self._is_located = self._updates.name == self._home.name
         self._series = series
         self._listed_at = clock()
+        self._members: set[str] = set()
+        self._removed_at: dict[str, float] = {}
+        self._arrivals = Arrivals(self._home)
+        self._signal: str | None = None
+        """The ETag of the signal, as of the last pass."""
+        self._pass_due = 0.0
+        self._pass_pause = POLL_SECONDS
         self.update(series)
 
     def update(self, series: SeriesSpec) -> None:
@@ -107,18 +128,56 @@ class AccessKeeper:
         if series != self._series:
             self._listed_at = self._clock()
         self._series = series
-        self._members = {member.name for member in series.members or ()}
+        members = {member.name for member in series.members or ()}
+        self._removed_at |= dict.fromkeys(self._members - members, self._clock())
+        self._members = members
+
+    def request_pass(self, seconds: float = 0.0) -> None:
+        """Make ``is_due`` true within this time, and again soon afterwards."""
+        self._pass_due = min(self._pass_due, self._clock() + seconds)
+        self._pass_pause = POLL_SECONDS
+
+    def has_new_key(self) -> bool:
+        """Return whether long-lived credentials were rotated since the last pass."""
+        if not self._access_key:
+            return False
+        return _signing_key(self._home.signing_credentials()) != self._access_key
+
+    def is_due(self) -> bool:
+        """Return whether ``renew`` may have anything to do, with at most one read."""
+        if self._clock() >= self._pass_due or self.has_new_key():
+            return True
+        return self._arrivals.check_next([{self._documents.signal_key: self._signal}])
 
     def announce(self, pointer: Pointer) -> None:
         """Revoke, and then sign for a pointer that is about to be written."""
-        self._converge(pointer, is_written=False)
+        self.request_pass()  # in case this one fails
+        self._schedule_pass(pointer, self._converge(pointer, is_written=False))
 
     def renew(self, pointer: Pointer | None) -> float:
-        """Revoke and renew for the stored pointer. Returns the seconds until that is due again."""
-        due = self._converge(pointer, is_written=True)
-        return max(
-            0.0, min([self.poll_seconds(pointer), *(due_at - self._clock() for due_at in due)])
-        )
+        """Revoke and renew for the stored pointer, and return ``delay``."""
+        self._pass_due = 0.0  # in case this one fails
+        self._schedule_pass(pointer, self._converge(pointer, is_written=True))
+        return self.delay(pointer)
+
+    def delay(self, pointer: Pointer | None) -> float:
+        """Return the seconds until ``is_due`` should be asked again."""
+        until_pass = max(0.0, self._pass_due - self._clock())
+        return min(self.poll_seconds(pointer), until_pass)
+
+    def _schedule_pass(self, pointer: Pointer | None, due: Sequence[float]) -> None:
+        """Schedule the next pass, given the times at which the documents are ``due``."""
+        is_idle = self._is_idle(pointer)
+        longest = ENDED_LISTING_SECONDS if is_idle else LISTING_SECONDS
+        if self.failures or (self.expired.names and not is_idle):
+            longest = _TROUBLED_SECONDS
+        pause = max(self.poll_seconds(pointer), min(self._pass_pause, longest))
+        self._pass_pause = pause * _LISTING_GROWTH
+        # Documents fall due moments apart, but one pass should serve them all.
+        earliest = min(due, default=math.inf)
+        batch = [due_at for due_at in due if due_at <= earliest + _BATCH_SECONDS]
+        self._pass_due = min(self._clock() + pause, max(batch, default=math.inf))
+        self._signal = self._documents.etags.get(self._documents.signal_key)
 
     def has_invitations(self) -> bool:
         """Check whether any site takes part through an access document."""
@@ -126,8 +185,10 @@ class AccessKeeper:
 
     def poll_seconds(self, pointer: Pointer | None) -> float:
         """Return how long it may take a runner to find a new invitation."""
-        is_idle = self._series.suspend or (pointer is not None and pointer.has_ended)
-        return ENDED_POLL_SECONDS if is_idle else POLL_SECONDS
+        return ENDED_POLL_SECONDS if self._is_idle(pointer) else POLL_SECONDS
+
+    def _is_idle(self, pointer: Pointer | None) -> bool:
+        return self._series.suspend or (pointer is not None and pointer.has_ended)
 
     def invite(self, member: str, pointer: Pointer | None, lifetime: int, replaces: bool) -> Issued:
         """Sign a member's document, or a new one. With ``replaces``, revoke the earlier ones first."""
@@ -147,6 +208,9 @@ class AccessKeeper:
                 record = replace(entries[-1].record, invited=now)
                 entry = replace(entries[-1], lifetime=lifetime, record=record)
             if all(revoked) and (issued := self._sign(entry, pointer)):
+                # The earlier invitation may be revoked by now, and a listing finds this one too.
+                with suppress(StoreError):
+                    self._documents.signal_invitation()
                 return issued._replace(replaced=replaced)
         raise self._contention()
 
@@ -154,8 +218,7 @@ class AccessKeeper:
         """Bring every document up to date, and return when each must be renewed."""
         self._prepare(pointer)
         credentials = self._home.signing_credentials()
-        # After a rotation, the URLs would stop working as soon as the old key does.
-        access_key = "" if credentials.expiration else credentials.access_key
+        access_key = _signing_key(credentials)
         if access_key != self._access_key:
             self._access_key = access_key
             self._key_since = self._clock()
@@ -232,6 +295,7 @@ class AccessKeeper:
             (entry, REMOVED)
             for entry in entries
             if (entry.record.admitted is not None and entry.record.admitted <= self._listed_at)
+            or entry.record.invited < self._removed_at.get(entry.member, 0.0)
             or entry.record.invited + GRACE_SECONDS < self._clock()
         ]
 
@@ -260,10 +324,12 @@ class AccessKeeper:
             and (record.can_write or not grant.writes)
             and self.receipts.are_current(entry, pointer, grant)
         ):
-            return record.due
+            return min(record.due, self.receipts.next_check(entry.member, record.signed, grant))
         record = replace(record, admitted=now if record.admitted is None else record.admitted)
-        issued = self._sign(replace(entry, record=record), pointer)
-        return issued and self._documents.due(entry.key)
+        if self._sign(replace(entry, record=record), pointer) is None:
+            return None
+        next_check = self.receipts.next_check(entry.member, self._clock(), grant)
+        return min(self._documents.due(entry.key), next_check)
 
     def _sign(self, entry: Entry, pointer: Pointer | None) -> Issued | None:
         """Write a document with fresh URLs. Returns None if it has changed since the listing."""
@@ -377,6 +443,11 @@ class AccessKeeper:
             "changing, or the store rejects If-Match on PUT: retry, and check the store with "
             "'gradsharding doctor'."
         )
+
+
+def _signing_key(credentials: Credentials) -> str:
+    """After a rotation, the URLs would stop working as soon as the old key does."""
+    return "" if credentials.expiration else credentials.access_key
 
 
 def _is_ahead(record: Record, pointer: Pointer | None) -> bool:

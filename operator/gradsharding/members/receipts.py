@@ -15,6 +15,7 @@ would send their whole update again if they found an open upload, or fail if the
 """
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -29,7 +30,7 @@ from gradsharding.store.bucket import may_be_aliased
 
 _log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 15.0
+CHECK_SECONDS = 30.0
 """The time between checks of a member's multipart uploads. Each takes up to three listings."""
 
 
@@ -84,8 +85,7 @@ class Receipts:
         if grant.up_to is None or not grant.writes:
             return has_rejections
         now = self._clock()
-        checked = max(entry.record.signed, self._checked.get(entry.member, 0.0))
-        if has_rejections and now < checked + CHECK_SECONDS:
+        if has_rejections and now < self.next_check(entry.member, entry.record.signed, grant):
             return True
         receipts = {receipt.round: receipt for receipt in entry.receipts}
         for number, location in grant.writes:
@@ -95,6 +95,12 @@ class Receipts:
                 return False
         self._checked[entry.member] = now
         return True
+
+    def next_check(self, member: str, signed: float, grant: Grant) -> float:
+        """Return when to check the uploads of a document that was ``signed`` at this time."""
+        if grant.up_to is None or not grant.writes:
+            return math.inf
+        return max(signed, self._checked.get(member, 0.0)) + CHECK_SECONDS
 
     def offer(self, entry: Entry, pointer: Pointer | None, grant: Grant) -> Offer:
         """Find the receipts for a member's next document, and start the uploads that it needs."""

@@ -48,6 +48,7 @@ from gradsharding.rounds.collection.collected import Collected, Replacements
 from gradsharding.rounds.collection.collection_status import listing_state, waiting_step
 from gradsharding.rounds.collection.config_files import config_files, copy_config
 from gradsharding.rounds.collection.propose import propose, quorum_failure
+from gradsharding.rounds.peeks import UpdatePeeks
 from gradsharding.rounds.results import is_final, manifest_damage
 from gradsharding.rounds.rules.cleanup import (
     clean_up,
@@ -85,7 +86,7 @@ from gradsharding.rounds.state.overlap import read_each
 from gradsharding.rounds.state.progress import progress
 from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
-from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, PeekCadence, Timing
+from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, Timing
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
 
@@ -167,11 +168,9 @@ class Round:
         self._completing = Completing(self.context)
         self._hold = PlatformHold(self.context)
         self._cadence = Cadence(timing.shortest, timing.longest)
-        self._peeks = PeekCadence(timing)
+        self._peeks = UpdatePeeks(self.context, self._list_updates)
         self.peek_delay = inf
         """Seconds from the last reconciliation or ``peek`` until the next ``peek`` is due."""
-        self._reported: tuple[object, float] = None, 0.0
-        """The updates that the last reconciliation waited with, and its time."""
         self._current_members = options.members or (lambda: spec.members)
         self._listed_members = spec.members
         self._collected: Collected | None = None
@@ -220,45 +219,32 @@ class Round:
             return self._finish(False, Reason.INCOMPATIBLE_RELEASE, f"{error}: {remedy}", None)
         self._unreachable_since = None
         limit = self.context.spec.active_deadline_seconds
-        if limit is not None and step.phase is RoundPhase.REDUCING and step.delay:
+        is_undecided = step.phase in (RoundPhase.COLLECTING, RoundPhase.REDUCING)
+        if limit is not None and is_undecided and step.delay:
             left = self._options.started + limit - self.context.clock()
             step = replace(step, delay=min(step.delay, max(1.0, left)))
         return step
 
     def peek(self) -> bool:
-        """List only the updates of a collecting round, and return whether to reconcile early.
+        """Look only for the updates of a collecting round, and return whether to reconcile early.
 
         It writes nothing and decides nothing. Errors are left for the reconciliation to report.
         """
         begun = self.context.clock()
         self.peek_delay = inf
+        peeks = self._exchange or self._peeks
         try:
-            if self._exchange is not None:
-                is_due = self._exchange.peek(begun)
-                self.peek_delay = self._exchange.peek_delay
-                return is_due
-            base = self._base_inputs
-            collected = self._collector.collect(base.layout if base else None, self._listed_members)
+            is_due = peeks.peek(begun)
         except GradsShardingError as error:
             if isinstance(error, StoreUnreachable):
                 self._unreachable_since = begun
             return True
-        seen = listing_state(collected)
-        (reported, reported_at) = self._reported
-        missing = self._schedule_peek(collected, seen, begun)
-        # A stream of updates changes the status no more often than the shortest interval.
-        is_stale = begun - reported_at >= self.context.timing.shortest
-        return seen != reported and (missing <= 0 or is_stale)
+        self.peek_delay = peeks.peek_delay
+        return is_due
 
-    def _schedule_peek(self, collected: Collected, seen: object, begun: float) -> float:
-        """Set ``peek_delay``, and return how many more updates would end collection."""
-        now = self.context.clock()
-        missing = (closing_count(self.context.spec, collected) or inf) - len(collected.accepted)
-        self.peek_delay = self._peeks.after(
-            seen, now=now, took=now - begun, age=now - self.started, updates=collected.found,
-            ignored=sum(collected.ignored.values()), missing=missing,
-        )  # fmt: skip
-        return missing
+    def _list_updates(self) -> Collected:
+        base = self._base_inputs
+        return self._collector.collect(base.layout if base else None, self._listed_members)
 
     def _apply_rules(self, calls: Calls, intent: Intent) -> Step:
         context = self.context
@@ -506,11 +492,9 @@ class Round:
         max_count = None if awaited else closing_count(context.spec, collected)
         match quorum(accepted, limits.min_count, max_count, left):
             case Quorum.WAIT:
-                seen = listing_state(collected)
-                now = context.clock()
-                self._reported = (seen, now)
-                self._schedule_peek(collected, seen, begun)
-                delay = self._cadence.after(seen, now - begun, max(0.0, until - now))
+                self._peeks.follow(collected, awaited, started=self.started, begun=begun)
+                self.peek_delay = self._peeks.peek_delay
+                delay = self._waiting_delay(collected, begun, until)
                 return waiting_step(limits, collected, awaited, until, delay)
             case Quorum.FAILED:
                 failure = quorum_failure(context.spec, collected)
@@ -521,6 +505,14 @@ class Round:
             case Quorum.START:
                 self._options.check_store(context.output, context.keys.folder)
                 return self._plan(collected, observation)
+
+    def _waiting_delay(self, collected: Collected, begun: float, until: float) -> float:
+        timing = self.context.timing
+        now = self.context.clock()
+        left = max(0.0, until - now)
+        if timing.expects_updates:  # its peeks watch the updates, and its series the rest
+            return min(timing.recheck, left)
+        return self._cadence.after(listing_state(collected), now - begun, left)
 
     def _update_deadline(self, observation: Observation, now: float) -> None:
         """Apply a resumption, a stored deadline, and an outage that has ended."""
@@ -545,8 +537,7 @@ class Round:
             return True
         if left > 0:
             return False
-        base = self._base_inputs
-        collected = self._collector.collect(base.layout if base else None, self._listed_members)
+        collected = self._list_updates()
         threshold = spec.secure.roster.threshold if spec.secure else 0
         return len(collected.accepted) < max(spec.updates.min_count, threshold)
 

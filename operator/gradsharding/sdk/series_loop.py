@@ -41,8 +41,6 @@ POLL_SECONDS = 0.5
 _SETTLE_POLLS = 10
 """Limits the wait for an edit, so that a file that keeps changing cannot stall the series."""
 
-_RUNNING_SECONDS = 30.0
-_IDLE_SECONDS = 10.0
 _ERROR_RETRY_SECONDS = 5.0
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
@@ -87,9 +85,7 @@ class SeriesRun:
         self._notify = notify
         self._on_round = on_round
         self._sleep = sleep
-        self._stepper = SeriesStepper(
-            session, in_process=True, running_seconds=_RUNNING_SECONDS, idle_seconds=_IDLE_SECONDS
-        )
+        self._stepper = SeriesStepper(session, in_process=True)
         self._messages = SeriesMessages(notify)
         self._round: OwnedRound | None = None
         self._attempt: asyncio.Task[RoundResult] | None = None
@@ -186,7 +182,7 @@ class SeriesRun:
         self._is_failing = True
 
     async def _wait(self, seconds: float) -> None:
-        """Serve the members until the next step is due, the round has news or the file changes."""
+        """Poll until the next step is due, the round has news or the file changes."""
         while seconds > 0:
             pause = min(seconds, POLL_SECONDS)
             seconds -= pause
@@ -202,7 +198,8 @@ class SeriesRun:
                 continue
             rejections = None if self._round is None else self._round.rejections
             try:
-                await asyncio.to_thread(self._session.renew_access, rejections)
+                if await asyncio.to_thread(self._stepper.poll, rejections) is None:
+                    return
             except (StoreError, ResourceError) as error:
                 self._warn_once(error)
                 return  # the step tries again

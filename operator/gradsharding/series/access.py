@@ -9,7 +9,7 @@ from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.evaluation.keeper import EvaluationKeeper
 from gradsharding.members.document_size import check_document_size
 from gradsharding.members.expiry import ExpiredMembers, expiry_warning
-from gradsharding.members.keeper import AccessKeeper, Issued
+from gradsharding.members.keeper import POLL_SECONDS, AccessKeeper, Issued
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.state.rejections import RoundRejections
@@ -45,7 +45,12 @@ class MemberServices:
         self._series = series
         self._keeper.update(series)
         self._evaluations.series = series
-        self._due = 0.0
+        self.request_renewal()
+
+    def request_renewal(self, seconds: float = 0.0) -> None:
+        """Make ``renew`` read the pointer and list the documents within this time. No requests."""
+        self._keeper.request_pass(seconds)
+        self._due = min(self._due, self._clock() + seconds)
 
     def pass_on(self, rejections: RoundRejections | None) -> None:
         """Make the next ``renew`` tell members what the collecting round rejects. No requests."""
@@ -54,7 +59,7 @@ class MemberServices:
             return
         known = () if receipts.rejections is None else receipts.rejections.updates
         if rejections.updates != known:
-            self._due = 0.0
+            self.request_renewal()
         receipts.rejections = rejections
 
     def check_size(self, model_bytes: int) -> None:
@@ -67,9 +72,14 @@ class MemberServices:
 
     def renew(self) -> float:
         """Renew, revoke and freeze if that is due, and return the seconds until it is due again."""
-        if self._clock() >= self._due:
-            pointer = self._reader.read()
-            delay = min(self._evaluations.advance(pointer), self._keeper.renew(pointer))
+        if self._clock() >= self._due or self._keeper.has_new_key():
+            if self._keeper.is_due():
+                self.freeze_evaluations()
+                self._keeper.renew(self._reader.stored)
+            elif self._evaluations.is_due():
+                self.freeze_evaluations()
+            pointer = self._reader.stored
+            delay = min(self._evaluations.delay(pointer), self._keeper.delay(pointer))
             self._due = self._clock() + delay
         return max(0.0, self._due - self._clock())
 
@@ -86,6 +96,13 @@ class MemberServices:
     def expired(self) -> ExpiredMembers:
         """The members whose access has expired, as of the last renewal or pointer write."""
         return self._keeper.expired
+
+    def snapshot(self) -> object:
+        """Return a value that changes when ``renew`` has found something for a step. No requests."""
+        pointer = self._reader.stored
+        has_ended = pointer is not None and pointer.has_ended
+        awaited = self.awaited_evaluations if has_ended else None
+        return self.expired.names, self.warnings(), self._evaluations.closed, awaited
 
     def warnings(self) -> tuple[ModelWarning, ...]:
         """Report expired members, short-lived credentials and failed upkeep. No requests."""
@@ -134,17 +151,19 @@ class MemberServices:
         # A runner that has fallen behind must not set the documents back. Its write will fail.
         keeps_documents = is_closing or self._reader.read() != stored
         self._reader.expect(new)
+        self.request_renewal(POLL_SECONDS)
         if keeps_documents:
             return put()
         self._evaluations.offer(new)
-        if new.has_ended and new.evaluation is not None:
-            self._due = 0.0  # the end of the series now depends on the evaluations
         if stored is None:
             # No member has a URL for the pointer yet, and none gets one before it exists.
             is_written = put()
             if is_written:
                 self._keeper.announce(new)
-                self._due = 0.0  # a renewal before the first pointer had no URLs to schedule
+                self.request_renewal()  # ``invite`` may have signed for no pointer meanwhile
             return is_written
         self._keeper.announce(new)
+        self._due = min(self._due, self._clock() + self._keeper.delay(new))
+        if new.has_ended:
+            self.request_renewal()  # the end of the series may now depend on the evaluations
         return put()

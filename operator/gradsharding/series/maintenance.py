@@ -85,6 +85,11 @@ class Maintenance:
         self._failed: dict[int, str] = {}
         """The error of each round that could not be pruned, least recently tried first."""
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last ``after`` has left rounds to prune."""
+        return bool(self._to_prune or self._to_recheck)
+
     def claim_prefix(self, progress: SeriesProgress) -> None:
         """Record the output that the current round's updates feed. Raises StoreError."""
         assert progress.current is not None

@@ -14,7 +14,7 @@ from gradsharding.api.restarts import Restarts
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
-from gradsharding.reason import Reason
+from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.going_back.discards import Discards
@@ -142,7 +142,18 @@ class SeriesSession:
             return False
         self.has_rival = bool(expected)
         self._progress = None
+        if self._access is not None:
+            self._access.request_renewal()
         return True
+
+    def is_pointer_outdated(self) -> bool:
+        """Return whether someone else has changed the pointer, or the model of an open round."""
+        if self.pointer.has_changed():
+            return True
+        stored = self.pointer.stored
+        if stored is None or stored.model is None or stored.state is not SeriesState.COLLECTING:
+            return False
+        return self.output.etag(stored.model.key) != stored.model.etag
 
     def serve_members(self) -> float:
         """Read the restarts, which decide what members may access, and call ``renew_access``."""
@@ -244,6 +255,17 @@ class SeriesSession:
         self._access.pass_on(rejections)
         with _blocked_as(Reason.POINTER_TAKEN):
             return self._access.renew()
+
+    def members_snapshot(self) -> object:
+        """Return a value that changes when ``renew_access`` has found something for a step."""
+        return None if self._access is None else self._access.snapshot()
+
+    @property
+    def needs_upkeep(self) -> bool:
+        """Whether the last ``maintain`` has left work undone."""
+        warnings = () if self.summary is None else self.summary.warnings
+        has_failed = any(warning.code == WarningCode.UPKEEP_FAILED for warning in warnings)
+        return has_failed or self._maintenance.has_backlog
 
     @property
     def awaited_evaluations(self) -> tuple[str, ...] | None:

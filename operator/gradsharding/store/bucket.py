@@ -75,6 +75,10 @@ class Bucket(Protocol):
         """Describe an object or version with a HEAD request. Returns None if it does not exist."""
         ...
 
+    def etag(self, key: str) -> str | None:
+        """Return an object's ETag with one request. None may also mean that the bucket is gone."""
+        ...
+
     def read(
         self, key: str, start: int, length: int, etag: str, version_id: str | None = None
     ) -> bytes:

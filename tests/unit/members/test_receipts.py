@@ -140,7 +140,7 @@ def test_late_upload_is_reissued_and_its_rejection_names_its_round(world):
     assert north.receipts == (Receipt(1, etag, CAUSE),)
 
 
-@pytest.mark.parametrize(("pointer", "requests"), [(SMALL, {}), (large(1), {"list_uploads": 4})])
+@pytest.mark.parametrize(("pointer", "requests"), [(SMALL, {}), (large(1), {"list_uploads": 2})])
 def test_a_minute_of_waiting_costs_few_requests_and_no_write(world, pointer, requests):
     north = North(world, pointer)
     seen = world.record()

@@ -38,7 +38,7 @@ def runner(bucket, **changes):
 
 
 def step(session, *rounds):
-    stepper = SeriesStepper(session, in_process=False, running_seconds=30, idle_seconds=300)
+    stepper = SeriesStepper(session, in_process=False)
     return stepper.step(session.series, {one.number: one for one in rounds}, (-1, 1))
 
 

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -33,6 +33,7 @@ from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.kube.runtime.runner_factory import RoundIdentity, RunnerFactory
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.timing import OperatorTiming
+from gradsharding.kube.runtime.work_queue import FIRST, store_of
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import WaitReason
 from gradsharding.platforms.knative.api import API_ERRORS
@@ -104,6 +105,12 @@ class RoundReconciler:
         self._members: tuple[Member, ...] | None = None
         self._runner: Runner | None = None
         self._lock = asyncio.Lock()
+        self._spec: RoundSpec | None = None
+        """The spec of the last reconciliation, if that left the round waiting for updates."""
+        self._generation: int | None = None
+        self._rank: float | None = None
+        """The monotonic time since which the round can proceed, which orders the work queue."""
+        self._callers = 0
         self._reported = 0
         self._observed: RoundObservation | None = None
         self._backoff = self._new_backoff()
@@ -115,36 +122,59 @@ class RoundReconciler:
 
         Errors that the user can fix are returned as the observation's ``blocker``, not raised.
         """
-        async with self._lock:
-            if self._runner is not None:
-                self._runner.begin_reconciliation()
-            self._last_pass = self._monotonic()
-            try:
-                spec = _parse(body)
-            except ResourceError as error:
-                return self._ended("", Reason.INVALID_SPEC, str(error))
-            self.method = spec.aggregation.method
-            if deleting:
-                intent = Intent.DELETE
-            elif spec.suspend:
-                intent = Intent.SUSPEND
-            else:
-                intent = Intent.RUN
-            try:
-                self._members = await self._current_members(body, spec, status, intent)
-            except API_ERRORS as error:
-                return self._postponed(getattr(error, "status", type(error).__name__))
-            try:
-                return await self._step(spec, status, intent)
-            except RoundFailed as error:
-                return self._ended(spec.digest(), error.reason, error.message)
-            except (SecretUnusable, StoreError) as error:
-                reason = blocking_reason(error)
-                if reason in _STORE_ERRORS:
-                    self._metrics.store_errors.labels(_STORE_ERRORS[reason]).inc()
-                return self._blocked(spec, status, reason, error, intent)
-            finally:
-                self._last_pass = self._monotonic()
+        if self._rank is None:
+            self._rank = self._monotonic()
+        rank = FIRST if deleting else self._rank
+        with self._attended():
+            async with self._lock, self._factory.queue.reconciliation(self.identity.store, rank):
+                done = await self._reconcile(body, status, deleting)
+        is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.delay > 0
+        if is_waiting or done.observed.blocker is not None:
+            self._rank = None
+        return done
+
+    @contextmanager
+    def _attended(self) -> Iterator[None]:
+        """Count the round as alive: a queue or a hanging store is no reason to restart Kopf."""
+        self._callers += 1
+        try:
+            yield
+        finally:
+            self._callers -= 1
+            self.mark_alive()
+
+    async def _reconcile(
+        self, body: Mapping[str, Any], status: Mapping[str, Any], deleting: bool
+    ) -> Reconciliation:
+        self._spec = None
+        self._generation = body["metadata"].get("generation")
+        if self._runner is not None:
+            self._runner.begin_reconciliation()
+        self._last_pass = self._monotonic()
+        try:
+            spec = _parse(body)
+        except ResourceError as error:
+            return self._ended("", Reason.INVALID_SPEC, str(error))
+        self.method = spec.aggregation.method
+        if deleting:
+            intent = Intent.DELETE
+        elif spec.suspend:
+            intent = Intent.SUSPEND
+        else:
+            intent = Intent.RUN
+        try:
+            self._members = await self._current_members(body, spec, status, intent)
+        except API_ERRORS as error:
+            return self._postponed(getattr(error, "status", type(error).__name__))
+        try:
+            return await self._step(spec, status, intent)
+        except RoundFailed as error:
+            return self._ended(spec.digest(), error.reason, error.message)
+        except (SecretUnusable, StoreError) as error:
+            reason = blocking_reason(error)
+            if reason in _STORE_ERRORS:
+                self._metrics.store_errors.labels(_STORE_ERRORS[reason]).inc()
+            return self._blocked(spec, status, reason, error, intent)
 
     async def _current_members(
         self, body: Mapping[str, Any], spec: RoundSpec, status: Mapping[str, Any], intent: Intent
@@ -197,6 +227,7 @@ class RoundReconciler:
             ):
                 break
         self._observed = observed
+        self._spec = None if step.until is None else spec
         self._backoff = self._new_backoff()
         return Reconciliation(observed, step.delay)
 
@@ -220,12 +251,35 @@ class RoundReconciler:
         self._last_pass = self._monotonic()
 
     async def wait(self, seconds: float) -> None:
-        """Record liveness, then wait up to ``seconds`` for finished invocations."""
-        self.mark_alive()
-        if self._runner is not None:
+        """Wait for ``seconds``, or until ``has_finished_calls``."""
+        with self._attended():
+            if self._runner is None:
+                await asyncio.sleep(seconds)
+                return
             await self._runner.wait(seconds)
-        else:
-            await asyncio.sleep(seconds)
+            if not await self._adopt_secrets():
+                self._wake()
+
+    async def _adopt_secrets(self) -> bool:
+        """Give a waiting round rotated keys. Returns False if its Secrets need a reconciliation."""
+        if self._spec is None:
+            return True
+        try:
+            ca = await self._factory.read_secrets(
+                self._spec, self.identity.namespace, self._keys, self._timing.secret_age
+            )
+        except SecretUnusable:
+            return False
+        return ca == self._ca
+
+    def note(self, body: Mapping[str, Any]) -> None:
+        """End ``wait`` if the spec has changed since the last reconciliation."""
+        if body["metadata"].get("generation") != self._generation:
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._runner is not None:
+            self._runner.dispatcher.changed.set()
 
     async def stop(self) -> None:
         """Cancel all invocations without changing the stored state."""
@@ -241,17 +295,13 @@ class RoundReconciler:
 
     @property
     def has_finished_calls(self) -> bool:
-        """Whether invocations have finished or become blocked since the last reconciliation."""
+        """Whether invocations, updates or the spec have changed since the last reconciliation."""
         return self._runner is not None and self._runner.dispatcher.changed.is_set()
 
     @property
     def reconcile_age(self) -> float:
-        """Seconds since the last reconciliation.
-
-        This is 0 during one, because a hanging store does not make the operator unhealthy.
-        """
-        under_way = self._runner is not None and self._runner.is_reconciling
-        return 0.0 if under_way else self._monotonic() - self._last_pass
+        """Seconds for which no task has reconciled the round, or waited to do so."""
+        return 0.0 if self._callers else self._monotonic() - self._last_pass
 
     @property
     def active(self) -> int:
@@ -439,7 +489,14 @@ def identity_of(body: Mapping[str, Any]) -> RoundIdentity:
     has_pointer = POINTER in meta.get("annotations", {})
     is_in_series = owner_of(body) is not None
     return RoundIdentity(
-        meta["namespace"], meta["name"], meta["uid"], created, owner, has_pointer, is_in_series
+        meta["namespace"],
+        meta["name"],
+        meta["uid"],
+        created,
+        owner,
+        has_pointer,
+        is_in_series,
+        store_of(body["spec"]),
     )
 
 

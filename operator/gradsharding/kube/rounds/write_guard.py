@@ -24,7 +24,17 @@ UNTOUCHED = "gradsharding.dev/store-untouched"
 """The annotation. Its value is the round's UID, so that a copy on another round proves nothing."""
 
 READS = frozenset(
-    {"list", "stat", "read", "read_first", "get", "list_parts", "list_uploads", "presign_get"}
+    {
+        "list",
+        "stat",
+        "etag",
+        "read",
+        "read_first",
+        "get",
+        "list_parts",
+        "list_uploads",
+        "presign_get",
+    }
 )
 """Bucket methods that change nothing. Every other one counts as a write."""
 

@@ -1,7 +1,9 @@
 """Kubernetes API requests that the operator makes outside Kopf and the Knative platform."""
 
 import logging
+import math
 import os
+import time
 from collections.abc import AsyncIterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, cast
@@ -29,6 +31,7 @@ PLURAL = "aggregationrounds"
 PAGE = 250
 """Rounds per list page, which bounds memory use; a round takes about 20 kB."""
 SERIES_PLURAL = "aggregationseries"
+_KEPT_SECONDS = 60.0
 Json = dict[str, Any]
 
 
@@ -59,10 +62,27 @@ class KubeApi:
         self._core = CoreV1Api(client)
         self._custom = CustomObjectsApi(client)
         self._timeout = timeout
+        self._secrets: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
+        """The monotonic time and the data of each recent read."""
         self._forbidden: set[str | None] = set()
 
-    async def secret(self, namespace: str, name: str) -> dict[str, str]:
-        """Return a Secret's base64-encoded data. Raises SecretUnusable if it cannot be read."""
+    async def secret(self, namespace: str, name: str, max_age: float = 0.0) -> dict[str, str]:
+        """Return a Secret's base64-encoded data. Raises SecretUnusable if it cannot be read.
+
+        A read from the last ``max_age`` seconds is reused, since many series may share a Secret.
+        """
+        now = time.monotonic()
+        read_at, data = self._secrets.get((namespace, name), (-math.inf, {}))
+        if now - read_at < max_age:
+            return data
+        data = await self._read_secret(namespace, name)
+        self._secrets = {
+            key: read for key, read in self._secrets.items() if now - read[0] < _KEPT_SECONDS
+        }
+        self._secrets[namespace, name] = (now, data)
+        return data
+
+    async def _read_secret(self, namespace: str, name: str) -> dict[str, str]:
         secret = f"Secret {name} in namespace {namespace}"
         try:
             found = await self._core.read_namespaced_secret(

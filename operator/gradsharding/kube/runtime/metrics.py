@@ -50,6 +50,11 @@ class Metrics:
         self.active = Gauge(
             "gradsharding_invocations_active", "Invocations in flight.", registry=self.registry
         )
+        self.queued = Gauge(
+            "gradsharding_reconciliations_queued",
+            "Reconciliations that wait for their turn.",
+            registry=self.registry,
+        )
         self.store_errors = Counter(
             "gradsharding_store_errors",
             "Reconciliations interrupted by a store error.",

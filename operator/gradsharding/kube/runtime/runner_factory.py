@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +19,7 @@ from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.endpoints import check_endpoint, checked_addresses
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable, text
 from gradsharding.kube.runtime.settings import Settings
+from gradsharding.kube.runtime.work_queue import WorkQueue
 from gradsharding.planning.inputs.noise import MIN_SECRET_BYTES
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import FunctionSpec, Platform, WaitReason
@@ -53,6 +55,8 @@ class RoundIdentity:
     has_pointer: bool
     """Whether clients follow a pointer, and so replace updates that an earlier run rejected."""
     is_in_series: bool = False
+    store: str = ""
+    """Names the round's store in the work queue."""
 
     @property
     def log_fields(self) -> dict[str, str]:
@@ -78,23 +82,29 @@ class RunnerFactory:
     tuning: Tuning = field(default_factory=Tuning)
     timing: Timing = field(default_factory=Timing)
     pauses: Pauses = field(default_factory=Pauses)
+    queue: WorkQueue = field(default_factory=WorkQueue)
 
-    async def read_secrets(self, spec: RoundSpec, namespace: str, keys: RotatingKeys) -> str:
-        """Refresh ``keys`` and return the store's CA certificates as PEM. Raises SecretUnusable."""
+    async def read_secrets(
+        self, spec: RoundSpec, namespace: str, keys: RotatingKeys, max_age: float = 0.0
+    ) -> str:
+        """Refresh ``keys`` and return the store's CA certificates as PEM. Raises SecretUnusable.
+
+        Secrets that were read in the last ``max_age`` seconds are not read again.
+        """
         store = spec.store
         if store.credentials_secret_name is not None:
             name = store.credentials_secret_name
-            keys.replace(name, await self.secrets.secret(namespace, name))
+            keys.replace(name, await self.secrets.secret(namespace, name, max_age))
         elif not self.settings.ambient_credentials:
             raise SecretUnusable(
                 "spec.store.credentialsSecretName is not set, and ambient credentials are "
                 "disabled in this operator: specify a Secret with accessKey and secretKey"
             )
-        await self._read_noise(spec, namespace, keys)
+        await self._read_noise(spec, namespace, keys, max_age)
         if store.ca_secret_name is None:
             return ""
         name = store.ca_secret_name
-        certificates = text(name, await self.secrets.secret(namespace, name), "ca.crt")
+        certificates = text(name, await self.secrets.secret(namespace, name, max_age), "ca.crt")
         size = len(certificates.encode())
         if size > MAX_CERTIFICATE_BYTES:
             raise SecretUnusable(
@@ -103,7 +113,9 @@ class RunnerFactory:
             )
         return certificates
 
-    async def _read_noise(self, spec: RoundSpec, namespace: str, keys: RotatingKeys) -> None:
+    async def _read_noise(
+        self, spec: RoundSpec, namespace: str, keys: RotatingKeys, max_age: float
+    ) -> None:
         noise = spec.aggregation.noise
         if noise is None:
             return
@@ -112,9 +124,8 @@ class RunnerFactory:
                 "spec.aggregation.noise.secretName is not set: "
                 "specify a Secret with a random value in its key `noise`"
             )
-        secret = text(
-            noise.secret_name, await self.secrets.secret(namespace, noise.secret_name), "noise"
-        )
+        data = await self.secrets.secret(namespace, noise.secret_name, max_age)
+        secret = text(noise.secret_name, data, "noise")
         if len(secret.encode()) < MIN_SECRET_BYTES:
             raise SecretUnusable(
                 f"key noise of Secret {noise.secret_name} is shorter than {MIN_SECRET_BYTES} "
@@ -191,7 +202,15 @@ class RunnerFactory:
             members=members,
         )
         round_ = Round(spec, identity.uid, updates, output, options)
-        return Runner(round_, platform, ca or None, pauses=self.pauses, noise_secret=keys.noise)
+        return Runner(
+            round_,
+            platform,
+            ca or None,
+            pauses=self.pauses,
+            noise_secret=keys.noise,
+            peek_turn=partial(self.queue.poll, identity.store),
+            members_poll_seconds=math.inf,  # a watch reports them
+        )
 
 
 class Refused:

@@ -1,4 +1,4 @@
-"""Read credentials from Secrets in a round's namespace, again at every reconciliation."""
+"""Read credentials from Secrets in a round's namespace."""
 
 from __future__ import annotations
 

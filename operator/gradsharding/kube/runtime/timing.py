@@ -38,11 +38,11 @@ class OperatorTiming:
     sweep: float = 60.0
     """Interval between sweeps."""
 
-    series: float = 30.0
-    """Poll interval of a series with a running round; changes to the round wake it at once."""
+    secret_check: float = 10.0
+    """Interval at which a waiting round or series adopts its Secrets as they were last read."""
 
-    series_idle: float = 300.0
-    """Poll interval of a series that is waiting for the user, in case a watch missed an event."""
+    secret_age: float = 45.0
+    """Age from which that check reads a Secret again. Reconciliations always read it."""
 
     late_retry: float = 300.0
     """Delay before retrying a failed check for late writes."""

@@ -110,9 +110,7 @@ class SeriesController:
                 _log_failure(worker.reconciler, error)
             if worker.reconciler.gone or (math.isinf(delay) and not worker.changed.is_set()):
                 break
-            with suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    await worker.changed.wait()
+            await _wait(worker, delay)
         self._workers.pop(uid, None)
         if worker.reconciler.gone:  # the deletion was noticed before its watch event arrived
             await self._leave(worker.reconciler)
@@ -144,6 +142,25 @@ async def on_owned_round_event(body: kopf.Body, memo: kopf.Memo, **_: Any) -> No
     """Wake the series that owns a changed or deleted round."""
     controller: SeriesController = memo.operator.series
     controller.wake(owner_of(body))
+
+
+async def _wait(worker: _Worker, seconds: float) -> None:
+    """Wait until a watch or a poll has news, for at most ``seconds``."""
+
+    async def poll() -> None:
+        try:
+            await worker.reconciler.until_news()
+        except Exception as error:  # noqa: BLE001 - logged, and the reconciliation starts afresh
+            _log_failure(worker.reconciler, error)
+        worker.changed.set()
+
+    polling = asyncio.create_task(poll())
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await worker.changed.wait()
+    finally:
+        polling.cancel()
 
 
 def _log_failure(reconciler: SeriesReconciler, error: Exception) -> None:

@@ -13,8 +13,10 @@ a round. The invariants are:
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -27,6 +29,7 @@ from gradsharding.execution.threads import in_thread
 from gradsharding.kube.rounds.events import Event, bounded
 from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
+from gradsharding.kube.runtime.work_queue import FIRST, store_of
 from gradsharding.kube.series import status
 from gradsharding.kube.series.api import Conflict, SeriesApi, Unacceptable
 from gradsharding.kube.series.owned_rounds import (
@@ -46,9 +49,16 @@ from gradsharding.series.actions import (
 from gradsharding.series.edits import needs_new_connection
 from gradsharding.series.session import SeriesBlocked, SeriesSession
 from gradsharding.series.stepping.position import SeriesPosition
-from gradsharding.series.stepping.step import Decision, DeleteRound, SeriesStepper, StartRound
+from gradsharding.series.stepping.step import (
+    IDLE_SECONDS,
+    Decision,
+    DeleteRound,
+    SeriesStepper,
+    StartRound,
+)
 
 if TYPE_CHECKING:
+    from gradsharding.api.spec import RoundSpec
     from gradsharding.kube.runtime.metrics import Metrics
     from gradsharding.kube.runtime.runner_factory import RunnerFactory
     from gradsharding.kube.runtime.timing import OperatorTiming
@@ -103,9 +113,46 @@ class SeriesReconciler:
         """The latest warning of each code. A round may be deleted before the next status write."""
         self._renewal_error: Reason | None = None
         """Why the last renewal for a finished series failed."""
+        self._store = _store_of(body)
+        self._first_round: RoundSpec | None = None
+        """Names the Secrets that the buckets were opened with."""
+        self._poll_delay = math.inf
+        """Infinite after a failed reconciliation, which only its backoff repeats."""
+        self._is_blocked = False
 
     async def step(self) -> float:
         """Reconcile once; return the seconds until the next time, or OVER. API errors propagate."""
+        # Sites and removals wait for the series, but its retries must not keep rounds waiting.
+        rank = time.monotonic() if self._is_blocked else FIRST
+        self._is_blocked = False
+        self._poll_delay = math.inf
+        async with self._factory.queue.reconciliation(self._store, rank):
+            return await self._reconcile()
+
+    async def until_news(self) -> None:
+        """Poll until the store or a Secret calls for a reconciliation. No other object is read."""
+        delay: float | None = self._poll_delay
+        if math.isinf(self._poll_delay):
+            await asyncio.Event().wait()
+        assert self._stepper is not None
+        with suppress(ResourceError, SecretUnusable, StoreError):  # the reconciliation reports it
+            while delay is not None:
+                pause = min(delay, self._timing.secret_check)
+                await asyncio.sleep(pause)
+                if not await self._adopt_secrets():
+                    return
+                async with self._factory.queue.poll(self._store, pause):
+                    delay = await in_thread(self._stepper.poll)
+
+    async def _adopt_secrets(self) -> bool:
+        """Adopt rotated keys, and return whether the certificates are unchanged."""
+        assert self._first_round is not None
+        ca = await self._factory.read_secrets(
+            self._first_round, self.namespace, self._keys, self._timing.secret_age
+        )
+        return ca == self._ca
+
+    async def _reconcile(self) -> float:
         # Read the rounds first. A round's try count is written to the status before the round is
         # deleted, so a reader that misses the round sees the count.
         rounds = await self._api.rounds(self.namespace, self.name)
@@ -117,6 +164,7 @@ class SeriesReconciler:
         ):
             self.gone = True
             return OVER
+        self._store = _store_of(body)
         if status.is_over(body) and "members" in body["spec"]:
             return await self._renew_finished(body)
         owned = owned_rounds(rounds, self.uid, self._factory.clock())
@@ -133,7 +181,10 @@ class SeriesReconciler:
             return 0.0
         except SeriesBlocked as error:  # creating the round failed; the status already reports it
             return self._backoff.after((error.reason, str(error)))
-        return min(decision.delay, decision.renewal)
+        self._poll_delay = decision.poll
+        if math.isinf(decision.delay) and "members" in body["spec"]:
+            return 0.0  # from now on, only their access is renewed
+        return decision.delay
 
     async def leave(self) -> None:
         """Notify clients of the deletion. Raises StoreError, ResourceError or SecretUnusable."""
@@ -148,7 +199,7 @@ class SeriesReconciler:
         try:
             spec = parse_series({key: body[key] for key in RESOURCE_FIELDS})
             stepper = await self._open(spec)
-            delay = await in_thread(lambda: stepper.serve_finished(spec))
+            decision = await in_thread(lambda: stepper.serve_finished(spec))
         except (ResourceError, SecretUnusable, StoreError) as error:
             reason = _reason_of(error)
             if reason != self._renewal_error:
@@ -156,9 +207,11 @@ class SeriesReconciler:
                 log.warning(message, extra={"namespace": self.namespace, "series": self.name})
                 self._post(body, bounded(("Warning", reason, message)))
             self._renewal_error = reason
+            self._is_blocked = True
             return self._backoff.after(reason)
         self._renewal_error = None
-        return delay
+        self._poll_delay = decision.poll
+        return decision.delay
 
     async def _decide(self, body: Json, owned: Owned) -> Decision:
         """Take a step, and turn an error that the user can fix into a position."""
@@ -166,11 +219,12 @@ class SeriesReconciler:
             spec = parse_series({key: body[key] for key in RESOURCE_FIELDS})
         except ResourceError as error:
             position = SeriesPosition(Reason.INVALID_SPEC, str(error), ended=False, event="Warning")
-            return Decision(position, self._timing.series_idle)
+            return Decision(position, IDLE_SECONDS)
         try:
             decision = await self._advance(spec, body, owned)
         except (SeriesBlocked, SecretUnusable, StoreError) as error:
             reason = _reason_of(error)
+            self._is_blocked = True
             position = SeriesPosition(reason, str(error), event="Warning")
             decision = Decision(position, self._backoff.after((reason, str(error))))
         if decision.position is None:
@@ -272,6 +326,7 @@ class SeriesReconciler:
     async def _open(self, spec: SeriesSpec) -> SeriesStepper:
         """Read the Secrets, validate the endpoint, and reopen the buckets if they changed."""
         first = spec.round(spec.first_round, None)
+        self._first_round = first
         factory = self._factory
         ca = await factory.read_secrets(first, self.namespace, self._keys)
         await factory.check(first, *([spec.pointer.bucket] if spec.pointer else []))
@@ -290,12 +345,8 @@ class SeriesReconciler:
         pointer = None if spec.pointer is None else await opened(spec.pointer.bucket)
         is_shared = first.updates.bucket == first.output.bucket
         updates = output if is_shared else await opened(first.updates.bucket)
-        self._stepper = SeriesStepper(
-            SeriesSession(spec, updates, output, pointer),
-            in_process=False,
-            running_seconds=self._timing.series,
-            idle_seconds=self._timing.series_idle,
-        )
+        session = SeriesSession(spec, updates, output, pointer)
+        self._stepper = SeriesStepper(session, in_process=False)
         self._updates = updates
         self._ca = ca
         return self._stepper
@@ -316,6 +367,10 @@ class SeriesReconciler:
             self._metrics.series_rounds.labels(outcome).inc(count)
         for event in self._events.after_write(old, new, position):
             self._post(body, bounded(event))
+
+
+def _store_of(body: Json) -> str:
+    return store_of(body["spec"].get("template", {}))
 
 
 def _reason_of(error: ResourceError | SecretUnusable | StoreError) -> Reason:

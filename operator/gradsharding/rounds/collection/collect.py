@@ -253,9 +253,11 @@ class Collector:
         everything = {info.key: info for info in listing}
         candidates, folders = find_candidates(everything.values(), self._prefix)
         misnamed = list(folders.rejected)
+        etags = {key: info.etag for key, info in everything.items()}
         late = self._rules.late()
         for earlier in late[:-1]:
-            objects = self._bucket.list(earlier.prefix, self._limits.max_listed)
+            objects = list(self._bucket.list(earlier.prefix, self._limits.max_listed))
+            etags |= {info.key: info.etag for info in objects}
             found, others = find_candidates(objects, earlier.prefix)
             candidates += [
                 candidate for candidate in found if earlier.admits(candidate.key, candidate.etag)
@@ -290,6 +292,7 @@ class Collector:
             attendance=membership.attendance(self._last[2]) if membership else None,
             lateness={open_prefix.prefix: open_prefix.lateness for open_prefix in late},
             signature_bytes=self._signature_bytes(self._last[2].accepted),
+            etags=etags if membership else {},
         )
 
     def _signature_bytes(self, accepted: Sequence[Accepted]) -> int:

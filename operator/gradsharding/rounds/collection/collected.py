@@ -119,6 +119,8 @@ class Collected:
     """The prefixes that were listed, oldest first. Empty if the round takes no late updates."""
     signature_bytes: int = 0
     """Length of an update's presigned URL without its key, or 0 if there are too few to matter."""
+    etags: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """The ETag of every listed object, by key. Empty if the round has no list of members."""
 
 
 class Replacements:

@@ -25,6 +25,7 @@ from gradsharding.rounds.state import step
 from gradsharding.rounds.state.timing import ListingCadence, Timing
 from gradsharding.secure.phases import Phase, ProtocolError, message_key, notice_key
 from gradsharding.store import Bucket, ObjectInfo
+from gradsharding.store.arrivals import Arrivals
 
 OTHER_CONTEXT = "it was masked for another model, config or tensor selection than most updates"
 NOT_A_SURVIVOR = "it was late, invalid or masked for another model when the survivors were fixed"
@@ -69,6 +70,8 @@ class SecureCollection:
         self._list = partial(bucket.list, self._prefix, max_listed)
         self._awaited: list[dict[str, str | None]] = []
         """For each awaited site, the keys of its message and notice, with any unusable ETags."""
+        self._arrivals = Arrivals(bucket)
+        self._usable = 0
         self._opened_last = 0.0
         self.peek_delay = inf
         """Seconds until the next ``peek`` is due."""
@@ -91,7 +94,14 @@ class SecureCollection:
         return self.board.transcript.phase in (Phase.KEYS, Phase.SHARES)
 
     def peek(self, begun: float) -> bool:
-        """Return whether every awaited site has written, with one request. Raises StoreError."""
+        """Return whether to reconcile now. Raises StoreError.
+
+        Many sites answer just after a phase has opened, so a listing then waits for the last one.
+        """
+        if begun - self._opened_last >= AGE_RATIO * self._timing.shortest:
+            has_arrival = self._arrivals.check_next(self._awaited)
+            self._schedule_peek(begun)
+            return has_arrival
         etags = {info.key: info.etag for info in self._list()}
         self._schedule_peek(begun)
         return all(
@@ -107,8 +117,12 @@ class SecureCollection:
     def _schedule_peek(self, begun: float) -> None:
         time = self._clock()
         timing = self._timing
-        delay = max(timing.phase_poll, time - begun, (time - self._opened_last) / AGE_RATIO)
-        self.peek_delay = delay if self._awaited and delay < timing.shortest else inf
+        took = time - begun
+        quick = max(timing.phase_poll, took, (time - self._opened_last) / AGE_RATIO)
+        usual = self._cadence.after(
+            self._awaited, now=time, took=took, left=inf, updates=self._usable, ignored=0
+        )
+        self.peek_delay = min(quick, usual) if self._awaited else inf
 
     def advance(self, listing: Mapping[str, ObjectInfo], poll: Poll) -> step.Step | SecurePlan:
         """Wait for the open phase or close it. After the last, return what unmasks the sum.
@@ -252,12 +266,9 @@ class SecureCollection:
             until = max(until, poll.deadline)
         # Without a quorum, a removed member may still be added again.
         if poll.begun < until and (attendees.awaited or not has_quorum):
-            took = time - poll.begun
             left = max(0.0, until - time)
-            seen = (phase, attendees.awaited)
-            delay = self._cadence.after(
-                seen, now=time, took=took, left=left, updates=len(attendees.usable), ignored=0
-            )
+            delay = min(timing.listing_pause(time - opened), left)
+            self._usable = len(attendees.usable)
             self._opened_last = opened
             self._schedule_peek(poll.begun)
             return waiting_step(attendees, self.collected, until, delay)

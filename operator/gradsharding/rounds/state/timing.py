@@ -41,6 +41,15 @@ class Timing:
     longest_phase: float = 60.0
     """Bounds of the time that sites have for a phase without training: a quarter of the deadline."""
 
+    @property
+    def recheck(self) -> float:
+        """Interval between the reconciliations of a series' round whose peeks find nothing."""
+        return 20 * self.longest
+
+    def listing_pause(self, age: float) -> float:
+        """Return the interval between the listings of a round that knows which keys it awaits."""
+        return min(max(age, self.shortest), 4 * self.longest)
+
     def in_series(self, expected: float | None = None) -> Timing:
         """Return the timing for a round of a series."""
         return replace(self, expects_updates=True, expected=expected)
@@ -138,7 +147,7 @@ FEW_MISSING = 4
 
 
 class PeekCadence:
-    """Delays between peeks, which list only the updates, between reconciliations that back off.
+    """Delays between peeks, which look only for updates.
 
     They follow ``ListingCadence``, but are quicker while the update that closes the round is due:
     after the start or a change, and at the time when the previous round closed.

@@ -43,6 +43,12 @@ class PointerWriter:
         body = pointer.to_json()
         self._expected = {hashlib.md5(body, usedforsecurity=False).hexdigest(): body}
 
+    def has_changed(self) -> bool:
+        """Return whether the pointer differs from the one that was last read."""
+        if self._bucket is None or self._series.pointer is None:
+            return False
+        return self._bucket.etag(self._series.pointer.key) != self._etag
+
     def read(self) -> Pointer | None:
         """Read the pointer. Raises ResourceError if it is invalid or belongs to another series."""
         if self._bucket is None or self._series.pointer is None:

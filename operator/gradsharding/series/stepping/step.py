@@ -2,6 +2,7 @@
 
 A runner supplies the spec and the rounds that it knows, shows the resulting position, and then
 carries out the command. It steps again after the delay, or as soon as the spec or a round changes.
+In between it calls ``poll``, which serves the members and finds out cheaply whether a step is due.
 A runner may stop at any request, and several may run at once. The invariants are:
 
 - The pointer is read before everything else, and written at most once, on the condition that it is
@@ -30,6 +31,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.results import has_closed, is_planned
 from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
 from gradsharding.rounds.state.keys import Keys
+from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.actions import (
     Abandon,
     Action,
@@ -51,6 +53,18 @@ from gradsharding.series.stepping import position as positions
 from gradsharding.series.stepping.position import SeriesPosition
 
 Rounds = Mapping[int, OwnedRound]
+
+RUNNING_SECONDS = 600.0
+IDLE_SECONDS = 1800.0
+"""The time between steps that nothing has asked for, while a round runs and otherwise."""
+
+POINTER_SECONDS = 60.0
+"""The time between checks whether someone else has changed the pointer or its model."""
+
+RETRY_SECONDS = 30.0
+"""The time between steps while the series waits for something that no poll would notice."""
+
+_MISSING_MODEL_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,13 +91,13 @@ class Decision:
         position: Where the series stands, or None if there is nothing new to show.
         delay: The seconds until the next step, which are infinite once the series has succeeded.
         command: The work for the runner, after it has recorded the position's attempt.
-        renewal: The seconds until the members need ``renew_access``, which a step calls too.
+        poll: The seconds until ``SeriesStepper.poll`` is due.
     """
 
     position: SeriesPosition | None
     delay: float
     command: StartRound | DeleteRound | None = None
-    renewal: float = math.inf
+    poll: float = math.inf
 
 
 _AGAIN = Decision(None, 0.0)
@@ -96,24 +110,16 @@ class SeriesStepper:
         session: The series, its buckets and the clock.
         in_process: Whether rounds run in this process, where their UIDs follow from their specs.
             Such a round can be resumed, and is announced by the step that starts it.
-        running_seconds: The delay while a round runs.
-        idle_seconds: The delay while the series waits for the user.
     """
 
-    def __init__(
-        self,
-        session: SeriesSession,
-        *,
-        in_process: bool,
-        running_seconds: float,
-        idle_seconds: float,
-    ) -> None:
+    def __init__(self, session: SeriesSession, *, in_process: bool) -> None:
         self.session = session
         self._in_process = in_process
-        self._running_seconds = running_seconds
-        self._idle_seconds = idle_seconds
+        self._members: object = None
+        """What the last step knew about the members when it decided."""
+        self._pointer_due = math.inf
         self._lock = threading.Lock()
-        """Makes ``leave`` wait for the thread of a cancelled step."""
+        """Makes every call wait for the thread of a cancelled one."""
 
     def step(self, spec: SeriesSpec, rounds: Rounds, recorded: tuple[int, int]) -> Decision:
         """Take one step. Raises StoreError and SeriesBlocked, after which it is safe to retry.
@@ -131,11 +137,32 @@ class SeriesStepper:
                         self.session.reset_if_manifest_deleted()
                 raise
 
-    def serve_finished(self, spec: SeriesSpec) -> float:
-        """Only renew the members' access, and return the delay. No deleted model is recomputed."""
+    def poll(self, rejections: RoundRejections | None = None) -> float | None:
+        """Serve the members. Returns the seconds until the next poll, or None if a step is due.
+
+        An early call makes no request, unless the collecting round's ``rejections`` have changed.
+        Raises StoreError and SeriesBlocked, after which a step is due too.
+        """
+        with self._lock:
+            session = self.session
+            renewal = session.renew_access(rejections)
+            if session.members_snapshot() != self._members:
+                return None
+            now = session.clock()
+            if now >= self._pointer_due:
+                self._pointer_due = now + POINTER_SECONDS
+                if session.is_pointer_outdated():
+                    return None
+            return min(renewal, self._pointer_due - now)
+
+    def serve_finished(self, spec: SeriesSpec) -> Decision:
+        """Only renew the members' access, in place of a step. No deleted model is recomputed."""
         with self._lock:
             self.session.update(spec)
-            return self.session.serve_members()
+            renewal = self.session.serve_members()
+            self._members = self.session.members_snapshot()
+            self._pointer_due = math.inf
+            return Decision(None, IDLE_SECONDS, poll=renewal)
 
     def leave(self) -> None:
         """Tell the sites that the series was deleted."""
@@ -148,6 +175,8 @@ class SeriesStepper:
         if session.read_pointer():
             return _AGAIN
         progress = session.observe([number for number in rounds if rounds[number].end is None])
+        self._members = session.members_snapshot()
+        self._pointer_due = session.clock() + POINTER_SECONDS
         action = next_action(session.series, progress, rounds, recorded)
         decision = self._take(action, rounds)
         rejections = action.running.rejections if isinstance(action, Wait) else None
@@ -166,13 +195,18 @@ class SeriesStepper:
                 summary=session.summary,
                 expired=session.expired_members,
             )
-        return replace(decision, position=position, renewal=renewal)
+        delay = decision.delay
+        if session.needs_upkeep and math.isfinite(delay):
+            delay = min(delay, RETRY_SECONDS)
+        has_news = session.members_snapshot() != self._members
+        poll = 0.0 if has_news else min(renewal, POINTER_SECONDS)
+        return replace(decision, position=position, delay=delay, poll=poll)
 
     def _take(self, action: Action, rounds: Rounds) -> Decision:
         session = self.session
         match action:
             case CreateRound(number) if self._is_overtaken(number, rounds):
-                return Decision(positions.overtaken(number), self._running_seconds)
+                return Decision(positions.overtaken(number), RETRY_SECONDS)
             case CreateRound():
                 return self._start(action, rounds)
             case RetryRound(failed):
@@ -182,12 +216,13 @@ class SeriesStepper:
             case Abandon(running):
                 self._close_past_round(rounds)
                 position = positions.abandoning(running)
-                return Decision(position, self._running_seconds, DeleteRound(running))
+                return Decision(position, RETRY_SECONDS, DeleteRound(running))
             case Hold():
                 if not self._must_stay_open(action, rounds):
                     self._close(rounds)
                 session.maintain()
-                return Decision(positions.held(action), self._idle_seconds)
+                delay = IDLE_SECONDS if action.cause is None else _MISSING_MODEL_SECONDS
+                return Decision(positions.held(action), delay)
             case Fail(failed):
                 return self._end(positions.stopped(failed), rounds)
             case Finish():
@@ -224,14 +259,14 @@ class SeriesStepper:
         session = self.session
         session.publish(Announcement(SeriesState.COLLECTING, due.number, None, due.tries, spec))
         session.maintain()
-        delay = session.renew_access()
+        session.renew_access()
         shortage = session.shortage(due.number, spec)
         if shortage is None:  # publishing has found updates for the round
             return _AGAIN
         position = SeriesPosition(
             Reason.MEMBERS_EXPIRED, shortage, number=due.number, tries=due.tries, event="Warning"
         )
-        return Decision(position, min(delay, self._running_seconds))
+        return Decision(position, RETRY_SECONDS)
 
     def _wait(self, running: OwnedRound, rounds: Rounds) -> Decision:
         session = self.session
@@ -239,11 +274,11 @@ class SeriesStepper:
         number = running.number
         has_no_model = number == progress.current or number in progress.skipped
         if has_no_model and self._is_overtaken(number, rounds):
-            return Decision(None, self._running_seconds, DeleteRound(running))
+            return Decision(None, RETRY_SECONDS, DeleteRound(running))
         if number > session.series.last_round and not running.is_collecting:
             self._close_past_round(rounds)
         if number != progress.current:  # its status lags behind the store, or rounds was lowered
-            return Decision(positions.running(running), self._running_seconds)
+            return Decision(positions.running(running), RETRY_SECONDS)
         stored = session.pointer.stored
         is_reopening = stored is not None and stored.round == number and not stored.collects(number)
         if (
@@ -259,7 +294,7 @@ class SeriesStepper:
         session = self.session
         stored = session.pointer.stored
         number = running.number
-        delay = self._running_seconds
+        delay = RUNNING_SECONDS
         if running.is_collecting:
             attempt = (running.uid, running.tries)
             deadline = self._deadline(running)
@@ -324,7 +359,7 @@ class SeriesStepper:
     def _end(self, position: SeriesPosition, rounds: Rounds) -> Decision:
         session = self.session
         assert position.number is not None
-        delay = math.inf if position.ended else self._idle_seconds
+        delay = math.inf if position.ended else IDLE_SECONDS
         # Operators share their spec, and none takes another step once the series has succeeded.
         is_binding = position.ended and not self._in_process
         if not is_binding and self._is_overtaken(position.number, rounds):
@@ -337,11 +372,11 @@ class SeriesStepper:
         return self._await_evaluations(position)
 
     def _await_evaluations(self, final: SeriesPosition) -> Decision:
-        delay = self.session.renew_access()
+        self.session.renew_access()
         awaited = self.session.awaited_evaluations
         if awaited is None:  # the last ones were just frozen, and may change the best model
             return _AGAIN
-        return Decision(positions.evaluating(final, awaited), delay)
+        return Decision(positions.evaluating(final, awaited), RUNNING_SECONDS)
 
     def _is_overtaken(self, number: int, rounds: Rounds) -> bool:
         """Return whether another runner has announced a later round, of which this one knows nothing."""

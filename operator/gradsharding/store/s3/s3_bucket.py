@@ -145,6 +145,16 @@ class S3Bucket:
         self._require_ok(response, action)
         return self._parse(response, action, lambda _: _object_info(key, response))
 
+    def etag(self, key: str) -> str | None:
+        """Return an object's ETag, or None for any 404, which ``stat`` would ask about again."""
+        response = self._transport.send(Request(f"inspect {key!r}", "HEAD"), key)
+        if response.status == 404:
+            return None
+        if response.status == 200 and response.etag:
+            return s3_xml.bare(response.etag)
+        info = self.stat(key)  # it explains the error
+        return None if info is None else info.etag
+
     def read(
         self, key: str, start: int, length: int, etag: str, version_id: str | None = None
     ) -> bytes:

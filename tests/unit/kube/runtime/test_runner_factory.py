@@ -92,7 +92,7 @@ def test_public_endpoint_is_unchecked_for_knative():
 @pytest.mark.parametrize("size", [2_000, MAX_CERTIFICATE_BYTES, MAX_CERTIFICATE_BYTES + 1])
 def test_certificate_size_limit(size):
     class Secrets:
-        async def secret(self, _namespace, _name):
+        async def secret(self, _namespace, _name, max_age):
             return {"ca.crt": base64.b64encode(b"x" * size).decode()}
 
     document = manifest()

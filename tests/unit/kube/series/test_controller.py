@@ -20,6 +20,7 @@ class Reconciler:
     def __init__(self, steps=(), leaving=None):
         self.steps, self.passes, self.left, self.gone = list(steps), 0, 0, False
         self._leaving, self._passed = leaving, asyncio.Condition()
+        self.news = asyncio.Queue()
 
     async def step(self):
         async with self._passed:
@@ -29,6 +30,9 @@ class Reconciler:
         if isinstance(step, BaseException):
             raise step
         return step
+
+    async def until_news(self):
+        await self.news.get()
 
     async def until(self, passes):
         async with self._passed, asyncio.timeout(10):
@@ -82,6 +86,8 @@ def test_spec_and_round_changes_trigger_reconciliation():
         controller.wake(None)
         await settled()
         assert reconciler.passes == 3
+        reconciler.news.put_nowait("a poll has found something")
+        await reconciler.until(4)
 
     run_with_controller(test, Reconciler)
 

@@ -1,0 +1,151 @@
+"""Decide which reconciliations and polls run, when more are due than the operator can handle.
+
+If hundreds ran at once, all would finish late, and the event loop would miss its timeouts. A few
+therefore run at a time, and the others queue:
+
+- A round keeps its rank from the moment that it can proceed, so rounds finish in that order.
+- Polls slow down while reconciliations queue. They never stop, because they also renew access.
+- Each store has its own queues, so a slow one delays only the series that use it.
+"""
+
+import asyncio
+import heapq
+import itertools
+import logging
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+from weakref import WeakValueDictionary
+
+log = logging.getLogger(__name__)
+
+FIRST = -inf
+"""The rank of work that goes before all rounds."""
+
+_LOG_INTERVAL_SECONDS = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class QueueLimits:
+    """The limits for each store."""
+
+    reconciliations: int = 8
+    polls: int = 16
+
+    lease_seconds: float = 15.0
+    """Work that takes longer is waiting for its store, and so gives up its place."""
+
+    yield_seconds: float = 1.0
+    """How long a poll waits for queued reconciliations."""
+
+    busy_seconds: float = 10.0
+    """The time in the queue from which the operator logs that it is busy."""
+
+
+def store_of(round_spec: Mapping[str, Any]) -> str:
+    """Identify the store of a round's spec or a series' template, which may be invalid."""
+    store = round_spec.get("store") or {}
+    return str(store.get("endpoint") or store.get("region"))
+
+
+class _Gate:
+    """A semaphore that admits the lowest rank first, and takes a place back after a lease."""
+
+    def __init__(self, limit: int, lease_seconds: float) -> None:
+        self.waiting: list[tuple[float, int, asyncio.Future[None]]] = []
+        self.has_no_queue = asyncio.Event()
+        self.has_no_queue.set()
+        self._limit = limit
+        self._lease_seconds = lease_seconds
+        self._leases: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
+        self._arrivals = itertools.count()
+
+    @asynccontextmanager
+    async def enter(self, rank: float) -> AsyncIterator[None]:
+        turn = asyncio.get_running_loop().create_future()
+        heapq.heappush(self.waiting, (rank, next(self._arrivals), turn))
+        self._admit()
+        try:
+            await turn
+            yield
+        finally:
+            self._release(turn)
+
+    def _release(self, turn: asyncio.Future[None]) -> None:
+        if lease := self._leases.pop(turn, None):
+            lease.cancel()
+            self._admit()
+
+    def _admit(self) -> None:
+        while self.waiting and len(self._leases) < self._limit:
+            _, _, turn = heapq.heappop(self.waiting)
+            if not turn.cancelled():
+                loop = turn.get_loop()
+                self._leases[turn] = loop.call_later(self._lease_seconds, self._release, turn)
+                turn.set_result(None)
+        if self.waiting:
+            self.has_no_queue.clear()
+        else:
+            self.has_no_queue.set()
+
+
+class _StoreGates:
+    def __init__(self, limits: QueueLimits) -> None:
+        self.reconciliations = _Gate(limits.reconciliations, limits.lease_seconds)
+        self.polls = _Gate(limits.polls, limits.lease_seconds)
+
+
+class WorkQueue:
+    """The queues of one operator. Use it from one event loop."""
+
+    def __init__(self, limits: QueueLimits | None = None) -> None:
+        self._limits = limits or QueueLimits()
+        self._stores: WeakValueDictionary[str, _StoreGates] = WeakValueDictionary()
+        self._logged_at = -inf
+
+    @property
+    def queued(self) -> int:
+        """The number of reconciliations that wait for their turn."""
+        return sum(len(gates.reconciliations.waiting) for gates in self._stores.values())
+
+    @asynccontextmanager
+    async def reconciliation(self, store: str, rank: float) -> AsyncIterator[None]:
+        """Wait for a turn. ``rank`` is FIRST, or the monotonic time since which the work is due."""
+        gates = self._gates(store)
+        begun = time.monotonic()
+        async with gates.reconciliations.enter(rank):
+            self._report_delay(time.monotonic() - begun)
+            yield
+
+    @asynccontextmanager
+    async def poll(self, store: str, interval: float) -> AsyncIterator[None]:
+        """Wait for a turn. A poll with a short ``interval`` expects news, and so goes earlier."""
+        gates = self._gates(store)
+        async with gates.polls.enter(time.monotonic() + interval):
+            if gates.reconciliations.waiting:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self._limits.yield_seconds):
+                        await gates.reconciliations.has_no_queue.wait()
+            yield
+
+    def _gates(self, store: str) -> _StoreGates:
+        gates = self._stores.get(store)
+        if gates is None:
+            gates = _StoreGates(self._limits)
+            self._stores[store] = gates
+        return gates
+
+    def _report_delay(self, seconds: float) -> None:
+        now = time.monotonic()
+        if seconds < self._limits.busy_seconds or now < self._logged_at + _LOG_INTERVAL_SECONDS:
+            return
+        self._logged_at = now
+        log.warning(
+            "the operator is busy: a reconciliation waited %.0f s, and %d more are queued. They run "
+            "in order. If this persists, check the store's latency and the operator's CPU",
+            seconds,
+            self.queued,
+        )
