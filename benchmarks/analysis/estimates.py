@@ -11,6 +11,7 @@ from harness.updates import workload_named
 from gradsharding.planning.estimates.compare import together
 from gradsharding.planning.estimates.cost import Work
 from gradsharding.platforms.aws_lambda.prices import estimate
+from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of
@@ -56,6 +57,24 @@ def planned(work: str, memory_mib: int) -> Estimate:
     workload = workload_named(work)
     size = Work(workload.layout.size, 16 << 10, workload.clients, TIMEOUT_SECONDS, readers=0)
     return estimate(size, memory_mib, SHARDS, SHARDS)
+
+
+def waiting_hour(has_members: bool = True) -> WaitingCost:
+    """Return the planner's price for an hour of polling."""
+    return waiting_cost(CLIENTS, has_members=has_members)
+
+
+def break_even_seconds(work: str, round_usd: float, server_usd_per_hour: float) -> int | None:
+    """Return the training time from which a round with its polls is cheaper than a rented server.
+
+    It is rounded up to 10 s, and None if it exceeds an hour.
+    """
+    sites = workload_named(work).clients
+    for seconds in range(10, int(HOUR), 10):
+        polls_usd = waiting_cost(sites, has_members=True, seconds=seconds).usd
+        if round_usd + polls_usd <= server_usd_per_hour * seconds / HOUR:
+            return seconds
+    return None
 
 
 def _cost(

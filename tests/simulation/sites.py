@@ -1,6 +1,7 @@
 """A site: a real ``Federation`` whose trainer adds seeded noise to the model."""
 
 from math import inf
+from string import ascii_lowercase
 
 import numpy as np
 import safetensors.numpy
@@ -10,6 +11,7 @@ from simulation.scheduler import Process, require
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store
+from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
 from gradsharding.client.errors import TooLate
 from gradsharding.errors import MemberRemoved, StoreError
 
@@ -22,14 +24,14 @@ RETRY_SECONDS = 3.0
 class Site:
     def __init__(self, world, name):
         self.name = name
-        self.weight = 10 + "abc".index(name)
+        self.weight = 10 + ascii_lowercase.index(name)
         self.training_seconds = 1.0
         self.downloads = []
         self.final_model = None
         self.is_removed = False
         self.process = Process(name)
         self.folder = world.folder / name
-        self.folder.mkdir()
+        self.folder.mkdir(exist_ok=True)
         self.invitation = self.folder / "invitation.json"
         self._world = world
         self._federation = None
@@ -75,8 +77,10 @@ class Site:
             return RETRY_SECONDS
 
     def _begin_round(self):
+        return self._enter(self._federation.wait(timeout_seconds=0, tell=_ignore))
+
+    def _enter(self, pointer):
         federation = self._federation
-        pointer = federation.wait(timeout_seconds=0, tell=_ignore)
         if pointer.state is SeriesState.FAILED:
             return inf
         number, model = self._download()
@@ -115,6 +119,34 @@ class Site:
         self._trained = None
         self._federation.upload(tensors, num_examples=self.weight, metrics=metrics)
         return 0.0
+
+
+class PollingSite(Site):
+    """A site that nothing wakes. It polls as ``join`` does, while it waits and while it trains."""
+
+    def __init__(self, world, name):
+        super().__init__(world, name)
+        self.entered = {}
+        """When training began, by round."""
+        self._trained_at = inf
+
+    def notice_pointer(self):
+        pass
+
+    def _move(self):
+        federation = self._federation
+        now = self._world.scheduler.now
+        if self._trained is None:
+            found = federation.waiting(inf, JOIN_POLL_SECONDS, _ignore).look()
+            if isinstance(found, float):
+                return found
+            self.entered[found.round] = now
+            self._trained_at = now + self._enter(found)
+        elif now >= self._trained_at:
+            return self._upload()
+        else:
+            federation.poll_if_due(JOIN_POLL_SECONDS)
+        return min(JOIN_POLL_SECONDS, self._trained_at - now)
 
 
 def _ignore(_message):

@@ -167,6 +167,8 @@ def _error_json(error: BaseException) -> dict[str, object]:
     # Of plan's UnplannedRound, whose module a site without the operator's packages cannot import.
     if site := getattr(error, "site", None):
         document["site"] = site
+    if waiting_hour := getattr(error, "waiting_hour", None):
+        document["waiting_hour"] = waiting_hour
     return document
 
 

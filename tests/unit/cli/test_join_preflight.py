@@ -417,6 +417,7 @@ def test_plan_shows_the_needs_of_a_site_before_and_after_the_first_update(
         assert (status == 0, document["succeeded"]) == (succeeded, succeeded)
         assert document["site"] == expected
         out = command("plan", str(file))[1]
+        assert f"${document['waiting_hour']['usd']:.4f} an hour" in out
         assert "3.9 MB at the peak" in out
         assert "266.2 kB up, 266.2 kB down per round" in out
         delta = safetensors.numpy.save(tensors_of("F16"), marks)

@@ -19,7 +19,7 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding plan series.yaml --round 3
 
 Reads only the headers of updates, and writes nothing to the store. \
-For a series, it also shows the disk space and traffic of each site, even before the first update."""
+For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting, even before the first update."""
 
 
 def plan(
@@ -47,7 +47,7 @@ def plan(
     wiring: Wiring = context.obj
     with handle_interrupts(), wiring.runtime(profile, endpoint) as runtime:
         from gradsharding.cli.exits import DONE
-        from gradsharding.cli.ui.preview import print_comparison, rows, site_rows
+        from gradsharding.cli.ui.preview import print_comparison, rows, site_rows, waiting_rows
         from gradsharding.cli.ui.terminal import print_json, print_table
         from gradsharding.sdk.inspection.plan import execute_plan
         from gradsharding.sdk.inspection.site_needs import UnplannedRound
@@ -59,7 +59,7 @@ def plan(
             document = execute_plan(resource, runtime, compare, number).to_dict()
         except UnplannedRound as error:
             if not as_json:
-                print_table(site_rows(error.site))
+                print_table([*site_rows(error.site), *waiting_rows(error.waiting_hour)])
             raise
     if as_json:
         print_json(document)

@@ -38,6 +38,7 @@ def rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield from _plan_rows(document)
     if "site" in document:
         yield from site_rows(document["site"])
+    yield from waiting_rows(document.get("waiting_hour"))
     yield from warning_rows(document)
 
 
@@ -50,6 +51,16 @@ def site_rows(site: Mapping[str, int]) -> Iterator[tuple[str, str]]:
     upload = format_bytes(site["upload"])
     download = format_bytes(site["download"])
     yield "site traffic", f"{upload} up, {download} down per round"
+
+
+def waiting_rows(cost: Mapping[str, float] | None) -> Iterator[tuple[str, str]]:
+    """Yield the row for the price of an hour of polling, if that is known."""
+    if cost is None:
+        return
+    sites = format_count(int(cost["sites"]), "site")
+    total = f"${cost['usd']:.4f} an hour on AWS S3 with {sites} training"
+    extra = cost["usd_waiting_site"] - cost["usd_training_site"]
+    yield "waiting", f"{total}, ${extra:.4f} more per idle site"
 
 
 def print_comparison(comparison: Mapping[str, Any]) -> None:

@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
@@ -13,6 +13,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.state.warnings import warnings_in
 from gradsharding.sdk.inspection.preview import preview
 from gradsharding.sdk.inspection.site_needs import UnplannedRound, describe_site
+from gradsharding.sdk.inspection.waiting_cost import waiting_cost
 from gradsharding.sdk.session.arguments import require_posix
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.round_choice import (
@@ -147,12 +148,14 @@ def execute_plan(
             if isinstance(resource, SeriesSpec) and is_waiting:
                 site = describe_site(resource, spec, output)
                 if site is not None:
-                    raise UnplannedRound(error, site) from None
+                    raise UnplannedRound(error, site, _waiting_hour(resource, spec)) from None
             raise
         if isinstance(resource, SeriesSpec):
             site = describe_site(resource, spec, output, document.get("output", {}).get("bytes"))
             if site is not None:
                 document["site"] = site
+            if waiting_hour := _waiting_hour(resource, spec):
+                document["waiting_hour"] = waiting_hour
     if number is not None:
         document["round"] = number
     sizes = document.get("bytes_per_client")
@@ -173,6 +176,15 @@ def execute_plan(
         bytes_per_client=ClientBytes(**sizes) if sizes else None,
         absent=tuple(document["updates"].get("absent", ())),
     )
+
+
+def _waiting_hour(series: SeriesSpec, spec: RoundSpec) -> dict[str, float] | None:
+    if series.secure is not None:  # its phases poll on schedules of their own
+        return None
+    if series.members is not None:
+        return asdict(waiting_cost(len(series.members), has_members=True))
+    sites = spec.updates.max_count or spec.updates.min_count
+    return asdict(waiting_cost(sites, has_members=False))
 
 
 def _default_round(series: SeriesSpec, output: Bucket) -> int:

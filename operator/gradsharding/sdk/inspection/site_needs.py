@@ -19,11 +19,18 @@ class UnplannedRound(RoundFailed):
 
     Attributes:
         site: The result of ``describe_site``.
+        waiting_hour: The fields of the series' ``WaitingCost``.
     """
 
-    def __init__(self, failure: RoundFailed, site: dict[str, int]) -> None:
+    def __init__(
+        self,
+        failure: RoundFailed,
+        site: dict[str, int],
+        waiting_hour: dict[str, float] | None = None,
+    ) -> None:
         super().__init__(failure.reason, failure.message)
         self.site = site
+        self.waiting_hour = waiting_hour
 
 
 def describe_site(
