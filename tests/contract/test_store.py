@@ -189,6 +189,12 @@ def test_missing_bucket_is_rejected(store, operation):
     assert refused.value.code == "NoSuchBucket"
 
 
+def test_etag_matches_the_listing(bucket):
+    assert bucket.etag("hint") is None
+    bucket.put("hint", b"1")
+    assert [bucket.etag("hint")] == [info.etag for info in bucket.list("hint")]
+
+
 def test_response_with_too_many_headers_is_rejected(store, request):
     """Any writer can give an object this much metadata."""
     if store.kind == "seaweedfs":  # the front has the same limit of 100 headers as the product

@@ -2,6 +2,7 @@
 
 import pytest
 from simulation.features import ADAM, DEADLINE_SECONDS, MOMENTUM, members
+from simulation.ledger import POINTER, model_key
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.reason import Reason
@@ -142,3 +143,15 @@ def test_evaluation_can_make_the_final_model_the_best(start):
     world = start(rounds=2, members=members("ab"), evaluation=evaluation, best={"metric": "loss"})
     assert world.settle() is Reason.FINISHED
     assert world.pointer.best == world.pointer.model
+
+
+def test_waiting_series_restores_a_deleted_pointer_within_a_minute(start):
+    world = start(members=members("ab"))
+    world.reach(1)
+    template = world.spec["template"]
+    world.edit(template=template | {"updates": template["updates"] | {"deadlineSeconds": 3600}})
+    world.reach(2)
+    world.stop_sites()
+    world.scheduler.run(100)
+    del world.ledger.objects[POINTER]
+    assert world.scheduler.run(61, until=lambda: POINTER in world.ledger.objects)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 _TIMED_SERIES = "timed"
 _THREADS = 4
 _BATCH = 50
+_SAMPLED_SERIES = 15
 _LISTING_SECONDS = 5.0
 _OPERATOR_POLL_SECONDS = 2.0
 
@@ -116,12 +117,12 @@ class Phases:
         self._rounds |= dict.fromkeys(self._names, number + 1)
         results: dict[str, Any] = {}
         if kills:
-            self._wait_for_models(number, len(self._names) // 3)
+            self._wait_for_a_third(number)
             trouble.add_current_operator()
             self._release.kill_operator()
             say("killed the operator")
             results["models_at_kill"] = len(self._store.finished(number, self._names))
-        finished = self._wait_for_models(number, len(self._names))
+        finished = self._wait_for_models(number)
         results |= figures.completion(delivered, finished)
         if self._alone_seconds is not None and "last_seconds" in results:
             results["ratio"] = results["last_seconds"] / self._alone_seconds
@@ -169,15 +170,26 @@ class Phases:
             if count % (2 * _BATCH) == 0:
                 say(f"{count} of {len(names)} rounds are open")
 
-    def _wait_for_models(self, number: int, count: int) -> dict[str, float]:
-        """Return the finished series once there are ``count``, or at the timeout."""
+    def _wait_for_a_third(self, number: int) -> None:
+        """Estimate the progress from a few series, which takes little CPU from the operator."""
+        sample = self._names[:: max(1, len(self._names) // _SAMPLED_SERIES)]
         deadline = time.monotonic() + self._timeout
-        while True:
-            finished = self._store.finished(number, self._names)
-            say(f"{len(finished)} of {len(self._names)} models")
-            if len(finished) >= count or time.monotonic() > deadline:
-                return finished
+        while time.monotonic() < deadline:
+            if 3 * len(self._store.finished(number, sample)) >= len(sample):
+                return
             time.sleep(_LISTING_SECONDS)
+
+    def _wait_for_models(self, number: int) -> dict[str, float]:
+        """Return the finished series once all are, or at the timeout."""
+        deadline = time.monotonic() + self._timeout
+        finished: dict[str, float] = {}
+        for name in self._names:
+            finished |= self._store.finished(number, [name])
+            while name not in finished and time.monotonic() < deadline:
+                say(f"waiting for {name}")
+                time.sleep(_LISTING_SECONDS)
+                finished |= self._store.finished(number, [name])
+        return finished
 
 
 class _Trouble:

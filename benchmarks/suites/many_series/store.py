@@ -74,14 +74,14 @@ class Store:
 
     def finished(self, number: int, names: Iterable[str]) -> dict[str, float]:
         """Return the Unix time of a round's manifest, for each of the series that has one."""
-        series_of = {workload.model_key(name, number) + MANIFEST_SUFFIX: name for name in names}
-        # Our own listing would round the times to seconds.
-        listed = self._minio.list_objects(self._bucket.name, workload.models_prefix(number))
-        return {
-            series_of[entry.object_name]: entry.last_modified.timestamp()
-            for entry in listed
-            if entry.object_name in series_of and entry.last_modified is not None
-        }
+        times = {}
+        for name in names:
+            key = workload.model_key(name, number) + MANIFEST_SUFFIX
+            # A HEAD request, or our own listing, would round the time to seconds.
+            for entry in self._minio.list_objects(self._bucket.name, key):
+                if entry.last_modified is not None:
+                    times[name] = entry.last_modified.timestamp()
+        return times
 
     def is_exact(self, series: str, number: int) -> bool:
         """Return whether a round's model exists and equals NumPy's."""

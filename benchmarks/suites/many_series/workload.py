@@ -17,14 +17,9 @@ SUFFIX = ".safetensors"
 _VALUES = 256
 
 
-def models_prefix(number: int | str) -> str:
-    """Return the prefix that the models of all series share, so that one listing finds them."""
-    return f"models/{number}/"
-
-
 def model_key(series: str, number: int | str) -> str:
     """Return the key of a round's model."""
-    return models_prefix(number) + series + SUFFIX
+    return f"{series}/models/{number}{SUFFIX}"
 
 
 def updates_prefix(series: str, number: int | str) -> str:

@@ -7,8 +7,7 @@ one starts when an invocation ends, a delay expires, or a peek at the updates fi
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from math import inf
 
@@ -42,7 +41,7 @@ class Runner:
     """Drive a round from one event loop.
 
     ``ca_pem`` holds additional CA certificates for reducers. ``noise_secret`` seeds the noise.
-    ``peek_turn`` receives the interval of a peek, and holds it back until it may run.
+    ``before_peek`` receives the interval of a peek, and holds it back until it may run.
     """
 
     def __init__(
@@ -54,25 +53,31 @@ class Runner:
         pauses: Pauses | None = None,
         sleep: Sleep = asyncio.sleep,
         noise_secret: bytes | None = None,
-        peek_turn: Callable[[float], AbstractAsyncContextManager[object]] = nullcontext,
+        before_peek: Callable[[float], Awaitable[None]] | None = None,
         members_poll_seconds: float = MEMBERS_POLL_SECONDS,
     ) -> None:
         self.round = round_
         self.platform = platform
         self.dispatcher = make_dispatcher(round_, platform, ca_pem, pauses, noise_secret)
         self._sleep = sleep
-        self._peek_turn = peek_turn
+        self._before_peek = before_peek
         self._members_poll_seconds = members_poll_seconds
         self._spin_guard = SpinGuard()
         self._is_collecting = False
         self._reconciliation: asyncio.Future[Step] | asyncio.Future[bool] | None = None
         """The last reconciliation or peek. The round allows only one at a time."""
-        self._peek_due = inf
+        self._peeking: asyncio.Task[None] | None = None
 
     def begin_reconciliation(self) -> None:
         """Clear wake-ups, and stop peeking until a step has succeeded."""
         self.dispatcher.begin_reconciliation()
-        self._peek_due = inf
+        self._stop_peeking()
+
+    def _stop_peeking(self) -> None:
+        self._is_collecting = False  # new members must not cut short the backoff after an error
+        if self._peeking is not None:
+            self._peeking.cancel()
+            self._peeking = None
 
     async def step(self, intent: Intent = Intent.RUN) -> tuple[Step, Calls]:
         """Reconcile once and start the requested invocations.
@@ -84,10 +89,8 @@ class Runner:
         if intent is Intent.SUSPEND:
             dispatcher.hold()
         calls = dispatcher.snapshot()
-        self._is_collecting = False  # new members must not cut short the backoff after an error
         step = await self._reconcile(calls, intent)
         self._is_collecting = step.until is not None
-        self._peek_due = asyncio.get_running_loop().time() + self.round.peek_delay
         await dispatcher.follow(step, calls)
         # A split output needs one immediate reconciliation for each of its files.
         completed_output = step.phase is RoundPhase.COMPLETING and step.plan is not None
@@ -118,33 +121,34 @@ class Runner:
         dispatcher = self.dispatcher
         clock = asyncio.get_running_loop().time
         end = clock() + seconds
-        while self._is_collecting:
-            pause = min(self._members_poll_seconds, self._peek_due - clock())
-            if pause >= seconds:
-                break
-            await dispatcher.wait(max(0.0, pause))
-            if self.round.has_new_members or (clock() >= self._peek_due and await self._peek()):
+        if self._is_collecting and self._peeking is None:
+            # A task of its own keeps its place in a queue, and delays no other reason to wake.
+            self._peeking = asyncio.create_task(self._peek_until_news())
+        while self._is_collecting and seconds > self._members_poll_seconds:
+            await dispatcher.wait(self._members_poll_seconds)
+            if self.round.has_new_members:
                 dispatcher.changed.set()
             if dispatcher.changed.is_set():
                 return
             seconds = end - clock()
         await dispatcher.wait(seconds)
 
-    async def _peek(self) -> bool:
-        """Return whether to reconcile now, as after a slow peek: the store may be unreachable."""
-        self._peek_due = inf
-        async with self._peek_turn(self.round.peek_delay):
-            if self.is_reconciling or self.dispatcher.changed.is_set():
-                return True
-            self._reconciliation = peek = in_thread(self.round.peek)
+    async def _peek_until_news(self) -> None:
+        while (delay := self.round.peek_delay) < inf:
+            await asyncio.sleep(delay)
+            if self._before_peek is not None:
+                await self._before_peek(delay)
+            peek = in_thread(self.round.peek)
+            self._reconciliation = peek
             await asyncio.wait([peek], timeout=PEEK_SECONDS)
-        if not peek.done():
-            return True
-        self._peek_due = asyncio.get_running_loop().time() + self.round.peek_delay
-        return peek.result()
+            # A reconciliation reports an outage, and meets any other error again.
+            if not peek.done() or peek.exception() or peek.result():
+                self.dispatcher.changed.set()
+                return
 
     async def stop(self) -> None:
         """Cancel all invocations and release the platform. The store is left unchanged."""
+        self._stop_peeking()
         await self.dispatcher.stop()
         await self.platform.release()
 

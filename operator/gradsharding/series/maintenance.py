@@ -64,6 +64,7 @@ class Maintenance:
         self._ranker = ranker or Ranker(series, output, home)
         self._owners = PrefixOwners(series, updates)
         self._pruner = Pruner(series, updates, output, self._owners, home)
+        self._is_behind = False
         self._reset()
 
     def _reset(self) -> None:
@@ -87,8 +88,8 @@ class Maintenance:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether the last ``after`` has left rounds to prune."""
-        return bool(self._to_prune or self._to_recheck)
+        """Whether the last ``after`` has left work that another call would take up."""
+        return self._is_behind or bool(self._to_prune or self._to_recheck)
 
     def claim_prefix(self, progress: SeriesProgress) -> None:
         """Record the output that the current round's updates feed. Raises StoreError."""
@@ -123,7 +124,9 @@ class Maintenance:
             message = f"metrics and retention are behind and will be retried: {error}"
             _log.debug("series %s: %s", self._series.name, message)
             warnings = [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
+            self._is_behind = True
         else:
+            self._is_behind = False
             warnings = self._prune_warnings()
         warnings += [*self._ranker.warnings(), *self._owners.warnings, *self._absence.warnings()]
         return SeriesSummary(

@@ -14,7 +14,7 @@ from gradsharding.api.restarts import Restarts
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
-from gradsharding.reason import Reason, WarningCode
+from gradsharding.reason import Reason
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.going_back.discards import Discards
@@ -263,9 +263,7 @@ class SeriesSession:
     @property
     def needs_upkeep(self) -> bool:
         """Whether the last ``maintain`` has left work undone."""
-        warnings = () if self.summary is None else self.summary.warnings
-        has_failed = any(warning.code == WarningCode.UPKEEP_FAILED for warning in warnings)
-        return has_failed or self._maintenance.has_backlog
+        return self._maintenance.has_backlog
 
     @property
     def awaited_evaluations(self) -> tuple[str, ...] | None:

@@ -20,6 +20,8 @@ class RotatingKeys:
 
     def __init__(self) -> None:
         self._current: Credentials | None = None
+        self.rotations = 0
+        """How often the credentials have changed."""
         self.noise: bytes | None = None
         """The secret that seeds the noise, if the round adds noise."""
 
@@ -39,9 +41,12 @@ class RotatingKeys:
             return (_decode(name, data, key) or None) if key in AWS_KEYS else text(name, data, key)
 
         try:
-            self._current = Credentials(*read_credentials(f"Secret {name}", data, read))
+            credentials = Credentials(*read_credentials(f"Secret {name}", data, read))
         except ResourceError as error:
             raise SecretUnusable(str(error)) from None
+        if credentials != self._current:
+            self._current = credentials
+            self.rotations += 1
 
 
 def text(name: str, data: Mapping[str, str], key: str) -> str:

@@ -41,7 +41,7 @@ class OperatorTiming:
     secret_check: float = 10.0
     """Interval at which a waiting round or series adopts its Secrets as they were last read."""
 
-    secret_age: float = 45.0
+    secret_age: float = 40.0
     """Age from which that check reads a Secret again. Reconciliations always read it."""
 
     late_retry: float = 300.0

@@ -4,7 +4,8 @@ If hundreds ran at once, all would finish late, and the event loop would miss it
 therefore run at a time, and the others queue:
 
 - A round keeps its rank from the moment that it can proceed, so rounds finish in that order.
-- Polls slow down while reconciliations queue. They never stop, because they also renew access.
+- Polls have a maximum rate, so more series make them rarer instead of using more CPU time. The rate
+  drops while reconciliations queue, but not to zero, because polls also renew access.
 - Each store has its own queues, so a slow one delays only the series that use it.
 """
 
@@ -13,18 +14,21 @@ import heapq
 import itertools
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from math import inf
 from typing import Any
-from weakref import WeakValueDictionary
 
 log = logging.getLogger(__name__)
 
 FIRST = -inf
 """The rank of work that goes before all rounds."""
 
+_QUICK_SECONDS = 2.0
+"""A poll with a shorter interval expects news, and so does not wait behind the others."""
+
+_BURST_SECONDS = 0.1
 _LOG_INTERVAL_SECONDS = 300.0
 
 
@@ -33,13 +37,14 @@ class QueueLimits:
     """The limits for each store."""
 
     reconciliations: int = 8
-    polls: int = 16
+    """How many run at once."""
 
     lease_seconds: float = 15.0
     """Work that takes longer is waiting for its store, and so gives up its place."""
 
-    yield_seconds: float = 1.0
-    """How long a poll waits for queued reconciliations."""
+    polls_per_second: float = 60.0
+    busy_polls_per_second: float = 15.0
+    """The rate while reconciliations queue."""
 
     busy_seconds: float = 10.0
     """The time in the queue from which the operator logs that it is busy."""
@@ -56,8 +61,6 @@ class _Gate:
 
     def __init__(self, limit: int, lease_seconds: float) -> None:
         self.waiting: list[tuple[float, int, asyncio.Future[None]]] = []
-        self.has_no_queue = asyncio.Event()
-        self.has_no_queue.set()
         self._limit = limit
         self._lease_seconds = lease_seconds
         self._leases: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
@@ -86,16 +89,36 @@ class _Gate:
                 loop = turn.get_loop()
                 self._leases[turn] = loop.call_later(self._lease_seconds, self._release, turn)
                 turn.set_result(None)
-        if self.waiting:
-            self.has_no_queue.clear()
-        else:
-            self.has_no_queue.set()
+
+
+class _Pacer:
+    """Lets callers pass in order, at a rate per second that may change while they wait."""
+
+    def __init__(self, rate: Callable[[], float]) -> None:
+        self._rate = rate
+        self._lock = asyncio.Lock()
+        self._next = -inf
+
+    async def wait(self) -> None:
+        async with self._lock:
+            pause = self._next - time.monotonic()
+            if pause > 0:
+                await asyncio.sleep(pause)
+            earliest = max(self._next, time.monotonic() - _BURST_SECONDS)
+            self._next = earliest + 1 / self._rate()
 
 
 class _StoreGates:
     def __init__(self, limits: QueueLimits) -> None:
         self.reconciliations = _Gate(limits.reconciliations, limits.lease_seconds)
-        self.polls = _Gate(limits.polls, limits.lease_seconds)
+        self.polls = _Pacer(self._poll_rate)
+        self.quick_polls = _Pacer(self._poll_rate)
+        self._limits = limits
+
+    def _poll_rate(self) -> float:
+        if self.reconciliations.waiting:
+            return self._limits.busy_polls_per_second
+        return self._limits.polls_per_second
 
 
 class WorkQueue:
@@ -103,7 +126,7 @@ class WorkQueue:
 
     def __init__(self, limits: QueueLimits | None = None) -> None:
         self._limits = limits or QueueLimits()
-        self._stores: WeakValueDictionary[str, _StoreGates] = WeakValueDictionary()
+        self._stores: dict[str, _StoreGates] = {}
         self._logged_at = -inf
 
     @property
@@ -120,16 +143,11 @@ class WorkQueue:
             self._report_delay(time.monotonic() - begun)
             yield
 
-    @asynccontextmanager
-    async def poll(self, store: str, interval: float) -> AsyncIterator[None]:
-        """Wait for a turn. A poll with a short ``interval`` expects news, and so goes earlier."""
+    async def before_poll(self, store: str, interval: float) -> None:
+        """Wait until a poll that was scheduled with this interval may run."""
         gates = self._gates(store)
-        async with gates.polls.enter(time.monotonic() + interval):
-            if gates.reconciliations.waiting:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._limits.yield_seconds):
-                        await gates.reconciliations.has_no_queue.wait()
-            yield
+        pacer = gates.quick_polls if interval < _QUICK_SECONDS else gates.polls
+        await pacer.wait()
 
     def _gates(self, store: str) -> _StoreGates:
         gates = self._stores.get(store)

@@ -124,7 +124,7 @@ class SeriesReconciler:
         """Reconcile once; return the seconds until the next time, or OVER. API errors propagate."""
         # Sites and removals wait for the series, but its retries must not keep rounds waiting.
         rank = time.monotonic() if self._is_blocked else FIRST
-        self._is_blocked = False
+        self._is_blocked = True
         self._poll_delay = math.inf
         async with self._factory.queue.reconciliation(self._store, rank):
             return await self._reconcile()
@@ -135,22 +135,27 @@ class SeriesReconciler:
         if math.isinf(self._poll_delay):
             await asyncio.Event().wait()
         assert self._stepper is not None
-        with suppress(ResourceError, SecretUnusable, StoreError):  # the reconciliation reports it
-            while delay is not None:
-                pause = min(delay, self._timing.secret_check)
-                await asyncio.sleep(pause)
-                if not await self._adopt_secrets():
-                    return
-                async with self._factory.queue.poll(self._store, pause):
-                    delay = await in_thread(self._stepper.poll)
+        try:
+            while delay is not None and await self._keeps_secrets_for(delay):
+                await self._factory.queue.before_poll(self._store, delay)
+                delay = await in_thread(self._stepper.poll)
+        except (ResourceError, SecretUnusable, StoreError):  # the reconciliation reports it
+            self._is_blocked = True
 
-    async def _adopt_secrets(self) -> bool:
-        """Adopt rotated keys, and return whether the certificates are unchanged."""
+    async def _keeps_secrets_for(self, seconds: float) -> bool:
+        """Sleep, but return False as soon as the keys or the certificates have changed."""
         assert self._first_round is not None
-        ca = await self._factory.read_secrets(
-            self._first_round, self.namespace, self._keys, self._timing.secret_age
-        )
-        return ca == self._ca
+        rotations = self._keys.rotations
+        while seconds > 0:
+            pause = min(seconds, self._timing.secret_check)
+            seconds -= pause
+            await asyncio.sleep(pause)
+            ca = await self._factory.read_secrets(
+                self._first_round, self.namespace, self._keys, self._timing.secret_age
+            )
+            if ca != self._ca or self._keys.rotations != rotations:
+                return False
+        return True
 
     async def _reconcile(self) -> float:
         # Read the rounds first. A round's try count is written to the status before the round is
@@ -178,9 +183,11 @@ class SeriesReconciler:
                 case DeleteRound(round_):
                     await self._delete_round(owned[round_.number])
         except Conflict:
+            self._is_blocked = False
             return 0.0
         except SeriesBlocked as error:  # creating the round failed; the status already reports it
             return self._backoff.after((error.reason, str(error)))
+        self._is_blocked = decision.position is not None and decision.position.event == "Warning"
         self._poll_delay = decision.poll
         if math.isinf(decision.delay) and "members" in body["spec"]:
             return 0.0  # from now on, only their access is renewed
@@ -207,9 +214,9 @@ class SeriesReconciler:
                 log.warning(message, extra={"namespace": self.namespace, "series": self.name})
                 self._post(body, bounded(("Warning", reason, message)))
             self._renewal_error = reason
-            self._is_blocked = True
             return self._backoff.after(reason)
         self._renewal_error = None
+        self._is_blocked = False
         self._poll_delay = decision.poll
         return decision.delay
 
@@ -224,7 +231,6 @@ class SeriesReconciler:
             decision = await self._advance(spec, body, owned)
         except (SeriesBlocked, SecretUnusable, StoreError) as error:
             reason = _reason_of(error)
-            self._is_blocked = True
             position = SeriesPosition(reason, str(error), event="Warning")
             decision = Decision(position, self._backoff.after((reason, str(error))))
         if decision.position is None:

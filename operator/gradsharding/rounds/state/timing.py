@@ -44,7 +44,8 @@ class Timing:
     @property
     def recheck(self) -> float:
         """Interval between the reconciliations of a series' round whose peeks find nothing."""
-        return 20 * self.longest
+        # Alerts take ten minutes without a reconciliation for a stuck operator.
+        return 16 * self.longest
 
     def listing_pause(self, age: float) -> float:
         """Return the interval between the listings of a round that knows which keys it awaits."""

@@ -1,12 +1,14 @@
 """A collecting round lists its updates often while they are due, at no cost to an idle round."""
 
 import asyncio
+from dataclasses import replace
 from math import inf
 
 import pytest
 from support.inline_platform import InlinePlatform
 from support.round_kit import PREFIX, Clock, make_round, spec, tensors, upload
 
+from gradsharding.api.members import Member
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.execution.runner import Runner
 from gradsharding.rounds.state.step import Calls, RoundPhase
@@ -137,3 +139,50 @@ def test_runner_does_not_wait_for_the_next_reconciliation(bucket):
 
     work = Runner(round_, InlinePlatform(bucket.origin)).run(arrive)
     assert asyncio.run(asyncio.wait_for(work, 50)).succeeded
+
+
+def with_members(bucket):
+    wanted = spec(updates_minCount=1, updates_deadlineSeconds=86_400)
+    members = tuple(map(Member, "012"))
+    return make_round(bucket, clock=Clock(), spec=wanted, timing=SERIES, members=lambda: members)
+
+
+def once_at(time, action):
+    """Return a callback for ``simulate``."""
+    pending = [action]
+
+    def on_time(elapsed):
+        if pending and elapsed >= time:
+            pending.pop()()
+
+    return on_time
+
+
+def test_peeks_ask_for_the_missing_members_in_turn(store, bucket):
+    deliver(bucket, 1)
+    round_, requests = with_members(bucket), []
+    round_.reconcile(Calls())
+    store.before = lambda *request: requests.append(request)
+    assert not any(round_.peek() for _ in range(3))
+    assert requests == [("stat", f"{PREFIX}{name}.safetensors") for name in "020"]
+
+
+def test_replacement_of_a_rejected_update_is_noticed_without_a_listing(bucket):
+    deliver(bucket, 0, 1)
+    bucket.put(f"{PREFIX}2.safetensors", b"damaged")
+    on_time = once_at(150, lambda: deliver(bucket, 2))
+    assert 150 <= simulate(with_members(bucket), HOUR, on_time) <= 152
+
+
+@pytest.mark.parametrize(("first", "lost"), [("0.safetensors", 125), ("0/model.safetensors", 2)])
+def test_folder_is_found_by_a_listing(bucket, first, lost):
+    upload(bucket, first, tensors(0))
+    deliver(bucket, 1)
+    on_time = once_at(150, lambda: upload(bucket, "2/model.safetensors", tensors(2)))
+    assert 150 <= simulate(with_members(bucket), HOUR, on_time) <= 150 + lost
+
+
+def test_waiting_round_keeps_its_active_deadline(bucket):
+    wanted = replace(spec(updates_deadlineSeconds=86_400), active_deadline_seconds=100)
+    round_ = make_round(bucket, clock=Clock(), spec=wanted, timing=SERIES)
+    assert 100 <= simulate(round_, HOUR) <= 102
