@@ -189,10 +189,12 @@ def test_missing_bucket_is_rejected(store, operation):
     assert refused.value.code == "NoSuchBucket"
 
 
-def test_etag_matches_the_listing(bucket):
-    assert bucket.etag("hint") is None
-    bucket.put("hint", b"1")
-    assert [bucket.etag("hint")] == [info.etag for info in bucket.list("hint")]
+def test_etag_matches_the_listing(store):
+    bucket, key = store.bucket(), uuid.uuid4().hex
+    assert bucket.etag(key) is None
+    bucket.put(key, b"1")
+    assert [bucket.etag(key)] == [info.etag for info in bucket.list(key)]
+    bucket.delete([key])
 
 
 def test_response_with_too_many_headers_is_rejected(store, request):

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -53,7 +54,7 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
     memo["due"] = operator.monotonic() + done.delay
     memo["generation"] = generation
     is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.observed.blocker is None
-    memo["longest_wait"] = timing.secret_check if is_waiting else timing.wait
+    memo["longest_wait"] = math.inf if is_waiting else timing.wait
     new = project(old, done.observed, body["spec"], generation, operator.clock())
     finished = done.observed.finished
     since = operator.monotonic() - memo.get("written", -1e9)

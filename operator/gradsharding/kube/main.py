@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 from collections.abc import Callable, Sequence
@@ -113,6 +114,7 @@ def operator_settings(
 
 def run_until_signal(settings: Settings, namespaces: Sequence[str] | None) -> None:
     """Run the operator until SIGTERM or SIGINT. Raises SettingsError if it cannot start."""
+    gc.freeze()  # or each full collection would visit the large Kubernetes client again
     asyncio.run(run(settings, namespaces))
 
 

@@ -256,9 +256,12 @@ class RoundReconciler:
             if self._runner is None:
                 await asyncio.sleep(seconds)
                 return
-            await self._runner.wait(seconds)
-            if not await self._adopt_secrets():
-                self._wake()
+            while seconds > 0 and self._runner is not None and not self.has_finished_calls:
+                pause = min(seconds, self._timing.secret_check)
+                seconds -= pause
+                await self._runner.wait(pause)
+                if not await self._adopt_secrets():
+                    self._wake()
 
     async def _adopt_secrets(self) -> bool:
         """Give a waiting round rotated keys. Returns False if its Secrets need a reconciliation."""

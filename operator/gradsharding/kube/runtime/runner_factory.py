@@ -208,7 +208,7 @@ class RunnerFactory:
             ca or None,
             pauses=self.pauses,
             noise_secret=keys.noise,
-            before_peek=partial(self.queue.before_poll, identity.store),
+            before_peek=partial(self.queue.before_peek, identity.store),
             members_poll_seconds=math.inf,  # a watch reports them
         )
 

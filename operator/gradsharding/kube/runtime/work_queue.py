@@ -17,6 +17,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -26,7 +27,7 @@ FIRST = -inf
 """The rank of work that goes before all rounds."""
 
 _QUICK_SECONDS = 2.0
-"""A poll with a shorter interval expects news, and so does not wait behind the others."""
+"""A peek with a shorter interval expects news, and so does not wait behind the others."""
 
 _BURST_SECONDS = 0.1
 _LOG_INTERVAL_SECONDS = 300.0
@@ -42,9 +43,12 @@ class QueueLimits:
     lease_seconds: float = 15.0
     """Work that takes longer is waiting for its store, and so gives up its place."""
 
-    polls_per_second: float = 60.0
-    busy_polls_per_second: float = 15.0
-    """The rate while reconciliations queue."""
+    series_polls_per_second: float = 16.0
+    peeks_per_second: float = 36.0
+    quick_peeks_per_second: float = 60.0
+
+    busy_share: float = 0.25
+    """The share of these rates that remains while reconciliations queue."""
 
     busy_seconds: float = 10.0
     """The time in the queue from which the operator logs that it is busy."""
@@ -111,14 +115,13 @@ class _Pacer:
 class _StoreGates:
     def __init__(self, limits: QueueLimits) -> None:
         self.reconciliations = _Gate(limits.reconciliations, limits.lease_seconds)
-        self.polls = _Pacer(self._poll_rate)
-        self.quick_polls = _Pacer(self._poll_rate)
-        self._limits = limits
+        self.series_polls = _Pacer(partial(self._rate, limits.series_polls_per_second))
+        self.peeks = _Pacer(partial(self._rate, limits.peeks_per_second))
+        self.quick_peeks = _Pacer(partial(self._rate, limits.quick_peeks_per_second))
+        self._busy_share = limits.busy_share
 
-    def _poll_rate(self) -> float:
-        if self.reconciliations.waiting:
-            return self._limits.busy_polls_per_second
-        return self._limits.polls_per_second
+    def _rate(self, usual: float) -> float:
+        return usual * self._busy_share if self.reconciliations.waiting else usual
 
 
 class WorkQueue:
@@ -143,11 +146,15 @@ class WorkQueue:
             self._report_delay(time.monotonic() - begun)
             yield
 
-    async def before_poll(self, store: str, interval: float) -> None:
-        """Wait until a poll that was scheduled with this interval may run."""
+    async def before_peek(self, store: str, interval: float) -> None:
+        """Wait until a round's peek, which was scheduled with this interval, may run."""
         gates = self._gates(store)
-        pacer = gates.quick_polls if interval < _QUICK_SECONDS else gates.polls
+        pacer = gates.quick_peeks if interval < _QUICK_SECONDS else gates.peeks
         await pacer.wait()
+
+    async def before_series_poll(self, store: str) -> None:
+        """Wait until a series may poll."""
+        await self._gates(store).series_polls.wait()
 
     def _gates(self, store: str) -> _StoreGates:
         gates = self._stores.get(store)

@@ -137,7 +137,7 @@ class SeriesReconciler:
         assert self._stepper is not None
         try:
             while delay is not None and await self._keeps_secrets_for(delay):
-                await self._factory.queue.before_poll(self._store, delay)
+                await self._factory.queue.before_series_poll(self._store)
                 delay = await in_thread(self._stepper.poll)
         except (ResourceError, SecretUnusable, StoreError):  # the reconciliation reports it
             self._is_blocked = True

@@ -30,7 +30,7 @@ class Work:
         await asyncio.wait(self.tasks.values())
 
     async def may_poll(self, interval, store="store"):
-        task = asyncio.create_task(self.queue.before_poll(store, interval))
+        task = asyncio.create_task(self.queue.before_peek(store, interval))
         await asyncio.sleep(0)
         return not task.cancel()
 
@@ -59,7 +59,7 @@ def test_slow_store_delays_no_other():
         assert work.started == ["hanging", "elsewhere"]
         assert await work.may_poll(5, store="other")
 
-    run(test, busy_polls_per_second=NEVER)
+    run(test, busy_share=NEVER)
 
 
 def test_hanging_work_gives_up_its_place():
@@ -90,14 +90,14 @@ def test_polls_slow_down_only_while_work_queues():
         await work.add("queued")
         assert [await work.may_poll(5) for _ in range(2)] == [True, False]
 
-    run(test, busy_polls_per_second=NEVER)
+    run(test, busy_share=NEVER)
 
 
 def test_quick_poll_does_not_wait_behind_the_others():
     async def test(work):
         assert [await work.may_poll(interval) for interval in (5, 5, 0.1)] == [True, False, True]
 
-    run(test, polls_per_second=NEVER)
+    run(test, peeks_per_second=NEVER)
 
 
 def test_overload_is_logged_once(caplog):
