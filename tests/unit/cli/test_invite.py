@@ -46,7 +46,7 @@ def test_file_is_private_and_output_has_no_secret(invite, bucket, tmp_path):
     assert (status, result["file"], result["warnings"]) == (0, "north.json", [])
     assert result["expires"] == pytest.approx(time.time() + 7200, abs=60)
     assert (stat.S_IMODE(file.stat().st_mode), fetch(file).lifetime) == (0o600, 7200)
-    [stored] = bucket.list("")
+    [stored] = [info for info in bucket.list("") if ".access/north/" in info.key]
     assert stored.key[-37:-5] not in out + err
 
 
@@ -118,7 +118,7 @@ def test_invalid_request_issues_nothing(invite, bucket, tmp_path, arguments, cha
 
 def test_errors_and_logs_hide_the_token_of_a_document(invite, bucket, caplog):
     invite("north")
-    [stored] = bucket.list("")
+    [stored] = [info for info in bucket.list("") if ".access/north/" in info.key]
     redact_signed_urls()
     logging.getLogger("urllib3.connectionpool").warning("%s", f"/{stored.key}?X-Amz-Date=1")
     for shown in (

@@ -216,6 +216,9 @@ class FailingFederation:
 
     poll = wait
 
+    def poll_if_due(self, _poll_seconds):
+        return self.poll()
+
     @property
     def assignment(self):
         return Assignment(self.pointers[0].round, self.pointers[0].rounds, "Weights")

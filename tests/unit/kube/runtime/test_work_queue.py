@@ -107,5 +107,4 @@ def test_overload_is_logged_once(caplog):
         await work.drain()
 
     run(test, busy_seconds=0)
-    (message,) = caplog.messages
-    assert "busy" in message
+    assert sum("operator is busy" in message for message in caplog.messages) == 1
