@@ -51,6 +51,7 @@ class FakeLambda:
         self.configuration = (200, json.dumps(CONFIGURATION).encode(), {})
         self.response = (200, RESULT, {})
         self.bodies, self.paths, self.headers = [], [], []
+        self.expired_key = None
         fake = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -58,7 +59,10 @@ class FakeLambda:
 
             def do_GET(self):
                 fake.paths.append(self.path)
-                self.send(*fake.configuration)
+                if f"Credential={fake.expired_key}/" in self.headers.get("Authorization", ""):
+                    self.send(403, b"{}", {"x-amzn-ErrorType": "ExpiredTokenException"})
+                else:
+                    self.send(*fake.configuration)
 
             def do_POST(self):
                 fake.paths.append(self.path)

@@ -102,9 +102,14 @@ class LambdaPlatform:
                 The caller should retry.
         """
         shared = self._shared_client(function)
-        self._client = await self._in_thread(lambda: shared.get(lambda: self._connect(function)))
-        self._region = self._client.meta.region_name
-        configuration = await self._in_thread(self._configuration)
+        is_inherited = shared.users > 1
+        try:
+            configuration = await self._open(shared, function)
+        except RoundFailed:
+            if not is_inherited:
+                raise
+            # The credentials may have been replaced since another round loaded them.
+            configuration = await self._open(self._shared_client(function), function)
         ready = Readiness.of(configuration)
         why = "" if ready.ready else f"the Lambda function {self._function} {ready.why}"
         self.trouble = not_starting(why)
@@ -144,6 +149,12 @@ class LambdaPlatform:
         if self._shared is not None:
             self._shared.leave()
             self._shared = None
+
+    async def _open(self, shared: SharedClient, function: FunctionSpec) -> Mapping[str, Any]:
+        """Adopt a client, and return the function's configuration."""
+        self._client = await self._in_thread(lambda: shared.get(lambda: self._connect(function)))
+        self._region = self._client.meta.region_name
+        return await self._in_thread(self._configuration)
 
     def _shared_client(self, function: FunctionSpec) -> SharedClient:
         """Return this round's client, or after a refusal one that loads the credentials again."""

@@ -34,3 +34,20 @@ def test_client_is_shared_while_in_use_and_accepted(fake, monkeypatch, first_rou
 
     asyncio.run(run())
     assert f"Credential={key}/" in fake.headers[-1]["Authorization"]
+
+
+def test_new_round_does_not_fail_for_the_expired_credentials_of_another(fake, monkeypatch):
+    async def run():
+        clients = SharedClients()
+        first = LambdaPlatform("gradsharding-f", clients=clients)
+        second = LambdaPlatform("gradsharding-f", clients=clients)
+        await first.prepare(FUNCTION)
+        fake.expired_key = "x"
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "renewed")
+        await second.prepare(FUNCTION)
+        await second.invoke(TASK, 1)
+        await first.release()
+        await second.release()
+
+    asyncio.run(run())
+    assert "Credential=renewed/" in fake.headers[-1]["Authorization"]
