@@ -255,7 +255,7 @@ def test_update_changes_during_round(change, policy, rough_namespace, operators,
 
 
 @pytest.mark.exclusive  # the order of the records assumes that both pods are equally fast
-def test_two_rounds_share_a_function_in_order(
+def test_two_rounds_share_a_function_fairly(
     rough_namespace, operators, federation, store, proxy, request
 ):
     operators()
@@ -281,8 +281,9 @@ def test_two_rounds_share_a_function_in_order(
     assert len(functions) == 1
     records = [r.key.split("/")[1] for r in list(proxy.log) if r.is_record]
     assert len(records) == 2 * SHARDS
-    # The second round gets a slot only when three shards of the first have ended.
-    assert records[:3] == [federation.name] * 3, records
+    # The first two were running before the second round came; after that they take turns.
+    assert set(records[2:4]) != {federation.name}, records
+    assert set(records[2:6]) == {federation.name, other.name}, records
     for each in (federation, other):
         assert_one_right_result(each)
 
