@@ -33,7 +33,7 @@ USAGE_FILES = (
 
 @dataclass(frozen=True)
 class Usage:
-    """What a container has used, at ``uptime`` on its node's clock."""
+    """A container's resource usage, at ``uptime`` on its node's clock."""
 
     uptime: float
     cpu_seconds: float

@@ -52,7 +52,7 @@ class EvaluationKeeper:
         """The spec. Its members may be replaced at any time."""
         self.failure: StoreError | None = None
         self.closed = 0
-        """How many records have stopped accepting evaluations since this keeper was created."""
+        """The number of records that this keeper has seen stop accepting evaluations."""
         self._home = home
         self._arrivals = Arrivals(home)
         self._pointer_key = series.pointer.key

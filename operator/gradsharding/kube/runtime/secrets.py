@@ -21,7 +21,7 @@ class RotatingKeys:
     def __init__(self) -> None:
         self._current: Credentials | None = None
         self.rotations = 0
-        """How often the credentials have changed."""
+        """The number of times that the credentials have changed."""
         self.noise: bytes | None = None
         """The secret that seeds the noise, if the round adds noise."""
 

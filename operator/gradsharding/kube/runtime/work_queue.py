@@ -38,7 +38,7 @@ class QueueLimits:
     """The limits for each store."""
 
     reconciliations: int = 8
-    """How many run at once."""
+    """The maximum number of concurrent reconciliations."""
 
     lease_seconds: float = 15.0
     """Work that takes longer is waiting for its store, and so gives up its place."""

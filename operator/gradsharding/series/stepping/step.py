@@ -116,7 +116,7 @@ class SeriesStepper:
         self.session = session
         self._in_process = in_process
         self._members: object = None
-        """What the last step knew about the members when it decided."""
+        """The snapshot of the members on which the last step based its decision."""
         self._pointer_due = math.inf
         self._lock = threading.Lock()
         """Makes every call wait for the thread of a cancelled one."""
