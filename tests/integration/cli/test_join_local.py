@@ -18,12 +18,12 @@ from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.cli.exits import FAILED
-from gradsharding.cli.joining.local_folder import LOCAL, LocalFolder
-from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-from gradsharding.cli.joining.preflight import Preflight
-from gradsharding.cli.joining.workspace import STATE, Workspace
 from gradsharding.client import Federation, load
 from gradsharding.errors import UpdateError
+from gradsharding.joining.local_folder import LOCAL, LocalFolder
+from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.preflight import Preflight
+from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.model_files.filesystem import DiskFull
 from gradsharding.secure.phases import Phase
 

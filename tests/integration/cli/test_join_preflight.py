@@ -15,9 +15,9 @@ from support.stepped_series import model_key, update_key
 from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-from gradsharding.cli.joining.workspace import STATE, Workspace
 from gradsharding.client import Federation
+from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.planning.estimates.site_needs import SeriesKind, site_needs
 from gradsharding.secure.phases import Phase
 

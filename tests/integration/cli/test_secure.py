@@ -15,12 +15,12 @@ from support.memory_store import MemoryStore
 from support.series_kit import POINTER, series
 
 from gradsharding.api.pointer import Pointer, SeriesState
-from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.cli.ui.live import facts, view
 from gradsharding.client import Assignment
 from gradsharding.client.secure.identity_file import read_identity
 from gradsharding.client.series.participation import RoundCounts
+from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.masking import ValueOutOfRange
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime

@@ -17,13 +17,13 @@ from support.sized_series import ELEMENTS, PLAIN, SizedSeries, tensors_of
 from support.stepped_series import POINTER, model_key
 
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
-from gradsharding.cli.joining.disk_space import Shortage, find_shortage, occupied_bytes
-from gradsharding.cli.joining.preflight import Preflight
-from gradsharding.cli.joining.workspace import STATE, Workspace
 from gradsharding.client.series.state_folder import StateFolder
 from gradsharding.documents.site_failure import FAILURE_VARIABLE
 from gradsharding.errors import UpdateError
 from gradsharding.formats.selection import TensorPatterns
+from gradsharding.joining.disk_space import Shortage, find_shortage, occupied_bytes
+from gradsharding.joining.preflight import Preflight
+from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.planning.estimates.site_needs import SeriesKind, SiteNeeds, site_needs
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs sparse files and /dev")

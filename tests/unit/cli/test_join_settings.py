@@ -8,9 +8,9 @@ from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-from gradsharding.cli.joining.workspace import STATE, Workspace
 from gradsharding.client import Federation
+from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.workspace import STATE, Workspace
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell script")
 

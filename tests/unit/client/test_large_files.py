@@ -7,9 +7,9 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from gradsharding.cli.joining.run_files import TrainingFiles
-from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.errors import UpdateError
+from gradsharding.joining.run_files import TrainingFiles
+from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import load
 from gradsharding.model_files.reading import stored_tensors

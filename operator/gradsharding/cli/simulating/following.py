@@ -7,13 +7,13 @@ from dataclasses import replace
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import exits
-from gradsharding.cli.joining.process import describe_status
 from gradsharding.cli.simulating import stalls
 from gradsharding.cli.simulating.folder import TrialFolder
 from gradsharding.cli.simulating.job import NO_DEADLINE
 from gradsharding.cli.simulating.processes import Launch, LoggedProcess, Start
 from gradsharding.cli.ui.terminal import print_error
 from gradsharding.errors import ResourceError, StoreUnreachable
+from gradsharding.joining.process import describe_status
 from gradsharding.rounds.participation import ABSENT
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.store.embedded import EmbeddedStore

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import typer
 
-from gradsharding.cli.joining.process import guarding
-from gradsharding.cli.joining.process_tree import ProcessTree
 from gradsharding.cli.simulating import wrapper
+from gradsharding.joining.process import guarding
+from gradsharding.joining.process_tree import ProcessTree
 
 GRADSHARDING = (sys.executable, "-P", "-m", "gradsharding")
 """With ``-P``, the user's files in the working directory cannot shadow our modules."""

@@ -10,7 +10,6 @@ import typer
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import SeriesSpec, load_series
 from gradsharding.cli.assignments import repeats_untrimmed
-from gradsharding.cli.joining.finished_update import forget_update
 from gradsharding.cli.series_options import DEFAULT_DEADLINE_SECONDS
 from gradsharding.cli.simulating.folder import TrialFolder, TrialRecord
 from gradsharding.cli.simulating.job import (
@@ -25,6 +24,7 @@ from gradsharding.client.connection.store import open_store
 from gradsharding.client.secure.ledger import Ledger
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats.names import member_of
+from gradsharding.joining.finished_update import forget_update
 from gradsharding.model_files.filesystem import remove_path, replacing
 from gradsharding.sdk.inspection.report import execute_report
 from gradsharding.sdk.new_series import check_initial_model

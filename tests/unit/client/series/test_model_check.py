@@ -22,11 +22,11 @@ from support.series_kit import POINTER, series
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.cli import main
-from gradsharding.cli.joining.trainer_output import TrainerOutput
 from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, upload
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
+from gradsharding.joining.trainer_output import TrainerOutput
 from gradsharding.rounds.state.step import Calls
 
 MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"

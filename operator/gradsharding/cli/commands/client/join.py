@@ -209,12 +209,12 @@ def join(
         warnings.catch_warnings(),
         showing_site_log(verbose),
     ):
-        from gradsharding.cli.joining.loop import JoinLoop, JoinOptions
-        from gradsharding.cli.joining.preflight import Preflight
-        from gradsharding.cli.joining.workspace import STATE, Workspace
         from gradsharding.client import Federation, Invitation
         from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
         from gradsharding.client.transfer.file_names import file_name_problem
+        from gradsharding.joining.loop import JoinLoop, JoinOptions
+        from gradsharding.joining.preflight import Preflight
+        from gradsharding.joining.workspace import STATE, Workspace
 
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
         command = command_arguments(trainer, "--exec", "training")

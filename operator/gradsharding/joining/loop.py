@@ -13,14 +13,6 @@ import typer
 
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.cli.exits import DONE, FAILED
-from gradsharding.cli.joining.environment import trainer_environment
-from gradsharding.cli.joining.finished_update import FinishedUpdate, UpdateRecord
-from gradsharding.cli.joining.local_tensors import LocalTensors
-from gradsharding.cli.joining.preflight import Preflight
-from gradsharding.cli.joining.process import describe_status, run_trainer
-from gradsharding.cli.joining.run_files import RunFiles, TrainingFiles
-from gradsharding.cli.joining.trainer_output import read_evaluation, read_metrics
-from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.cli.ui.terminal import format_bytes, format_count, print_error, print_message
 from gradsharding.cli.ui.transfer import StepBars
 from gradsharding.client.connection.url_access import URLS_EXPIRED
@@ -32,6 +24,14 @@ from gradsharding.client.series.participation import RoundCounts
 from gradsharding.client.sources.conversion import SEPARATOR
 from gradsharding.documents.site_failure import Cause, record_failure
 from gradsharding.errors import ResourceError, StoreError, StoreRefused, UpdateError
+from gradsharding.joining.environment import trainer_environment
+from gradsharding.joining.finished_update import FinishedUpdate, UpdateRecord
+from gradsharding.joining.local_tensors import LocalTensors
+from gradsharding.joining.preflight import Preflight
+from gradsharding.joining.process import describe_status, run_trainer
+from gradsharding.joining.run_files import RunFiles, TrainingFiles
+from gradsharding.joining.trainer_output import read_evaluation, read_metrics
+from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.deltas import NonFiniteDelta
 from gradsharding.model_files.filesystem import explain_full_disk
 from gradsharding.secure.phases import ProtocolError

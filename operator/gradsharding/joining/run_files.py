@@ -9,9 +9,9 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
-from gradsharding.cli.joining.trainer_output import SUFFIXES, TrainerOutput
-from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.client import Assignment
+from gradsharding.joining.trainer_output import SUFFIXES, TrainerOutput
+from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.filesystem import intended_name, remove_path, replace_file, replacing
 
 _RUN_FILE = re.compile(r"update\.run-[0-9a-f]{8}(\..+)")

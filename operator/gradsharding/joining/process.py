@@ -13,8 +13,8 @@ from pathlib import Path
 
 import typer
 
-from gradsharding.cli.joining import process_tree
-from gradsharding.cli.joining.process_tree import RUN_VARIABLE, ProcessTree
+from gradsharding.joining import process_tree
+from gradsharding.joining.process_tree import RUN_VARIABLE, ProcessTree
 
 GRACE_SECONDS = 10.0
 """Time between SIGTERM and SIGKILL."""

@@ -7,16 +7,16 @@ import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.cli.joining.local_folder import LOCAL
-from gradsharding.cli.joining.trainer_output import SUFFIXES
 from gradsharding.cli.ui.terminal import format_bytes
 from gradsharding.documents.site_failure import ENLARGE_VOLUME, is_in_pod
+from gradsharding.joining.local_folder import LOCAL
+from gradsharding.joining.trainer_output import SUFFIXES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
-    from gradsharding.cli.joining.workspace import Workspace
+    from gradsharding.joining.workspace import Workspace
     from gradsharding.planning.estimates.site_needs import SiteNeeds
 
 _MARGIN_BYTES = 64 << 10

@@ -15,7 +15,6 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.api.pointer import Validation
-from gradsharding.cli.joining.local_folder import LocalFolder, Training
 from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.client.series.local_update import local_update
@@ -26,6 +25,7 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.selection import TensorPatterns
+from gradsharding.joining.local_folder import LocalFolder, Training
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.overlay import overlay
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gradsharding.api.pointer import Pointer
-    from gradsharding.cli.joining.workspace import Workspace
     from gradsharding.client import Downloaded
     from gradsharding.formats import UpdateHeader
+    from gradsharding.joining.workspace import Workspace
     from gradsharding.model_files.reading import StoredTensor
 
 _NO_PATTERNS = "--keep-local has no effect: the series aggregates all tensors"

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Validation
-from gradsharding.cli.joining.disk_space import find_shortage
-from gradsharding.cli.joining.local_folder import LocalFolder
 from gradsharding.cli.ui.terminal import print_error
 from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.series.model_check import read_model_header
@@ -22,6 +20,8 @@ from gradsharding.client.sources import conversion
 from gradsharding.client.upload import require_weight
 from gradsharding.errors import UpdateError
 from gradsharding.formats.selection import TensorPatterns, check_selected
+from gradsharding.joining.disk_space import find_shortage
+from gradsharding.joining.local_folder import LocalFolder
 from gradsharding.model_files.filesystem import DiskFull
 from gradsharding.planning.estimates.site_needs import (
     LocalBytes,
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from gradsharding.api.pointer import Pointer
-    from gradsharding.cli.joining.workspace import Workspace
     from gradsharding.client.series.federation import Federation
+    from gradsharding.joining.workspace import Workspace
     from gradsharding.planning.estimates.site_needs import SiteNeeds, TensorKind
 
 _OVERRIDE = "--skip-size-checks starts anyway"

@@ -3,8 +3,8 @@
 from math import floor
 from pathlib import Path
 
-from gradsharding.cli.joining.run_files import RunFiles
 from gradsharding.client import Assignment
+from gradsharding.joining.run_files import RunFiles
 
 
 def trainer_environment(assignment: Assignment, files: RunFiles) -> dict[str, str]:

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from gradsharding.api.pointer import Pointer
-from gradsharding.cli.joining.workspace import Workspace
 from gradsharding.client.series.participation import UNREADABLE_ETAG
+from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.filesystem import remove_path, replacing, sha256_of
 
 _RECORD = ".gradsharding-update"
