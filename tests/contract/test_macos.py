@@ -252,7 +252,7 @@ def test_shell_script_of_a_site_ends_with_killed_trial(mac):
     mac.python(
         """
         import os, pathlib
-        from gradsharding.cli.simulating.processes import Launch, supervising
+        from gradsharding.trials.processes import Launch, supervising
         with supervising() as start:
             script = ["/bin/sh", "-c", "sleep 600 & touch started; wait"]
             start(Launch(script, os.environ, pathlib.Path("log")))

@@ -5,7 +5,7 @@ import sys
 
 from support.e2e.waiting import wait_for
 
-from gradsharding.cli.simulating.processes import Launch, LoggedProcess
+from gradsharding.trials.processes import Launch, LoggedProcess
 
 SCRIPT = """
 import logging, sys

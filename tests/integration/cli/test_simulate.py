@@ -20,9 +20,9 @@ from support.trials import PATIENCE, Desk
 
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli import main
-from gradsharding.cli.simulating.folder import TrialFolder, TrialRecord
-from gradsharding.cli.simulating.results import remove_results
 from gradsharding.client import load
+from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.results import remove_results
 
 TRAINER = """
 import json, os, subprocess, sys, time

@@ -2,12 +2,8 @@
 
 import pytest
 
-from gradsharding.cli.assignments import (
-    misread_settings,
-    parse_assignments,
-    repeats_untrimmed,
-    spell_assignments,
-)
+from gradsharding.cli.assignments import misread_settings, parse_assignments
+from gradsharding.trials.assignments import repeats_untrimmed, spell_assignments
 
 
 @pytest.mark.parametrize(

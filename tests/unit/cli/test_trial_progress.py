@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsharding.cli.simulating import stalls
 from gradsharding.cli.ui.live import showing_series
 from gradsharding.cli.ui.series_table import incomplete_rows
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.participation import ABSENT, Participation
 from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.trials import stalls
 from gradsharding.watching.watcher import Snapshot
 
 

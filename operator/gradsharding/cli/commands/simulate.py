@@ -1,6 +1,7 @@
 """``gradsharding simulate``: run a whole federation on this machine."""
 
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -8,7 +9,7 @@ import typer
 
 from gradsharding.cli import series_options
 from gradsharding.cli.assignments import misread_settings, parse_assignments
-from gradsharding.cli.exits import DONE
+from gradsharding.cli.exits import DONE, FAILED, INVALID, STORE
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import command_arguments, parse_num_examples
 from gradsharding.cli.simulating.installation import require_store
@@ -16,7 +17,7 @@ from gradsharding.cli.ui.terminal import print_error, print_message, print_table
 from gradsharding.cli.wiring import Wiring
 
 if TYPE_CHECKING:
-    from gradsharding.cli.simulating.job import Job
+    from gradsharding.trials.job import Job
 
 EPILOG = """[bold]Environment of each site's commands[/bold]
 
@@ -129,7 +130,7 @@ def simulate(
     with handle_interrupts(_RESUME):
         require_store("simulate")
         from gradsharding.api.series_template import SeriesTemplate
-        from gradsharding.cli.simulating.job import BUCKET, NO_DEADLINE, PREFIX, Job
+        from gradsharding.trials.job import BUCKET, NO_DEADLINE, PREFIX, Job
 
         series = SeriesTemplate(
             bucket=BUCKET,
@@ -178,19 +179,21 @@ def _is_given(context: typer.Context, parameter: str) -> bool:
 
 def _run(context: typer.Context, job: "Job", directory: Path) -> int:
     from gradsharding.cli.simulating.ending import ending_rows
-    from gradsharding.cli.simulating.folder import TrialFolder
-    from gradsharding.cli.simulating.following import TrialFailed
-    from gradsharding.cli.simulating.trial import run_trial
+    from gradsharding.cli.simulating.view import TrialView
+    from gradsharding.trials.errors import TrialFailed
+    from gradsharding.trials.folder import TrialFolder
+    from gradsharding.trials.trial import run_trial
 
     wiring: Wiring = context.obj
     folder = TrialFolder(directory)
     try:
-        with wiring.runtime(None, None) as runtime:
-            results, has_trained = run_trial(job, folder, runtime)
+        with wiring.runtime(None, None) as runtime, closing(TrialView(job, folder)) as view:
+            results, has_trained = run_trial(job, folder, runtime, view.show)
     except TrialFailed as failure:
         print_error("error", str(failure))
         print_message(f"fix the cause, then {_RESUME}")
-        return failure.status
+        status = failure.runner_status or FAILED
+        return status if status in (INVALID, STORE) else FAILED
     typer.echo()
     print_table(ending_rows(folder, results, has_trained))
     return DONE

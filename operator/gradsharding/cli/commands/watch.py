@@ -86,8 +86,8 @@ def watch(
 
         is_trial = is_folder(file)
         if is_trial:
-            from gradsharding.cli.simulating.folder import TrialFolder
             from gradsharding.cli.simulating.opening import opened_trial
+            from gradsharding.trials.folder import TrialFolder
 
             series, runtime = stack.enter_context(opened_trial(file, runtime))
             file = TrialFolder(file).series

@@ -6,8 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from gradsharding.cli.next_commands import path_argument
-from gradsharding.cli.simulating.folder import TrialFolder
-from gradsharding.cli.simulating.results import Results
 from gradsharding.cli.ui import evaluations
 from gradsharding.cli.ui.series_table import (
     describe_method,
@@ -19,6 +17,8 @@ from gradsharding.cli.ui.series_table import (
 )
 from gradsharding.cli.ui.terminal import format_bytes
 from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.results import Results
 
 Rows = Iterator[tuple[str, str]]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 import typer
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.cli.simulating.folder import TrialFolder
 from gradsharding.cli.simulating.installation import require_store
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.trials.folder import TrialFolder
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
     if runtime.endpoint or runtime.profile:
         raise typer.BadParameter(f"{path} has its own store. Omit --endpoint and --profile.")
     require_store("reading a trial")
-    from gradsharding.cli.simulating.trial_store import serving
+    from gradsharding.trials.trial_store import serving
 
     in_use = (
         f"{path} is in use by gradsharding simulate or another command. Wait until that has "

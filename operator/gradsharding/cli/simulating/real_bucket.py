@@ -9,10 +9,10 @@ from pathlib import Path, PurePosixPath
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli import next_commands, series_options
-from gradsharding.cli.simulating.folder import TrialFolder
-from gradsharding.cli.simulating.job import Job, OptionValue, assignments_in, option_arguments
 from gradsharding.cli.ui.terminal import printable
 from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job, OptionValue, assignments_in, option_arguments
 
 _FILE = Path("series.yaml")
 _DEFAULTS = {

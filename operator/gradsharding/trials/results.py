@@ -8,18 +8,18 @@ from pathlib import Path
 
 from gradsharding.api.pointer import Model
 from gradsharding.api.series import SeriesSpec
-from gradsharding.cli.simulating.folder import TrialFolder
-from gradsharding.cli.simulating.job import Job
-from gradsharding.cli.simulating.real_bucket import real_bucket_commands
-from gradsharding.cli.ui.page_file import write_page
-from gradsharding.cli.ui.series_page import series_page
-from gradsharding.cli.ui.terminal import print_error
-from gradsharding.cli.ui.transfer import transfer_bar
 from gradsharding.client import Downloaded, download
 from gradsharding.client.connection.store import open_store
 from gradsharding.errors import ModelWarning, ObjectGone
 from gradsharding.model_files.filesystem import remove_path, replacing
 from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.trials.events import (
+    Finished,
+    OnEvent,
+    Warned,
+    transfer_progress,
+)
+from gradsharding.trials.folder import TrialFolder
 from gradsharding.watching.watcher import Snapshot
 
 
@@ -45,8 +45,10 @@ def remove_results(folder: TrialFolder) -> None:
     folder.best_marker.unlink(missing_ok=True)
 
 
-def write_results(job: Job, folder: TrialFolder, series: SeriesSpec, last: Snapshot) -> Results:
-    """Write the models, the commands and the reports. Raises StoreError."""
+def write_results(
+    folder: TrialFolder, series: SeriesSpec, last: Snapshot, on_event: OnEvent
+) -> Results:
+    """Write the models and the report. Raises StoreError."""
     report = replace(last.report, trial=str(folder.path))
     pointer = last.pointer
     assert pointer is not None
@@ -54,34 +56,33 @@ def write_results(job: Job, folder: TrialFolder, series: SeriesSpec, last: Snaps
     assert model is not None  # a trial has an initial model
     has_config = "configFrom" in series.template["output"]
     final_path = folder.model_folder if has_config else folder.model_file
-    final = _download(model.bucket, model.key, final_path, pointer.config, model)
+    final = _download(model.bucket, model.key, final_path, pointer.config, on_event, model)
     best_path = folder.best_folder if has_config else folder.best_file
-    has_best = _download_best(folder, report, best_path, final.config)
-    _write_text(folder.commands, "\n".join(real_bucket_commands(job, folder, series, report)))
-    write_page(folder.report, series_page(report))
+    has_best = _download_best(folder, report, best_path, final.config, on_event)
+    on_event(Finished(series, report))
     # Last, so that a script can take this file as the sign of complete results.
     _write_text(folder.report_json, json.dumps(report.to_dict()))
     return Results(report, final_path, best_path if has_best else None)
 
 
 def _download_best(
-    folder: TrialFolder, report: SeriesReport, path: Path, config: Sequence[str]
+    folder: TrialFolder, report: SeriesReport, path: Path, config: Sequence[str], on_event: OnEvent
 ) -> bool:
     """Return whether it was written. ``config`` serves the initial model, which has no manifest."""
     if report.best is None:
         return False
     if path.exists() and not _wrote_best(folder, path):
-        print_error(
-            "warning",
+        message = (
             f"the best model is not saved, because simulate did not create {path}. Move that "
-            "away, and run the same command again",
+            "away, and run the same command again"
         )
+        on_event(Warned(message))
         return False
     _write_text(folder.best_marker, path.name)
     try:
-        _download(report.bucket, report.best.model, path, config)
+        _download(report.bucket, report.best.model, path, config, on_event)
     except ObjectGone as error:  # retention may have deleted it before spec.best was edited
-        print_error("warning", f"the best model is not saved: {error}")
+        on_event(Warned(f"the best model is not saved: {error}"))
         return False
     return True
 
@@ -92,15 +93,21 @@ def _wrote_best(folder: TrialFolder, path: Path) -> bool:
 
 
 def _download(
-    bucket: str, key: str, path: Path, config: Sequence[str], pointed: Model | None = None
+    bucket: str,
+    key: str,
+    path: Path,
+    config: Sequence[str],
+    on_event: OnEvent,
+    pointed: Model | None = None,
 ) -> Downloaded:
     store = open_store(bucket, endpoint=None, region=None, profile=None)
     destination = str(path) if path.suffix else f"{path}/"
-    with transfer_bar(str(path)) as progress, warnings.catch_warnings():
-        warnings.simplefilter("ignore", ModelWarning)  # printed below
+    progress = transfer_progress(path, on_event)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", ModelWarning)  # reported below
         done = download(store, key, destination, pointed=pointed, config=config, progress=progress)
     for warning in done.warnings:
-        print_error("warning", warning.message)
+        on_event(Warned(warning.message))
     return done
 
 

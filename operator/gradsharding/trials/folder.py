@@ -6,10 +6,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import typer
-
-from gradsharding.cli.simulating.job import OptionValue
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replacing
+from gradsharding.sdk.session.arguments import UsageError
+from gradsharding.trials.job import OptionValue
 
 _VERSION = 1
 
@@ -75,9 +74,9 @@ class TrialFolder:
 
     @contextmanager
     def claimed(self) -> Iterator[None]:
-        """Create and lock the folder. Raises BadParameter if it is in use or has other content."""
+        """Create and lock the folder. Raises UsageError if it is in use or has other content."""
         if self.path.exists() and not self._own.is_dir() and not self._is_empty():
-            raise typer.BadParameter(
+            raise UsageError(
                 f"{self.path} is neither a trial nor an empty folder. Choose another with --dir."
             )
         self.slots.mkdir(parents=True, exist_ok=True)
@@ -91,24 +90,24 @@ class TrialFolder:
 
     @contextmanager
     def locked(self, in_use: str) -> Iterator[None]:
-        """Lock an existing trial, or raise BadParameter with the message ``in_use``."""
+        """Lock an existing trial, or raise UsageError with the message ``in_use``."""
         with ExitStack() as stack:
             try:
                 stack.enter_context(exclusive_lock(self._own / "lock"))
             except LockHeld:
-                raise typer.BadParameter(in_use) from None
+                raise UsageError(in_use) from None
             yield
 
     def check_store(self) -> None:
-        """Raise BadParameter if the store was deleted, in whose place an empty one would start."""
+        """Raise UsageError if the store was deleted, in whose place an empty one would start."""
         if not self.store.is_dir():
-            raise typer.BadParameter(
+            raise UsageError(
                 f"{self.store} is missing, which held the trial's rounds. Restore it, or start "
                 "another trial with gradsharding simulate --dir."
             )
 
     def read_record(self) -> TrialRecord | None:
-        """Return the record, or None if no series was set up yet. Raises BadParameter."""
+        """Return the record, or None if no series was set up yet. Raises UsageError."""
         if not self._record.exists():
             return None
         try:
@@ -126,7 +125,7 @@ class TrialFolder:
                         return TrialRecord(port, sites, rounds, options, patience)
         except ValueError:
             pass
-        raise typer.BadParameter(
+        raise UsageError(
             f"{self._record} is damaged or from a later release, so this trial cannot be used. "
             "Start another with --dir."
         )

@@ -4,13 +4,11 @@ import shlex
 import sys
 from collections.abc import Mapping
 
-from gradsharding.cli.next_commands import required_join_options
-from gradsharding.cli.simulating import wrapper
-from gradsharding.cli.simulating.folder import SiteFiles, TrialFolder
-from gradsharding.cli.simulating.job import Job, option_arguments
-from gradsharding.cli.simulating.processes import GRADSHARDING, Launch
-from gradsharding.cli.systems import split_command
 from gradsharding.parallel import usable_cores
+from gradsharding.trials import wrapper
+from gradsharding.trials.folder import SiteFiles, TrialFolder
+from gradsharding.trials.job import Job, option_arguments
+from gradsharding.trials.processes import GRADSHARDING, Launch
 
 
 def site_launch(
@@ -43,7 +41,7 @@ def site_launch(
         "GRADSHARDING_IDENTITY": str(site.key) if fingerprint else "",
         "GRADSHARDING_ROSTER": fingerprint or "",
     }
-    return Launch(split_command(job.script), environment, site.log)
+    return Launch(shlex.split(job.script), environment, site.log)
 
 
 def _threads_per_trainer(job: Job) -> int:
@@ -68,12 +66,14 @@ def _join_command(
             "--exec": trainer,
             "--evaluate": evaluator,
             "--num-examples": job.num_examples,
+            "--uniform": not job.series.is_weighted,
+            "--keep-local": bool(job.series.exclude),
         }
     )
     if fingerprint is not None:
         # Without the metrics, the view and the report would be empty.
         options += ["--identity", str(site.key), "--roster", fingerprint, "--share-metrics"]
-    return [*GRADSHARDING, "join", *options, *required_join_options(job.series)]
+    return [*GRADSHARDING, "join", *options]
 
 
 def _wrapped(command: str, job: Job, folder: TrialFolder, failure: str) -> str:

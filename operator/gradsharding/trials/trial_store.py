@@ -4,9 +4,9 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from gradsharding.cli.simulating.folder import TrialFolder
 from gradsharding.errors import StoreRefused
 from gradsharding.store.embedded import EmbeddedStore, without_aws_variables
+from gradsharding.trials.folder import TrialFolder
 
 
 @contextmanager

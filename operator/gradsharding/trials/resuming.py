@@ -5,21 +5,8 @@ import shlex
 from contextlib import suppress
 from dataclasses import replace
 
-import typer
-
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import SeriesSpec, load_series
-from gradsharding.cli.assignments import repeats_untrimmed
-from gradsharding.cli.series_options import DEFAULT_DEADLINE_SECONDS
-from gradsharding.cli.simulating.folder import TrialFolder, TrialRecord
-from gradsharding.cli.simulating.job import (
-    BUCKET,
-    Job,
-    OptionValue,
-    assignments_in,
-    option_arguments,
-)
-from gradsharding.cli.ui.terminal import print_error
 from gradsharding.client.connection.store import open_store
 from gradsharding.client.secure.ledger import Ledger
 from gradsharding.errors import ResourceError, StoreRefused
@@ -28,36 +15,51 @@ from gradsharding.joining.finished_update import forget_update
 from gradsharding.model_files.filesystem import remove_path, replacing
 from gradsharding.sdk.inspection.report import execute_report
 from gradsharding.sdk.new_series import check_initial_model
+from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.sdk.session.resources import read_series, read_text
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
 from gradsharding.store.embedded.seaweedfs import HOST
+from gradsharding.trials.assignments import repeats_untrimmed
+from gradsharding.trials.events import (
+    OnEvent,
+    Warned,
+)
+from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.job import (
+    BUCKET,
+    Job,
+    OptionValue,
+    assignments_in,
+    option_arguments,
+)
 from gradsharding.watching.watcher import Snapshot
 
 _START_ANOTHER = "start another trial with --dir"
+_FORMER_DEADLINE_SECONDS = 3600
 
 
-def check_options(job: Job, folder: TrialFolder, record: TrialRecord) -> None:
-    """Raise BadParameter or ResourceError unless the job can continue the trial. Needs no store."""
+def check_options(job: Job, folder: TrialFolder, record: TrialRecord, on_event: OnEvent) -> None:
+    """Raise UsageError or ResourceError unless the job can continue the trial. Needs no store."""
     if list(job.sites) != record.sites:
-        raise typer.BadParameter(
+        raise UsageError(
             f"{folder.path} is a trial of the sites {abbreviate(record.sites, 4)}. Repeat its "
             f"--sites or --members, or {_START_ANOTHER}."
         )
     if not folder.series.exists():
         raise ResourceError(f"{folder.series} is missing: restore it, or {_START_ANOTHER}")
     series = read_series(folder.series)
-    _check_repeated_options(job, folder, record, series)
+    _check_repeated_options(job, folder, record, series, on_event)
     _check_file(job, folder, record, series)
     _check_evaluation(job, folder, series)
     if _changes_rounds(job, record) and job.series.rounds < series.rounds:
-        raise typer.BadParameter(
+        raise UsageError(
             f"--rounds {job.series.rounds} is less than the {series.rounds} rounds of this trial. "
             f"To end it earlier, lower spec.rounds in {folder.series}."
         )
     has_patience = series.best is not None and series.best.patience is not None
     if _changes_patience(job, record) and not has_patience:
-        raise typer.BadParameter(
+        raise UsageError(
             f"{folder.path} has no patience that --patience could change. Add spec.best.patience "
             f"to {folder.series}, or {_START_ANOTHER}."
         )
@@ -72,7 +74,7 @@ def resume_series(job: Job, folder: TrialFolder, record: TrialRecord, runtime: R
     except StoreRefused as error:
         if error.code != "KeyExists":
             raise
-        raise typer.BadParameter(
+        raise UsageError(
             f"{folder.path} was started from another model than {job.model}. Give that model, "
             f"or {_START_ANOTHER}."
         ) from None
@@ -100,13 +102,13 @@ def remove_rejected_updates(
 
 
 def _check_repeated_options(
-    job: Job, folder: TrialFolder, record: TrialRecord, series: SeriesSpec
+    job: Job, folder: TrialFolder, record: TrialRecord, series: SeriesSpec, on_event: OnEvent
 ) -> None:
     """Reject a changed option, so that a sweep that forgets ``--dir`` does not mix its trials."""
     in_file = assignments_in(series)
     for option, value in job.series_options.items():
         recorded = record.options.get(option)
-        if option == "--deadline" and value is None and recorded == DEFAULT_DEADLINE_SECONDS:
+        if option == "--deadline" and value is None and recorded == _FORMER_DEADLINE_SECONDS:
             continue  # Earlier releases recorded this value when the option was omitted.
         outdated = []
         if option in in_file and isinstance(value, list):
@@ -115,21 +117,21 @@ def _check_repeated_options(
                 continue  # The command agrees with the file, whether or not that was edited.
             differs = value != recorded
             if differs and isinstance(recorded, list) and repeats_untrimmed(value, recorded):
-                print_error(
-                    "warning",
+                message = (
                     f"{folder.path} was started {_describe(option, recorded)}, including the "
-                    f"spaces. Its trainers get the settings in {folder.series}.",
+                    f"spaces. Its trainers get the settings in {folder.series}."
                 )
+                on_event(Warned(message))
                 continue
         if value != recorded:
             edit = f" edit {folder.series}," if option in in_file else ""
-            raise typer.BadParameter(
+            raise UsageError(
                 f"{folder.path} was started {_describe(option, recorded)}, so it cannot resume "
                 f"{_describe(option, value)}. Repeat its options,{edit} or {_START_ANOTHER}."
             )
         if outdated:
             arguments = shlex.join(option_arguments({option: outdated}))
-            print_error("warning", f"your edit of {folder.series} overrides {arguments}")
+            on_event(Warned(f"your edit of {folder.series} overrides {arguments}"))
 
 
 def _describe(option: str, value: OptionValue) -> str:
@@ -170,12 +172,12 @@ def _check_file(job: Job, folder: TrialFolder, record: TrialRecord, series: Seri
 
 def _check_evaluation(job: Job, folder: TrialFolder, series: SeriesSpec) -> None:
     if job.series.has_evaluation and series.evaluation is None:
-        raise typer.BadParameter(
+        raise UsageError(
             f"{folder.path} collects no evaluations. To score its models from now on, add "
             f"'evaluation: {{}}' to the spec in {folder.series}."
         )
     if job.trainer is not None and job.evaluator is None and series.evaluation is not None:
-        raise typer.BadParameter(
+        raise UsageError(
             "the series would wait for evaluations. Add --evaluate, or remove spec.evaluation "
             f"from {folder.series}."
         )

@@ -1,42 +1,34 @@
 """Follow the runner and the sites of a trial until all have ended, or one has failed."""
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli import exits
-from gradsharding.cli.simulating import stalls
-from gradsharding.cli.simulating.folder import TrialFolder
-from gradsharding.cli.simulating.job import NO_DEADLINE
-from gradsharding.cli.simulating.processes import Launch, LoggedProcess, Start
-from gradsharding.cli.ui.terminal import print_error
 from gradsharding.errors import ResourceError, StoreUnreachable
 from gradsharding.joining.process import describe_status
 from gradsharding.rounds.participation import ABSENT
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.trials import stalls
+from gradsharding.trials.errors import TrialFailed
+from gradsharding.trials.events import (
+    OnEvent,
+    Polled,
+    Warned,
+)
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import NO_DEADLINE
+from gradsharding.trials.processes import Launch, LoggedProcess, Start
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 _POLL_SECONDS = 0.5
 _RUNNER = "the runner"
 
 
-class TrialFailed(Exception):
-    """A process of the trial has failed. The message ends with the last lines of its log."""
-
-    def __init__(self, what: str, process: LoggedProcess, status: int = exits.FAILED) -> None:
-        tail = process.tail()
-        log = (
-            f"The end of {process.log}:\n{tail}" if tail else f"It wrote nothing to {process.log}."
-        )
-        super().__init__(f"{what}. {log}")
-        self.status = status
-
-
 class Follower:
-    """Starts the runner and then the sites, shows the series, and notices the first failure."""
+    """Starts the runner and then the sites, reports the series, and notices the first failure."""
 
     def __init__(
         self,
@@ -44,13 +36,13 @@ class Follower:
         store: EmbeddedStore,
         watcher: Watcher,
         start: Start,
-        show: Callable[[Snapshot], None],
+        on_event: OnEvent,
     ) -> None:
         self._folder = folder
         self._store = store
         self._watcher = watcher
         self._start = start
-        self._show = show
+        self._on_event = on_event
         self._sites: dict[str, LoggedProcess] = {}
         self._warnings: set[str] = set()
         self._early_warnings: tuple[str, ...] = ()
@@ -58,9 +50,9 @@ class Follower:
         """The sites that will send no update, by round."""
 
     def warn_early(self, message: str) -> None:
-        """Print a warning now, and not again when the runner reports it after a round."""
+        """Report a warning now, and not again when the runner reports it after a round."""
         self._early_warnings += (message,)
-        print_error("warning", message)
+        self._on_event(Warned(message))
 
     def run(
         self, runner_launch: Launch, site_launches: Mapping[str, Launch], discards: Collection[int]
@@ -76,12 +68,13 @@ class Follower:
             runner_status = runner.status
             statuses = {name: site.status for name, site in self._sites.items()}
             snapshot = self._poll()
-            self._show(_for_display(snapshot))
+            self._on_event(Polled(_for_display(snapshot)))
             self._read_warnings({_RUNNER: runner, **self._sites})
             if runner_status:
-                raise _runner_failure(runner, runner_status)
+                what = f"{_RUNNER} failed with {describe_status(runner_status)}"
+                raise _failure(what, runner, runner_status)
             if cause := stalls.describe_failed_rounds(snapshot.report, since, runner_status == 0):
-                raise TrialFailed(cause, runner)
+                raise _failure(cause, runner)
             # The sites of a failed series exit with an error too, but only the runner says why.
             if snapshot.pointer is None or snapshot.pointer.state is not SeriesState.FAILED:
                 for name, status in statuses.items():
@@ -102,20 +95,20 @@ class Follower:
         raise StoreUnreachable(f"The trial's store exited unexpectedly. See {log}.")
 
     def _read_warnings(self, processes: Mapping[str, LoggedProcess]) -> None:
-        """Note who sits a round out, and print each warning once, although all sites may log it."""
+        """Note who sits a round out, and report each warning once, although all sites may log it."""
         for name, process in processes.items():
             for warning in process.new_warnings():
                 if (number := stalls.round_sat_out(warning)) is not None:
                     self._sitting_out.setdefault(number, set()).add(name)
                 if warning not in self._warnings and not warning.endswith(self._early_warnings):
                     self._warnings.add(warning)
-                    print_error("warning", f"{name}: {warning}")
+                    self._on_event(Warned(f"{name}: {warning}"))
 
     def _check_site(self, name: str, status: int | None, snapshot: Snapshot) -> None:
         site = self._sites[name]
         failure = self._folder.site(name).evaluator_failure
         if failure.exists() and (cause := failure.read_text()):
-            raise TrialFailed(f"the evaluator of {name} {cause}", site)
+            raise _failure(f"the evaluator of {name} {cause}", site)
         if rejection := stalls.lasting_rejection(snapshot, name):
             number = snapshot.report.rounds[-1].round
             what = f"round {number} rejects the update of {name}: {rejection}"
@@ -124,21 +117,21 @@ class Follower:
                 if reason != rejection:
                     what += f". It also rejects the update of {other}: {reason}"
                     break
-            raise TrialFailed(what, site)
+            raise _failure(what, site)
         if status is None or not self._is_member(name):
             return
         if status != 0:
-            raise TrialFailed(f"{name} failed with {describe_status(status)}", site)
+            raise _failure(f"{name} failed with {describe_status(status)}", site)
         current = snapshot.report.rounds[-1]
         is_collecting = snapshot.pointer is not None and snapshot.pointer.collects(current.round)
         if is_collecting and current.state == "Open" and current.clients.get(name) == ABSENT:
-            raise TrialFailed(f"{name} has exited, but round {current.round} needs it", site)
+            raise _failure(f"{name} has exited, but round {current.round} needs it", site)
 
     def _check_endless_round(self, snapshot: Snapshot) -> None:
         number = snapshot.report.rounds[-1].round
         name = stalls.blocking_site(snapshot, self._sitting_out.get(number, ()))
         if name is not None and _waits_for_all(snapshot):
-            raise TrialFailed(
+            raise _failure(
                 f"{name} sends no update for round {number}, but a trial without --deadline "
                 "waits for every site",
                 self._sites[name],
@@ -158,7 +151,7 @@ class Follower:
             for name in evaluation.missing:
                 if statuses.get(name) == 0 and self._is_member(name):
                     what = f"{name} has exited without scoring the latest model"
-                    raise TrialFailed(what, self._sites[name])
+                    raise _failure(what, self._sites[name])
 
     def _is_member(self, name: str) -> bool:
         """Read the file, because the runner may have applied a removal before the watcher."""
@@ -193,7 +186,7 @@ def _admits_sites(snapshot: Snapshot, discards: Collection[int]) -> bool:
     return pointer.state is SeriesState.FINISHED and snapshot.report.state == "Finished"
 
 
-def _runner_failure(runner: LoggedProcess, status: int) -> TrialFailed:
-    is_explained = status in (exits.INVALID, exits.FAILED, exits.STORE)
-    what = f"{_RUNNER} failed with {describe_status(status)}"
-    return TrialFailed(what, runner, status if is_explained else exits.FAILED)
+def _failure(what: str, process: LoggedProcess, runner_status: int | None = None) -> TrialFailed:
+    tail = process.tail()
+    log = f"The end of {process.log}:\n{tail}" if tail else f"It wrote nothing to {process.log}."
+    return TrialFailed(f"{what}. {log}", runner_status)

@@ -3,16 +3,19 @@
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from gradsharding.cli.simulating.folder import SiteFiles, TrialFolder, TrialRecord
-from gradsharding.cli.simulating.job import BUCKET, Job
-from gradsharding.cli.ui.terminal import print_error
-from gradsharding.cli.ui.transfer import transfer_bar
 from gradsharding.client.secure.identity_file import create_identity, read_identity
 from gradsharding.sdk.new_series import init_series
 from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.trials.events import (
+    OnEvent,
+    Warned,
+    transfer_progress,
+)
+from gradsharding.trials.folder import SiteFiles, TrialFolder, TrialRecord
+from gradsharding.trials.job import BUCKET, Job
 
 
-def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore) -> None:
+def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event: OnEvent) -> None:
     """Upload the model, and write the series file and the record. Raises as ``init_series``."""
     # An attempt that ended before it wrote the record may have had another model and port.
     store.remove_bucket(BUCKET)
@@ -23,12 +26,12 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore) -> None:
     if job.is_secure:
         keys = tuple(_public_key(folder.site(name)) for name in job.sites)
         wanted = replace(wanted, public_keys=keys)
-    with transfer_bar(str(job.model)) as progress:
-        created = init_series(
-            job.model, folder.series, wanted, parallel=4, profile=None, progress=progress
-        )
+    progress = transfer_progress(job.model, on_event)
+    created = init_series(
+        job.model, folder.series, wanted, parallel=4, profile=None, progress=progress
+    )
     for warning in created.warnings:
-        print_error("warning", warning.message)
+        on_event(Warned(warning.message))
     port = urlsplit(store.endpoint).port
     assert port is not None
     record = TrialRecord(port, list(job.sites), wanted.rounds, job.series_options, wanted.patience)

@@ -8,40 +8,45 @@ from pathlib import Path
 
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.api.series import SeriesSpec
-from gradsharding.cli.next_commands import path_argument
-from gradsharding.cli.simulating.creating import create_series
-from gradsharding.cli.simulating.deadlines import restart_deadlines
-from gradsharding.cli.simulating.folder import TrialFolder
-from gradsharding.cli.simulating.following import Follower
-from gradsharding.cli.simulating.job import Job
-from gradsharding.cli.simulating.processes import GRADSHARDING, Launch, supervising
-from gradsharding.cli.simulating.results import Results, remove_results, write_results
-from gradsharding.cli.simulating.resuming import (
-    check_options,
-    remove_rejected_updates,
-    resume_series,
-)
-from gradsharding.cli.simulating.sites import site_launch
-from gradsharding.cli.simulating.trial_store import serving
-from gradsharding.cli.ui.live import showing_series
-from gradsharding.cli.ui.terminal import format_count, print_message
 from gradsharding.errors import ModelWarning
 from gradsharding.sdk.invitations import execute_invite
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.trials.creating import create_series
+from gradsharding.trials.deadlines import restart_deadlines
+from gradsharding.trials.events import (
+    Edited,
+    OnEvent,
+    Polled,
+    Started,
+)
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.following import Follower
+from gradsharding.trials.job import Job
+from gradsharding.trials.processes import GRADSHARDING, Launch, supervising
+from gradsharding.trials.results import Results, remove_results, write_results
+from gradsharding.trials.resuming import (
+    check_options,
+    remove_rejected_updates,
+    resume_series,
+)
+from gradsharding.trials.sites import site_launch
+from gradsharding.trials.trial_store import serving
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 _INVITATION_HOURS = 168
 
 
-def run_trial(job: Job, folder: TrialFolder, runtime: Runtime) -> tuple[Results, bool]:
+def run_trial(
+    job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEvent
+) -> tuple[Results, bool]:
     """Start or resume a trial. Return its results, and whether this call has added a round.
 
     Raises:
         TrialFailed: The runner, a site or an evaluator has failed.
-        BadParameter: The folder is in use, or the job does not fit its trial.
+        UsageError: The folder is in use, or the job does not fit its trial.
         GradsShardingError: The model or the series file is invalid, or the store has failed.
     """
     user_environment = dict(os.environ)
@@ -50,16 +55,14 @@ def run_trial(job: Job, folder: TrialFolder, runtime: Runtime) -> tuple[Results,
         warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
         record = folder.read_record()
         if record is not None:
-            check_options(job, folder, record)
-        verb = "starting" if record is None else "resuming"
-        sites = format_count(len(job.sites), "site")
-        print_message(f"{verb} the trial in {folder.path} with {sites}; logs are in {folder.logs}")
+            check_options(job, folder, record, on_event)
+        on_event(Started(resumes=record is not None))
         with serving(folder, None if record is None else record.port) as store:
             if record is None:
-                create_series(job, folder, store)
+                create_series(job, folder, store, on_event)
             else:
                 resume_series(job, folder, record, runtime)
-            return _finish(job, folder, store, runtime, user_environment)
+            return _finish(job, folder, store, runtime, user_environment, on_event)
 
 
 def _finish(
@@ -68,28 +71,29 @@ def _finish(
     store: EmbeddedStore,
     runtime: Runtime,
     user_environment: Mapping[str, str],
+    on_event: OnEvent,
 ) -> tuple[Results, bool]:
     """Run what is left of the series, and write its results."""
     content = folder.series.read_bytes()
     series = read_series(folder.series)
     # The runner warns about the same edits, and the follower passes that on.
-    file = SeriesFile(folder.series, series, print_message, lambda _warning: None)
+    file = SeriesFile(
+        folder.series, series, lambda message: on_event(Edited(message)), lambda _warning: None
+    )
     watcher = Watcher(file, runtime)
     first = watcher.poll()
     if first.has_ended and _holds(folder.completed_series, content):
-        return write_results(job, folder, series, first), False
+        return write_results(folder, series, first, on_event), False
     bucket, _ = runtime.buckets(series.round(series.first_round, None))
     restart_deadlines(bucket, series, first.report, time.time())
     remove_rejected_updates(bucket, folder, series, first)
     sites = _invite_sites(job, folder, series, runtime, user_environment)
     remove_results(folder)
-    command = [*GRADSHARDING, "run", path_argument(folder.series)]
+    command = [*GRADSHARDING, "run", "--", str(folder.series)]
     runner = Launch(command, dict(os.environ), folder.runner_log)
-    with (
-        supervising() as start,
-        showing_series(known=first, transient=True, prints_warnings=False) as show,
-    ):
-        follower = Follower(folder, store, watcher, start, show)
+    on_event(Polled(first))
+    with supervising() as start:
+        follower = Follower(folder, store, watcher, start, on_event)
         aggregation = series.round(series.first_round, None).aggregation
         for warning in momentum_warnings(aggregation.method, aggregation.parameters):
             follower.warn_early(warning.message)
@@ -99,7 +103,7 @@ def _finish(
         folder.completed_series.write_bytes(content)
     has_trained = _ended_rounds(last) != _ended_rounds(first)
     # Unlike the file, this spec has no edit that was rejected.
-    return write_results(job, folder, file.series, last), has_trained
+    return write_results(folder, file.series, last, on_event), has_trained
 
 
 def _holds(file: Path, content: bytes) -> bool:

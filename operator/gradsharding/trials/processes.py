@@ -10,11 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-import typer
-
-from gradsharding.cli.simulating import wrapper
 from gradsharding.joining.process import guarding
 from gradsharding.joining.process_tree import ProcessTree
+from gradsharding.sdk.session.arguments import UsageError
+from gradsharding.trials import wrapper
 
 GRADSHARDING = (sys.executable, "-P", "-m", "gradsharding")
 """With ``-P``, the user's files in the working directory cannot shadow our modules."""
@@ -41,7 +40,7 @@ class Launch(NamedTuple):
 
 
 class LoggedProcess:
-    """A process whose output is appended to a log. Raises BadParameter if it cannot start."""
+    """A process whose output is appended to a log. Raises UsageError if it cannot start."""
 
     def __init__(self, launch: Launch) -> None:
         self.log = launch.log
@@ -59,7 +58,7 @@ class LoggedProcess:
                     start_new_session=True,
                 )
             except OSError as error:
-                raise typer.BadParameter(f"{launch.command[0]}: {error.strerror}") from None
+                raise UsageError(f"{launch.command[0]}: {error.strerror}") from None
         self._scanned = self._start
 
     @property

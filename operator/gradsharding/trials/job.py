@@ -6,7 +6,7 @@ from pathlib import Path
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.cli.assignments import spell_assignments
+from gradsharding.trials.assignments import spell_assignments
 from gradsharding_reducer.methods import METHODS
 
 BUCKET = "simulation"
