@@ -338,11 +338,22 @@ spec:
                 - rule: "!has(self.evaluation) || has(self.members) && has(self.pointer)"
                   message: requires spec.members and spec.pointer, which tells each site what to evaluate
                   fieldPath: .evaluation
+                - rule: >-
+                    has(self.evaluation) || !has(self.members)
+                    || !self.members.exists(m, has(m.role) && m.role == 'Evaluator')
+                  message: "is required for a member with the role Evaluator: add 'evaluation: {}'"
+                  fieldPath: .evaluation
+                - rule: >-
+                    !has(self.secureAggregation) || !has(self.members)
+                    || !self.members.exists(m, has(m.role) && m.role == 'Evaluator')
+                  message: must have no Evaluator with secureAggregation, where every member trains
+                  fieldPath: .members
                 - rule: "!has(self.members) || !has(self.template.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
                   fieldPath: .template.updates.maxCount
                 - rule: >-
-                    !has(self.members) || size(self.members) <= 256 || !has(self.template.aggregation.method)
+                    !has(self.members) || size(self.members.filter(m, !has(m.role) || m.role == 'Trainer')) <= 256
+                    || !has(self.template.aggregation.method)
                     || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
                   message: must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .members
@@ -405,6 +416,12 @@ spec:
                           secureAggregation. Unset means 1.
                         minimum: 1
                         maximum: 2147483647
+                      role:
+                        type: string
+                        description: >-
+                          role is Trainer or Evaluator. An evaluator scores every model and takes part in no round. If
+                          there is one, trainers do not score. It requires evaluation. Unset means Trainer.
+                        enum: [Trainer, Evaluator]
                       secretName:
                         type: string
                         description: >-

@@ -49,6 +49,8 @@ LATE_SERIES = members("north") | {MODEL: "digits/0.safetensors", LATE: {"maxStal
 EVALUATION = "spec.evaluation"
 LONGEST_SECRETS = [{"name": f"m{number}", "secretName": f"{number:0253}"} for number in range(1000)]
 EVALUATED = members("north") | {"spec.pointer": AT, EVALUATION: {}}
+EVALUATOR = {"name": "lab", "role": "Evaluator"}
+WITH_EVALUATOR = EVALUATED | {MEMBERS: [{"name": "north", "role": "Trainer"}, EVALUATOR]}
 MASKED = {
     SECURE: {"id": "3f2a"},
     MEMBERS: keyed(4),
@@ -185,6 +187,14 @@ SERIES_REJECTED = [
         "evaluation-deadline",
         EVALUATED | {EVALUATION: {"deadlineSeconds": 0}},
         f"{EVALUATION}.deadlineSeconds",
+    ),
+    Bad("evaluator-alone", without(WITH_EVALUATOR, EVALUATION), EVALUATION, "role Evaluator"),
+    Bad("role", EVALUATED | {MEMBERS: [{"name": "a", "role": "Judge"}]}, f"{MEMBERS}[0].role"),
+    Bad(
+        "secure-evaluator",
+        MASKED | {EVALUATION: {}, MEMBERS: [*keyed(3), keyed(4)[3] | EVALUATOR]},
+        MEMBERS,
+        "no Evaluator",
     ),
     *MEMBERS_REJECTED,
     *(
@@ -402,6 +412,7 @@ SERIES_ALLOWED_CHANGES = [
     Good("members-added", members("north", "south")),
     Good("members-changed", members("south", "west")),
     Good("evaluation", EVALUATED | {EVALUATION: {"deadlineSeconds": 5}}),
+    Good("evaluator-added", WITH_EVALUATOR),
 ]
 SERIES_REFUSED_CHANGES = [
     Good("secure", MASKED),

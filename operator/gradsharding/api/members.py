@@ -1,4 +1,4 @@
-"""Parse ``spec.members``, the sites whose updates count."""
+"""Parse ``spec.members``, the sites that train or evaluate."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -10,13 +10,17 @@ from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
 
 MAX_MEMBERS = 1000
 
+TRAINER = "Trainer"
+EVALUATOR = "Evaluator"
+
 _FIELDS = ("name", "publicKey", "weight")
-_SERIES_FIELDS = (*_FIELDS, "secretName")
+_SERIES_FIELDS = (*_FIELDS, "secretName", "role")
 
 # Messages shared with the CEL rules of the CRDs.
 ONLY_SECURE = "must have no publicKey or weight outside the roster of secureAggregation"
 NEEDS_KEY = "must each have a publicKey with secureAggregation, as 'gradsharding keygen' prints it"
 DISTINCT_KEYS = "must have distinct public keys"
+NO_SECURE_EVALUATOR = "must have no Evaluator with secureAggregation, where every member trains"
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,13 +28,15 @@ class Member:
     """A site of a federation. Its name is safe as one key segment and as a folder name.
 
     Only the members of a series with secure aggregation have a key and a weight. ``secret_name``
-    names the Secret in which the operator keeps the invitation. It never reaches a round.
+    names the Secret in which the operator keeps the invitation. It never reaches a round, and
+    neither does an evaluator, which only scores the models of its series.
     """
 
     name: str
     public_key: str | None = None
     weight: int = 1
     secret_name: str | None = None
+    is_evaluator: bool = False
 
 
 def read_members(
@@ -53,6 +59,9 @@ def read_members(
         name = at.text("name", names.MEMBER)
         if name in members:
             raise ResourceError(f"{spec.path('members')}[{index}] repeats the name {shown(name)}")
+        is_evaluator = at.choice("role", (TRAINER, EVALUATOR), TRAINER) == EVALUATOR
+        if is_evaluator and has_keys:
+            raise ResourceError(f"{spec.path('members')} {NO_SECURE_EVALUATOR}; {name} is one")
         for field in () if has_keys else filter(at.given, ("publicKey", "weight")):
             raise ResourceError(f"{spec.path('members')} {ONLY_SECURE}; got {at.path(field)}")
         if has_keys and not at.given("publicKey"):
@@ -68,7 +77,7 @@ def read_members(
                 )
         weight = at.integer("weight", range(1, MAX_WEIGHT + 1), 1)
         secret_name = at.text("secretName", names.SECRET, None)
-        members[name] = Member(name, key, weight, secret_name)
+        members[name] = Member(name, key, weight, secret_name, is_evaluator)
     return tuple(members.values())
 
 

@@ -65,6 +65,7 @@ _OPTIONAL = (
     "best_metric",
     "trainer_settings",
     "restart_round",
+    "evaluators",
 )
 
 
@@ -159,6 +160,8 @@ class Pointer:
             Give a trainer ``Assignment.settings`` instead, which a secure round's masks cover.
         restart_round: The first round after the series last went back, or None if it never has. No
             update for an earlier round counts. It exceeds ``round`` until that round opens.
+        evaluators: The members that score every model and never train, or None. If there are any,
+            the ``Federation`` of every other member reads ``evaluation`` as None.
     """
 
     series: str
@@ -185,6 +188,7 @@ class Pointer:
     best_metric: str | None = None
     trainer_settings: dict[str, Any] | None = field(default=None, hash=False)
     restart_round: int | None = None
+    evaluators: tuple[str, ...] | None = None
 
     def to_json(self) -> bytes:
         """Serialize the pointer.
@@ -202,6 +206,9 @@ class Pointer:
         for name in _OPTIONAL:
             if document[name] is None:
                 del document[name]
+        if self.evaluators and self.evaluation is not None:
+            # Sites of earlier releases would score for nothing if they found the usual field.
+            document["evaluators_prefix"] = document.pop("evaluation")
         if not self.takes_marked_deltas or self.buffers is None:
             del document["buffers"]
         rules = document.pop("validation")
@@ -338,6 +345,8 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         is_late and document.get("compression") is not None
     )
     has_buffers = document["version"] != VERSION and document.get("buffers") is not None
+    evaluators = _evaluators(document.get("evaluators", []))
+    evaluation = "evaluators_prefix" if evaluators else "evaluation"
     return Pointer(
         series=_text(document, "series"),
         state=SeriesState(document["state"]),
@@ -356,7 +365,7 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         compression=_choice(document, "compression", COMPRESSIONS) if is_compressed else None,
         buffers=_patterns(document, "buffers") if has_buffers else None,
         max_staleness=_count(document, "max_staleness", 1) if is_late else None,
-        evaluation=None if document.get("evaluation") is None else _text(document, "evaluation"),
+        evaluation=None if document.get(evaluation) is None else _text(document, evaluation),
         evaluation_seconds=None
         if document.get("evaluation_seconds") is None
         else _count(document, "evaluation_seconds", 1),
@@ -365,6 +374,7 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         best_metric=None if document.get("best_metric") is None else _text(document, "best_metric"),
         trainer_settings=_trainer_settings(document),
         restart_round=_restart_round(document),
+        evaluators=evaluators or None,
     )
 
 
@@ -379,6 +389,12 @@ def _trainer_settings(document: dict[str, Any]) -> dict[str, Any] | None:
     if settings is not None and document["version"] == SECURE_VERSION:
         raise ValueError("trainer_settings needs a roster with a modelDigest")
     return settings
+
+
+def _evaluators(names: object) -> tuple[str, ...]:
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise TypeError("evaluators must be a list of names")
+    return tuple(names)
 
 
 def _restart_round(document: dict[str, Any]) -> int | None:

@@ -97,6 +97,7 @@ COMPRESSION_NEEDS_MODEL = "is required for compression, because clients upload d
 LATE_NEEDS_MODEL = "is required for lateUpdates, because clients upload differences from it"
 USE_LATE_UPDATES = "must not be set: use spec.lateUpdates, which also notifies the clients"
 EVALUATION_NEEDS = "requires spec.members and spec.pointer, which tells each site what to evaluate"
+EVALUATOR_NEEDS = "is required for a member with the role Evaluator: add 'evaluation: {}'"
 USE_MEMBERS = "must not be set: use spec.members, whose changes also apply to the current round"
 USE_SECURE = "must not be set: use spec.secureAggregation, which also notifies the clients"
 SECURE_NEEDS = (
@@ -176,7 +177,7 @@ class SeriesSpec:
     retention: RetentionSpec | None = None
     compression: str | None = None
     members: tuple[Member, ...] | None = None
-    """The sites whose updates count, or None for anyone."""
+    """The trainers and evaluators, or None if anyone's update counts."""
     late_updates: LateUpdates | None = None
     evaluation: EvaluationSpec | None = None
     secure: SecureAggregation | None = None
@@ -197,6 +198,23 @@ class SeriesSpec:
     def roster(self) -> Roster | None:
         """The roster of the rounds that start from now on, or None without secure aggregation."""
         return None if self.secure is None else self.secure.roster(self.members or ())
+
+    @property
+    def trainers(self) -> tuple[Member, ...] | None:
+        """The members whose updates count, or None for anyone."""
+        if self.members is None:
+            return None
+        return tuple(member for member in self.members if not member.is_evaluator)
+
+    @property
+    def evaluators(self) -> tuple[str, ...]:
+        """The names of the members that never train."""
+        return tuple(member.name for member in self.members or () if member.is_evaluator)
+
+    @property
+    def scorers(self) -> tuple[str, ...]:
+        """The names of the members whose evaluations count: the evaluators, or else all."""
+        return self.evaluators or tuple(member.name for member in self.members or ())
 
     @property
     def invitation_secrets(self) -> dict[str, str]:
@@ -308,8 +326,8 @@ class SeriesSpec:
                 spec["aggregation"]["state"] = {"prefix": last["statePrefix"]}
         elif model is not None and isinstance(spec.get("updates"), dict):
             spec["updates"]["model"] = {"key": model}
-        if self.members is not None:
-            spec["members"] = [{"name": member.name} for member in self.members]
+        if (trainers := self.trainers) is not None:
+            spec["members"] = [{"name": member.name} for member in trainers]
         if (roster := self.roster) is not None:
             spec[SECURE] = SecureRound(roster, number).to_resource()
         if self.late_updates is not None:
@@ -426,6 +444,8 @@ def _retention(spec: Fields) -> RetentionSpec | None:
 
 def _evaluation(spec: Fields, series: SeriesSpec) -> EvaluationSpec | None:
     if not spec.given("evaluation"):
+        if series.evaluators:
+            raise ResourceError(f"spec.evaluation {EVALUATOR_NEEDS}")
         return None
     at = spec.section("evaluation", ("deadlineSeconds",))
     if series.members is None or series.pointer is None:
@@ -521,7 +541,7 @@ def _check_published(series: SeriesSpec, spec: Fields) -> None:
     tensors = first.updates.tensors
     published: dict[str, object] = {
         spec.path(TRAINER_SETTINGS): series.trainer_settings,
-        "spec.members": roster and roster.to_document(),
+        "spec.members": roster.to_document() if roster else series.evaluators,
         "spec.template.updates.tensors": tensors and [tensors.include, tensors.exclude],
     }
     if series.takes_marked_deltas:

@@ -107,6 +107,11 @@ _EVALUATION = """\
   evaluation: {}
 """
 
+_EVALUATOR = """\
+    - name: {}
+      role: Evaluator  # never trains; the other members do not score
+"""
+
 _TRAINER_SETTINGS = """\
   # Every site's trainer gets these. A change applies from the next round.
   trainerSettings: {}
@@ -143,6 +148,7 @@ class SeriesTemplate:
     either ``clients`` or ``members``. ``public_keys``, one per member, turns secure aggregation on.
     ``exclude`` has the patterns of the tensors that stay at the sites. ``has_evaluation`` asks
     the members to score every model. ``parameters`` replace the defaults of the method.
+    ``evaluators`` are further members, which never train and are the only ones to score.
     """
 
     bucket: str
@@ -170,6 +176,7 @@ class SeriesTemplate:
     parameters: Mapping[str, Any] = field(default_factory=dict)
     trainer_settings: Mapping[str, Any] = field(default_factory=dict)
     patience: int | None = None
+    evaluators: tuple[str, ...] = ()
 
     @property
     def initial_folder(self) -> str:
@@ -197,6 +204,8 @@ class SeriesTemplate:
             raise ResourceError(
                 f"unknown method {self.method!r:.80}: set --method to one of {', '.join(METHODS)}"
             )
+        if self.evaluators and self.members is None:
+            raise ResourceError("--evaluators needs --members with the sites that train")
         if NUMBER in self.prefix:
             raise ResourceError(f"the prefix must not contain {NUMBER}: each round adds its number")
         aggregation = {"method": method.name} | self._parameter_fields()
@@ -215,6 +224,8 @@ class SeriesTemplate:
             for index, name in enumerate(self.members):
                 policy += f"    - name: {_quoted(name)}\n"
                 policy += _KEY.format(_quoted(self.public_keys[index])) if self.public_keys else ""
+            for name in self.evaluators:
+                policy += _EVALUATOR.format(_quoted(name))
             max_count = selection = ""
         if self.public_keys is not None:
             threshold = default_threshold(len(self.public_keys))
@@ -232,7 +243,7 @@ class SeriesTemplate:
             compression=""
             if self.compression is None
             else _COMPRESSION.format(_quoted(self.compression)),
-            evaluation=_EVALUATION if self.has_evaluation else "",
+            evaluation=_EVALUATION if self.has_evaluation or self.evaluators else "",
             initial_key=_quoted(self.model_key(0)),
             bucket=_quoted(self.bucket),
             pointer_key=_quoted(self.pointer_key),
@@ -258,6 +269,8 @@ class SeriesTemplate:
             option = next(options, "s3://BUCKET/PREFIX/")
             if self.members is not None:
                 option = option.replace("--clients", "--members")
+            if self.evaluators and option == "--members":
+                option = "--members or --evaluators"
             if self.parameters:
                 option = option.replace("--method", "--method or --parameter")
             raise ResourceError(f"{error}. Change {option}.") from None

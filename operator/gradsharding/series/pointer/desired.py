@@ -94,6 +94,7 @@ def desired_pointer(
         best_metric=series.best_metric,
         trainer_settings=contents.trainer_settings if allows_settings else None,
         restart_round=None if restart is None else restart.round,
+        evaluators=series.evaluators or None,
     )
     pointer = _with_evaluation(series, pointer)
     pointer = _with_unusable(pointer, contents.unusable)
