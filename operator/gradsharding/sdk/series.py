@@ -17,7 +17,7 @@ from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
 from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun
+from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding.sdk.session.arguments import check_callback, require_posix
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
@@ -106,6 +106,7 @@ def execute_series(
     run: Callable[[Coroutine[Any, Any, SeriesEnd]], SeriesEnd],
     noise_secret: str | None = None,
     file: SeriesFile | None = None,
+    serve_sites: ServeSites | None = None,
 ) -> SeriesResult:
     """Run a series for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
     started = time.monotonic()
@@ -148,7 +149,10 @@ def execute_series(
 
     pointer = pointer_bucket(series, first, runtime, updates, output)
     session = SeriesSession(series, updates, output, pointer)
-    series_run = SeriesRun(session, run_one, callbacks.notify, callbacks.on_round, file=file)
+    serve = None if serve_sites is None else lambda current: serve_sites(current, updates)
+    series_run = SeriesRun(
+        session, run_one, callbacks.notify, callbacks.on_round, file=file, serve_sites=serve
+    )
 
     async def check_platform() -> None:
         opened = runtime.open_platform(platform, first, runtime.profile, lambda *_: None, pool)

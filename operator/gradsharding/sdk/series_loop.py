@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreUnreachable
 from gradsharding.execution.store_retries import Sleep, retry_until_reachable
@@ -29,11 +30,15 @@ from gradsharding.series.housekeeping.maintenance import SeriesSummary
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 from gradsharding.series.session import SeriesSession
 from gradsharding.series.stepping.step import Decision, DeleteRound, SeriesStepper, StartRound
+from gradsharding.store import Bucket
 
 T = TypeVar("T")
 
 RunRound = Callable[[RoundSpec, Collection[str], Callable[[Step], None]], Awaitable[Finished]]
 """Runs one round, given the ETags of unusable updates and a callback for each reconciliation."""
+
+ServeSites = Callable[[Pointer, Bucket], Awaitable[None]]
+"""Has a trial's sites train and score as a pointer asks, given the bucket of their updates."""
 
 POLL_SECONDS = 0.5
 """Interval at which a series rereads its file. It costs no request."""
@@ -61,7 +66,8 @@ class SeriesRun:
     """Runs the remaining rounds of a series.
 
     ``notify`` receives status messages, and ``on_round`` the result of each attempt. ``file``
-    supplies edits of the spec.
+    supplies edits of the spec. ``serve_sites`` is awaited before each attempt collects its updates,
+    and when the series waits for its sites outside a round.
     """
 
     def __init__(
@@ -72,6 +78,7 @@ class SeriesRun:
         on_round: Callable[[RoundResult], None] = lambda _result: None,
         sleep: Sleep = asyncio.sleep,
         file: SeriesFile | None = None,
+        serve_sites: Callable[[Pointer], Awaitable[None]] | None = None,
     ) -> None:
         self.round_number = session.series.first_round
         """The number of the round that is running, or else of the latest one."""
@@ -82,6 +89,8 @@ class SeriesRun:
         self._session = session
         self._run_round = run_round
         self._file = file
+        self._serve_sites = serve_sites
+        self._served: Pointer | None = None
         self._notify = notify
         self._on_round = on_round
         self._sleep = sleep
@@ -157,10 +166,21 @@ class SeriesRun:
                     pause = reruns.delay(0.0, progressed=round_.end is not RoundEnd.SUCCEEDED)
                 case None if decision.is_housekeeping:
                     await self._apply_edit()
+                case None if self._attempt is None and self._has_unserved_pointer():
+                    await self._serve(self._session.pointer.stored)
+                    self._session.request_renewal()
                 case None:
                     await self._wait(decision.delay)
             if pause:
                 await self._sleep(pause)
+
+    def _has_unserved_pointer(self) -> bool:
+        return self._serve_sites is not None and self._session.pointer.stored != self._served
+
+    async def _serve(self, pointer: Pointer | None) -> None:
+        self._served = pointer
+        if self._serve_sites is not None and pointer is not None:
+            await self._retry(partial(self._serve_sites, pointer))
 
     async def _step(self) -> Decision:
         def step() -> Awaitable[Decision]:
@@ -214,11 +234,12 @@ class SeriesRun:
         self._round = start.round
         self._deadline = None if pointer is None else pointer.deadline
         self._messages.started(self.series, self.round_number, mean_seconds)
-        self._attempt = asyncio.create_task(self._run_attempt(start))
+        self._attempt = asyncio.create_task(self._run_attempt(start, pointer))
         self._attempt.add_done_callback(lambda _attempt: self._changed.set())
 
-    async def _run_attempt(self, start: StartRound) -> RoundResult:
+    async def _run_attempt(self, start: StartRound, pointer: Pointer | None) -> RoundResult:
         started = time.time()
+        await self._serve(pointer)
         run_round = partial(self._run_round, start.spec, start.unusable, self._watch)
         finished = await self._retry(run_round)
         return round_result(start.spec, finished, time.time() - started, start.round.number)

@@ -175,8 +175,7 @@ class SeriesSession:
         self.has_rival = not has_new_spec
         self.rival_expires = self._next_write_due(stored) + RIVAL_GRACE_SECONDS
         self._progress = None
-        if self._access is not None:
-            self._access.request_renewal()
+        self.request_renewal()
         return True
 
     def _next_write_due(self, stored: Pointer) -> float:
@@ -194,6 +193,11 @@ class SeriesSession:
         if stored is None or stored.model is None or stored.state is not SeriesState.COLLECTING:
             return False
         return self.output.etag(stored.model.key) != stored.model.etag
+
+    def request_renewal(self) -> None:
+        """Make the next step look for new invitations and evaluations. No requests."""
+        if self._access is not None:
+            self._access.request_renewal()
 
     def serve_members(self) -> float:
         """Read the restarts, which decide what members may access, and call ``renew_access``."""
