@@ -45,7 +45,7 @@ spec:
   # Track the best model by a metric that the clients report.
   {best}
   # Delete the updates and models of older rounds. The initial and best models and all manifests remain.
-  # retention: {{rounds: 3}}
+  {retention}
   template:  # the spec of each round; {{round}} is replaced by its number
     store:
       endpoint: {endpoint}  # in a cluster, pods must be able to reach it
@@ -123,6 +123,7 @@ _OPTIONS = {
     "levels deep": "--setting",
     "spec.best.patience": "--patience",
     "metadata.name": "--name",
+    "spec.retention": "--keep-rounds",
     "spec.rounds": "--rounds",
     "spec.members": "--members",
     "spec.best.metric": "--best",
@@ -176,6 +177,7 @@ class SeriesTemplate:
     parameters: Mapping[str, Any] = field(default_factory=dict)
     trainer_settings: Mapping[str, Any] = field(default_factory=dict)
     patience: int | None = None
+    keep_rounds: int | None = None
     evaluators: tuple[str, ...] = ()
 
     @property
@@ -254,6 +256,7 @@ class SeriesTemplate:
             min_clients=self.min_clients,
             policy=policy,
             best=self._best_line(),
+            retention=self._retention_line(),
             trainer_settings=self._settings_lines(),
             max_count=max_count,
             selection=selection,
@@ -299,6 +302,11 @@ class SeriesTemplate:
         if self.patience is not None:
             fields += f", patience: {self.patience}"
         return f"best: {{{fields}}}"
+
+    def _retention_line(self) -> str:
+        if self.keep_rounds is None:
+            return "# retention: {rounds: 3}"
+        return f"retention: {{rounds: {self.keep_rounds}}}"
 
     def _settings_lines(self) -> str:
         settings = validated_settings(dict(self.trainer_settings), "--setting")

@@ -117,6 +117,11 @@ class AsyncFederation:
         return self._federation.client
 
     @property
+    def is_evaluator(self) -> bool:
+        """Whether this member only scores, as ``Federation.is_evaluator``."""
+        return self._federation.is_evaluator
+
+    @property
     def membership(self) -> tuple[str, ...]:
         """An opaque value for the series and this client's name, as ``Federation.membership``."""
         return self._federation.membership
@@ -167,6 +172,12 @@ class AsyncFederation:
             if not isinstance(found, float):
                 return found
             await asyncio.sleep(found)
+
+    async def sit_out(self) -> None:
+        """Tell the current round not to wait for this site, as ``Federation.sit_out`` does."""
+        import asyncio
+
+        await asyncio.to_thread(self._federation.sit_out)
 
     def leave_round(self) -> None:
         """Drop out of the current round of secure aggregation. It does not block."""

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from gradsharding.errors import UpdateError
 from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.header import IN_FILES, unsupported
-from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, written
+from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, is_zero, written
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.model_files.filesystem import explain_full_disk, replacing
 from gradsharding_reducer.task import DTYPES
@@ -83,7 +83,10 @@ def write_update(
     Raises:
         UpdateError: A round could not aggregate the update.
     """
-    weight = {} if num_examples is None else {NUM_EXAMPLES: written(num_examples)}
+    weight = {}
+    if num_examples is not None:
+        # A trainer without data writes 0, and its site then sits the round out.
+        weight[NUM_EXAMPLES] = "0" if is_zero(num_examples) else written(num_examples)
     header = update_header(tensors, {**weight, **(metadata or {})})
     path = Path(path)
     if path.is_dir():

@@ -13,6 +13,7 @@ NOT_A_MEMBER = "is not in spec.members"
 NO_ROOM = "the round's updates have too many tensors in distinct layouts to accept another layout"
 OVERWRITTEN = "was overwritten during the round"
 OTHER_MODEL = "it describes another model"
+SAT_OUT = "its site sat the round out"
 
 _REPLACE_FLAG = "--replace"
 REPLACE_ADVICE = (
@@ -32,6 +33,8 @@ class RejectionCode(Enum):
     """The update was replaced after planning. Its replacement is not at fault."""
     OTHER_MODEL = auto()
     """An earlier run of the round left this evaluation behind, so its site may still report."""
+    SAT_OUT = auto()
+    """The object is a site's notice that it sends no update. Nothing is at fault."""
     REPLACEABLE = auto()
     """A round's status says that the update is complete, and that its site should replace it."""
     OTHER = auto()
@@ -42,6 +45,7 @@ _CODES = {
     NO_ROOM: RejectionCode.NO_ROOM,
     OVERWRITTEN: RejectionCode.OVERWRITTEN,
     OTHER_MODEL: RejectionCode.OTHER_MODEL,
+    SAT_OUT: RejectionCode.SAT_OUT,
 }
 
 

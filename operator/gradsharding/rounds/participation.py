@@ -6,9 +6,19 @@ from typing import Literal
 
 from gradsharding.documents.manifest import Manifest
 from gradsharding.formats.names import client_of
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 
 UpdateStatus = Literal[
-    "Used", "Surplus", "Unchosen", "Excluded", "Rejected", "Late", "Unused", "Waiting", "Absent"
+    "Used",
+    "Surplus",
+    "Unchosen",
+    "Excluded",
+    "Rejected",
+    "Late",
+    "Unused",
+    "Waiting",
+    "Absent",
+    "SatOut",
 ]
 
 
@@ -18,7 +28,8 @@ class Participation:
 
     Attributes:
         status: `Used`, `Surplus`, `Unchosen`, `Excluded`, `Rejected`, `Late` (it arrived after
-            the round closed), `Unused` (the round failed), `Waiting` (the round is open) or
+            the round closed), `Unused` (the round failed), `Waiting` (the round is open),
+            `SatOut` (the site gave notice that it sends no update) or
             `Absent` (a member has no update).
         reason: The reason why the update was not used; empty if it was.
     """
@@ -28,6 +39,7 @@ class Participation:
 
 
 ABSENT = Participation("Absent", "no update arrived")
+SITTING_OUT = Participation("SatOut", "the site had no update to send")
 _USED = Participation("Used")
 _UNUSED = Participation("Unused", "the round failed")
 _LISTS: Mapping[str, UpdateStatus] = {
@@ -48,7 +60,7 @@ def client_outcomes(manifest: Manifest, prefix: str) -> dict[str, Participation]
     for name, status in _LISTS.items():
         is_unplanned = name == "surplus" and not succeeded and manifest.plan_id is None
         outcomes += [
-            (key, _UNUSED if is_unplanned else Participation(status, reason))
+            (key, _UNUSED if is_unplanned else _left_out(status, reason))
             for key, reason in manifest.reasons(name).items()
         ]
     clients: dict[str, Participation] = {}
@@ -56,6 +68,12 @@ def client_outcomes(manifest: Manifest, prefix: str) -> dict[str, Participation]
         client = client_of(key, manifest.prefix_of(key, prefix), members)
         clients[key.removeprefix(prefix) if client in clients else client] = outcome
     return dict.fromkeys(manifest.members, ABSENT) | clients
+
+
+def _left_out(status: UpdateStatus, reason: str) -> Participation:
+    if rejection_code(reason) is RejectionCode.SAT_OUT:
+        return SITTING_OUT
+    return Participation(status, reason)
 
 
 def member_outcomes(manifest: Manifest, prefix: str) -> dict[str, Participation]:

@@ -71,8 +71,8 @@ class UpdatePeeks:
     @property
     def _missing(self) -> float:
         """The number of further updates that would end the collection."""
-        needed = closing_count(self._context.spec, self._collected) or inf
-        return needed - len(self._collected.accepted)
+        needed = closing_count(self._context.spec, self._collected)
+        return inf if needed is None else needed - len(self._collected.accepted)
 
     def _adopt(self, collected: Collected) -> None:
         now = self._context.clock()
@@ -87,13 +87,13 @@ class UpdatePeeks:
             return None
         prefixes = tuple(collected.lateness) or (self._context.spec.updates.prefix,)
         members = RoundMembers(collected.attendance.members, prefixes)
-        accepted = {entry.update.key for entry in collected.accepted}
-        found = accepted.union(rejection.key for rejection in collected.rejected)
+        responses = set(collected.responses)
+        found = responses.union(rejection.key for rejection in collected.rejected)
         usual = {update_key(prefix, name) for prefix in prefixes for name in members.names}
         if any(map(members.includes, found - usual)):
             return None  # where one site sends a folder, the others probably do too
         senders: list[KnownEtags] = []
-        for name in members.without(accepted.difference(self._unusable)):
+        for name in members.without(responses.difference(self._unusable)):
             keys = [update_key(prefix, name) for prefix in prefixes]
             senders.append({key: collected.etags.get(key) for key in keys})
         return senders

@@ -4,6 +4,7 @@ from typing import Any
 
 from gradsharding.documents.manifest import LEFT_OUT, Manifest
 from gradsharding.planning.inputs.metrics import coverage_field, member_coverage
+from gradsharding.reason.rejection_code import RejectionCode
 from gradsharding.rounds.state.outcome import kernels_of, stored_attempts
 from gradsharding.rounds.state.step import Finished
 from gradsharding.rounds.state.warnings import warnings_field, warnings_in
@@ -25,8 +26,12 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
     participants = len(manifest.participants)
     metrics = manifest.metric_means
     left_out: dict[str, list[dict[str, str]]] = {status: [] for status in LEFT_OUT}
+    notices = []
     for update in manifest.left_out:
-        left_out[update.status].append({"key": update.key, "reason": update.reason})
+        if update.code is RejectionCode.SAT_OUT:
+            notices.append({"key": update.key, "reason": update.reason})
+        else:
+            left_out[update.status].append({"key": update.key, "reason": update.reason})
     found = participants + sum(map(len, left_out.values()))
     last = (attempt for attempt in attempts if attempt.revision == plan.get("revision"))
     return {
@@ -44,6 +49,7 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
             "accepted": found - len(left_out["rejected"]),
             "participants": participants,
             **{status: rows for status, rows in left_out.items() if rows or status != "unchosen"},
+            **({"sat_out": notices} if notices else {}),
             **({"ignored": dict(document["ignored"])} if document.get("ignored") else {}),
         },
         "shards": {

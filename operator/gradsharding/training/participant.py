@@ -194,9 +194,10 @@ class Participant:
         return latest
 
     def sit_out(self) -> None:
-        """Send nothing for the current round, and do not fetch it again unless it is retried."""
+        """Give notice for the current round, and do not fetch it again unless it is retried."""
         assert self._current is not None
-        self._federation.leave_round()
+        with suppress(TooLate):
+            self._retry(self._federation.sit_out)
         self._skipped = (self._current.round, self._current.deadline)
 
     def upload(self, num_examples: int | None, metrics: Mapping[str, Any] | None) -> bool:
@@ -225,6 +226,9 @@ class Participant:
             tell(f"skipping round {number}: {error}")
             if isinstance(error, NonFiniteDelta) and self._is_secure:
                 self._count_divergence()
+            return False
+        if sent.sat_out:
+            tell(f"this site has no examples, so it sits round {number} out")
             return False
         self._diverged_rounds = 0
         log.info("round %d: uploaded %d bytes", number, sent.bytes_sent)

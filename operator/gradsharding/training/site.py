@@ -289,6 +289,7 @@ class Site:
 
         Args:
             num_examples: The update's weight. None suffices if the series does not weight by it.
+                With 0, the site sits the round out.
             metrics: Up to 16 numbers to report, such as ``{"loss": 0.31}``.
 
         Raises:

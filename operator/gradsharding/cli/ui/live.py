@@ -195,6 +195,8 @@ def _past_deliveries(summary: RoundSummary) -> Iterator[tuple[str, str]]:
     for name, outcome in summary.clients.items():
         if outcome.status == "Rejected":
             yield f"round {summary.round}, {name}", f"rejected: {outcome.reason}"
+        elif outcome.status == "SatOut":
+            yield f"round {summary.round}, {name}", _state(summary, name)
         elif outcome.status not in ("Absent", "Late"):
             yield f"round {summary.round}, {name}", _STATES["Waiting"]
 
@@ -282,6 +284,8 @@ def _phase(snapshot: Snapshot) -> str:
 
 def _state(summary: RoundSummary, name: str) -> str:
     status = display_status(summary, name)
+    if status == "SatOut":
+        return "sat out"
     if status == "Stale":
         return f"used, staleness {summary.late_updates[name].staleness}"
     secure = summary.secure

@@ -50,6 +50,7 @@ STATUSES = {
     "Unchosen": "not chosen by the method",
     "Late": "late",
     "Absent": "absent",
+    "SatOut": "sat out",
     "Unused": "round failed",
     "Surplus": "surplus",
     "Waiting": "waiting",

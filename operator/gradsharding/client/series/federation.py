@@ -34,11 +34,13 @@ from gradsharding.client.errors import IdentityRequired
 from gradsharding.client.series.assignment import Assignment
 from gradsharding.client.series.last_wait import LastWait
 from gradsharding.client.series.participation import RoundCounts, not_included
-from gradsharding.client.series.rejections import rejection_message, rejection_of
+from gradsharding.client.series.rejections import is_about_notice, rejection_message, rejection_of
 from gradsharding.client.transfer.options import ignore_step_progress, parse_shard_size
 from gradsharding.client.upload import Uploaded, upload
-from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats.metadata.metrics import ranking_first
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
+from gradsharding.update_key import update_key
 from gradsharding_reducer.document import canonical_json
 
 if TYPE_CHECKING:
@@ -127,6 +129,7 @@ class Federation:
         from gradsharding.client.series.access.choice import open_credentials, open_urls
         from gradsharding.client.series.config_changes import ConfigChanges
         from gradsharding.client.series.going_back import RestartHold, RestartRecord
+        from gradsharding.client.series.scoring_queue import ScoringQueue
         from gradsharding.client.series.transfers.base import TransferSetup
         from gradsharding.client.series.transfers.choice import choose_transfer
 
@@ -160,6 +163,7 @@ class Federation:
         self._config_changes = ConfigChanges(self._access.identity, state_dir)
         self._restart = RestartRecord(self._access.identity, state_dir)
         self._hold = RestartHold()
+        self._scoring = ScoringQueue(self._access)
         self._schedule = PollSchedule(time.monotonic, is_secure=pinned is not None)
         self._training = TrainingSchedule(time.monotonic)
         self._latest: Pointer | None = None
@@ -219,6 +223,11 @@ class Federation:
         return self._access.client
 
     @property
+    def is_evaluator(self) -> bool:
+        """Whether this member has the role Evaluator, as of the last ``poll`` or ``wait``."""
+        return self._latest is not None and self._access.is_evaluator(self._latest)
+
+    @property
     def membership(self) -> tuple[str, ...]:
         """An opaque value that identifies the series and this client's name."""
         return tuple(self._access.identity)
@@ -237,7 +246,11 @@ class Federation:
         """
         if self._current is None:
             return None
-        return rejection_of(self._current.round, self._access, self.participation)
+        number = self._current.round
+        cause = rejection_of(number, self._access, self.participation)
+        if cause is None or is_about_notice(cause, number, self.participation):
+            return None
+        return cause
 
     def poll(self, until: float = inf) -> Pointer | None:
         """Read the pointer once, without waiting for a round.
@@ -305,6 +318,9 @@ class Federation:
         With secure aggregation, the site enters the round that is returned, and exchanges keys in a
         thread. It skips a round that it entered before a restart, or that has started without it.
 
+        An evaluator waits for a model instead: the pointer describes the oldest one that it has not
+        downloaded, whose round may be over. The final model comes last, with ``has_ended``.
+
         Args:
             timeout_seconds: How long to wait.
             poll_seconds: The longest pause between reads of the pointer, which is read more often
@@ -371,6 +387,8 @@ class Federation:
             return Pause(f"the series has gone back, and round {pointer.restart_round} is not open")
         if more_rounds and pointer.state is SeriesState.FINISHED:
             return Pause(f"the series finished after round {pointer.round}")
+        if self.is_evaluator:
+            return self._scoring.next_model(pointer) or Pause("no model awaits an evaluation")
         if pointer.has_ended:
             return pointer
         pending = self.participation.pending_round
@@ -455,7 +473,9 @@ class Federation:
             if (seen := self.look()) is None:
                 raise
             pointer = seen  # anyone with access may read the model
-        pointer, done = self._download_latest(pointer, path, tell, options)
+        is_evaluator = self._access.is_evaluator(pointer)
+        fetch = self._download_unscored if is_evaluator else self._download_latest
+        pointer, done = fetch(pointer, path, tell, options)
         self._config_changes.observe(done, options.get("config_folder"), tell)
         self._downloaded = pointer
         if pointer != self._current and (entered := self._transfer.follow(pointer)):
@@ -472,7 +492,8 @@ class Federation:
         for key, reason in done.left_out.items():
             from gradsharding.formats.names import is_of  # loads numpy
 
-            if is_of(self._access.client, key, pointer.prefix):
+            is_own = is_of(self._access.client, key, pointer.prefix)
+            if is_own and rejection_code(reason) is not RejectionCode.SAT_OUT:
                 self._last_wait.report(not_included(key, reason), tell)
         return done
 
@@ -481,6 +502,28 @@ class Federation:
         model, config = best_model(pointer)
         assert pointer is not None
         return self._transfer.download_best(pointer, model, path, {"config": config, **options})
+
+    def _download_unscored(
+        self, pointer: Pointer, path: str | os.PathLike[str], tell: Tell, options: dict[str, Any]
+    ) -> tuple[Pointer, Downloaded]:
+        """Download an evaluator's model, or the next one if it is gone."""
+        while (model := pointer.model) is not None:
+            try:
+                if self._latest is not None and self._latest.model == model:
+                    done = self._transfer.download(pointer, path, tell, options)
+                else:  # only the latest patches are readable
+                    whole = {"config": pointer.config, **options}
+                    done = self._transfer.download_best(pointer, model, path, whole)
+            except (ObjectGone, StoreRefused) as error:
+                if not _is_gone(error) or self._await_access(tell).model == model:
+                    raise
+                tell(f"{model.key} was not scored, because it is no longer available")
+                self._scoring.take(model)
+                pointer = self.wait(poll_seconds=self._last_wait.poll_seconds, tell=tell)
+                continue
+            self._scoring.take(model)
+            return pointer, done
+        raise ObjectGone(f"The series {pointer.series!r} has no model to score.", 404)
 
     def _download_latest(
         self, pointer: Pointer, path: str | os.PathLike[str], tell: Tell, options: dict[str, Any]
@@ -491,9 +534,7 @@ class Federation:
             try:
                 done = self._transfer_for(pointer).download(pointer, path, tell, options)
             except (ObjectGone, StoreRefused) as error:
-                # Without ListBucket, AWS denies access to an object that does not exist.
-                is_gone = isinstance(error, ObjectGone) or error.code == "AccessDenied"
-                latest = self.look() if is_gone else None
+                latest = self.look() if _is_gone(error) else None
                 if latest is not None and not self._access.covers(latest):
                     latest = self._await_access(tell)  # the next pointer is about to be written
                 if latest is None or latest.model in (None, pointer.model):
@@ -563,6 +604,9 @@ class Federation:
 
         Tensors that the series does not aggregate (``updates.tensors``) are not sent.
 
+        If ``num_examples`` is 0, here or in a safetensors file, this calls ``sit_out`` instead, and
+        the result has ``sat_out``.
+
         An update that the round has rejected (see ``rejection``), or that an earlier attempt of
         the round could not use, is replaced. If this client cannot read the bucket, any other
         update that it uploaded before a restart is kept.
@@ -593,8 +637,18 @@ class Federation:
                 left the round.
             StoreError: The store rejected a request or is unreachable.
         """
+        from gradsharding.client.series.no_examples import has_no_examples  # loads numpy
+
         _validate_options(upload, options)
         pointer = self._current_round()
+        if has_no_examples(update, options.get("num_examples")):
+            self.sit_out()
+            return Uploaded(update_key(pointer.prefix, self.client), 0, "", 0, sat_out=True)
+        if self._access.is_evaluator(pointer):
+            raise UpdateError(
+                f"{self.client!r} has the role Evaluator, so no round takes its update: call "
+                "submit_evaluation instead, or ask the series' owner to change the role"
+            )
         self._restart.record_training(pointer)  # even if the update turns out to be too late
         if "metrics" in options:
             options["metrics"] = ranking_first(options["metrics"], pointer.best_metric)
@@ -604,6 +658,21 @@ class Federation:
         self._schedule.record_upload()
         _log_transfer(pointer, "uploaded", sent.bytes_sent, started)
         return sent
+
+    def sit_out(self) -> None:
+        """Send no update for the round that ``wait`` returned, and tell it not to wait for one.
+
+        The site does not count toward ``minCount``. ``wait`` returns the round again only if it is
+        retried. An update that the site has already delivered stays.
+
+        Raises:
+            TooLate: The round no longer accepts updates.
+            StoreError: The store rejected a request or is unreachable.
+        """
+        pointer = self._current_round()
+        self._transfer_for(pointer).sit_out(pointer)
+        self._schedule.record_upload()
+        log.info("round %d: this site sits it out", pointer.round)
 
     def leave_round(self) -> None:
         """Drop out of the current round of secure aggregation. Any thread may call this.
@@ -644,6 +713,11 @@ def _validate_options(function: Callable[..., object], options: Iterable[str]) -
                 f"Federation.{function.__name__}() got an unexpected keyword argument {name!r}: "
                 f"the options are {', '.join(known)}"
             )
+
+
+def _is_gone(error: ObjectGone | StoreRefused) -> bool:
+    # Without ListBucket, AWS denies access to an object that does not exist.
+    return isinstance(error, ObjectGone) or error.code == "AccessDenied"
 
 
 def _sleep_through(waiting: Waiting) -> Pointer:

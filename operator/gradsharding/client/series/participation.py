@@ -37,10 +37,12 @@ class RoundCounts:
         used: Rounds that aggregated this client's update.
         left_out: Rounds that received an update but did not use it.
         unknown: Rounds that received an update, and whose manifest the client could not read.
+        sat_out_round: The round of the client's last notice, unless it has uploaded since.
     """
 
     def __init__(self, client: str) -> None:
         self.rounds = self.used = self.left_out = self.unknown = 0
+        self.sat_out_round: int | None = None
         self._client = client
         self._contributors = 0
         self._open_round: int | None = None
@@ -67,6 +69,12 @@ class RoundCounts:
         """Record that the pointer's round has an update from this client."""
         self._pending = SentUpdate(pointer, etag)
         self._checked_model = pointer.model
+        self.sat_out_round = None
+
+    def record_notice(self, pointer: Pointer) -> None:
+        """Record that this client sits the pointer's round out, so that no update is pending."""
+        self._pending = None
+        self.sat_out_round = pointer.round
 
     def observe(self, pointer: Pointer, store: Access) -> str | None:
         """Count the rounds that have ended, and return why an update was not used, if so.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gradsharding.client.series.participation import UNREADABLE_ETAG
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 
 if TYPE_CHECKING:
     from gradsharding.api.pointer import Pointer
@@ -25,6 +26,12 @@ def rejection_of(number: int, access: SeriesAccess, participation: RoundCounts) 
     return receipt.rejection
 
 
+def is_about_notice(cause: str, number: int, participation: RoundCounts) -> bool:
+    """Check whether a round has left out the site's notice, which is no fault to report."""
+    # A coordinator of an earlier release takes a notice for an invalid update.
+    return rejection_code(cause) is RejectionCode.SAT_OUT or participation.sat_out_round == number
+
+
 def rejection_message(
     pointer: Pointer, access: SeriesAccess, participation: RoundCounts
 ) -> str | None:
@@ -32,7 +39,7 @@ def rejection_message(
     pending = participation.pending_round
     number = pointer.round if pending is None else pending
     cause = rejection_of(number, access, participation)
-    if pointer.has_ended or cause is None:
+    if pointer.has_ended or cause is None or is_about_notice(cause, number, participation):
         return None
     if pointer.roster is not None:
         remedy = "A masked update cannot be replaced."

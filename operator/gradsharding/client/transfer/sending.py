@@ -31,6 +31,7 @@ class Uploaded:
         etag: The ETag by which rounds identify the update.
         bytes_sent: Sent by this call: less than ``bytes`` after a resume, 0 if the object existed.
         warnings: What may be wrong with the update, such as weights that were left out.
+        sat_out: The site had no examples, so it gave notice instead of sending an update.
     """
 
     key: str
@@ -38,6 +39,7 @@ class Uploaded:
     etag: str
     bytes_sent: int
     warnings: tuple[ModelWarning, ...] = ()
+    sat_out: bool = False
 
 
 def send(

@@ -37,6 +37,14 @@ def written(num_examples: SupportsIndex | SupportsFloat) -> str:
     return str(count)
 
 
+def is_zero(num_examples: SupportsFloat | None) -> bool:
+    """Check whether a count of any numeric type is 0, with which a site sits a round out."""
+    try:
+        return isinstance(num_examples, SupportsFloat) and float(num_examples) == 0
+    except (TypeError, ValueError, OverflowError, RuntimeError):  # such as a tensor of two values
+        return False
+
+
 def _whole(number: SupportsIndex | SupportsFloat) -> int:
     """Return a float's value if it is whole, otherwise 0."""
     try:

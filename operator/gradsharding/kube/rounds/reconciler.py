@@ -40,6 +40,7 @@ from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import WaitReason
 from gradsharding.platforms.knative.api import API_ERRORS
 from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.rules.cleanup import remove_late
 from gradsharding.rounds.rules.manifest import no_participation
@@ -492,9 +493,14 @@ def _rejection(step: Step) -> str:
     if step.finished is not None:
         document = step.finished.document
         rows = [*document.get("excluded", ()), *document.get("rejected", ())]
-        return f"{rows[0]['key']!r}: {rows[0]['reason']}" if rows else ""
-    left_out = [*step.plan.excluded, *step.plan.rejected] if step.plan else []
-    return f"{left_out[0].key!r}: {left_out[0].reason}" if left_out else ""
+        reasons = [(row["key"], row["reason"]) for row in rows]
+    else:
+        left_out = [*step.plan.excluded, *step.plan.rejected] if step.plan else []
+        reasons = [(update.key, update.reason) for update in left_out]
+    for key, reason in reasons:
+        if rejection_code(reason) is not RejectionCode.SAT_OUT:
+            return f"{key!r}: {reason}"
+    return ""
 
 
 def identity_of(body: Mapping[str, Any]) -> RoundIdentity:

@@ -31,6 +31,7 @@ from urllib.parse import quote
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
+from gradsharding.documents.sit_out import NOTICE_BYTES, is_notice
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.metadata.content import marked_content
@@ -44,7 +45,7 @@ from gradsharding.formats.selection import check_selected
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, passthrough
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.reason.rejection_code import NO_ROOM, RejectionCode
+from gradsharding.reason.rejection_code import NO_ROOM, SAT_OUT, RejectionCode
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collection.agreement import ContentRules
 from gradsharding.rounds.collection.candidates import (
@@ -99,20 +100,26 @@ class Quorum(Enum):
 
 
 def quorum(accepted: int, min_count: int, max_count: int | None, seconds_left: float) -> Quorum:
-    """Start at ``max_count``. At the deadline, start with ``min_count`` or more, or else fail."""
-    if max_count is not None and accepted >= max_count:
-        return Quorum.START
-    if seconds_left > 0:
+    """At ``max_count`` or the deadline, start with ``min_count`` or more, or else fail."""
+    is_complete = max_count is not None and accepted >= max_count
+    if seconds_left > 0 and not is_complete:
         return Quorum.WAIT
     return Quorum.START if accepted >= min_count else Quorum.FAILED
 
 
 def closing_count(spec: RoundSpec, collected: Collected) -> int | None:
     """Return the number of accepted updates that ends collection before the deadline, if any."""
-    if collected.attendance is None:
-        return spec.updates.max_count
-    # Each member has at most one accepted update. With too few members, more may still be added.
-    return max(len(collected.attendance.members), spec.updates.min_count)
+    limits = spec.updates
+    attendance = collected.attendance
+    if attendance is None:
+        if limits.max_count is None:
+            return None
+        # A notice takes one of the places, but unknown clients may still complete the quorum.
+        return max(limits.max_count - len(collected.notices), limits.min_count)
+    if len(attendance.members) < limits.min_count:
+        return limits.min_count  # more members may still be added
+    # Each member has at most one accepted update.
+    return len(attendance.members) - len(attendance.sitting_out)
 
 
 def select(
@@ -261,7 +268,9 @@ class Collector:
         for earlier in late[:-1]:
             objects = list(self._bucket.list(earlier.prefix, self._limits.max_listed))
             etags |= {info.key: info.etag for info in objects}
-            found, others = find_candidates(objects, earlier.prefix)
+            # A notice applies only to the round that it was written for.
+            updates = [info for info in objects if info.size != NOTICE_BYTES]
+            found, others = find_candidates(updates, earlier.prefix)
             candidates += [
                 candidate for candidate in found if earlier.admits(candidate.key, candidate.etag)
             ]
@@ -344,9 +353,18 @@ class Collector:
                 changed.append(Rejection(key, etag, NO_ROOM, code=RejectionCode.NO_ROOM))
         return changed
 
+    def _is_notice(self, candidate: Candidate) -> bool:
+        """Check for the notice of a plain round. Those of a secure round are signed messages."""
+        if self._rules.roster is not None or candidate.listed.size != NOTICE_BYTES:
+            return False
+        _, body = self._bucket.read_first(candidate.key, NOTICE_BYTES, candidate.listed.etag)
+        return is_notice(body)
+
     def _inspect(self, candidate: Candidate) -> Update | Rejection | None:
         """Validate a candidate. Return None if it changed after it was listed."""
         try:
+            if self._is_notice(candidate):
+                return Rejection(candidate.key, candidate.etag, SAT_OUT, code=RejectionCode.SAT_OUT)
             candidate = self._reader.with_index(candidate)
             info, header, files = self._reader.read(candidate)
             statement = None if self._rules.roster is None else statement_of(header)

@@ -84,12 +84,14 @@ class Accepted:
 class Attendance:
     """The names of a round's members, in the spec's order.
 
-    ``awaited`` are those without an accepted update, and ``absent`` those without any update.
+    ``awaited`` are those without an accepted update, unless they are ``sitting_out``. ``absent``
+    are those that have stored nothing.
     """
 
     members: tuple[str, ...]
     awaited: tuple[str, ...]
     absent: tuple[str, ...]
+    sitting_out: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,22 @@ class Collected:
     etags: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The ETag of every listed object, by key. Empty if the round has no list of members."""
 
+    @property
+    def notices(self) -> list[Rejection]:
+        """The entries of ``rejected`` by which sites sit the round out."""
+        return [entry for entry in self.rejected if entry.code is RejectionCode.SAT_OUT]
+
+    @property
+    def faulty(self) -> list[Rejection]:
+        """The entries of ``rejected`` that were meant as updates."""
+        return [entry for entry in self.rejected if entry.code is not RejectionCode.SAT_OUT]
+
+    @property
+    def responses(self) -> dict[str, str]:
+        """The ETags of the accepted updates and of the notices, by key."""
+        updates = {entry.update.key: entry.update.etag for entry in self.accepted}
+        return updates | {notice.key: notice.etag for notice in self.notices}
+
 
 class Replacements:
     """The replacements that a round awaits. ``unusable`` returns the ETags, and is called once."""
@@ -131,14 +149,10 @@ class Replacements:
         self._unusable: frozenset[str] | None = None
 
     def awaited(self, collected: Collected) -> list[str]:
-        """Return the keys of accepted updates that are not replaced yet. Raises StoreError."""
+        """Return the keys of updates and notices that are not replaced yet. Raises StoreError."""
         if self._unusable is None:
             self._unusable = frozenset(self._load_unusable())
-        return [
-            accepted.update.key
-            for accepted in collected.accepted
-            if accepted.update.etag in self._unusable
-        ]
+        return [key for key, etag in collected.responses.items() if etag in self._unusable]
 
 
 def describe_awaited(awaited: list[str]) -> str:

@@ -24,7 +24,7 @@ def waiting_step(
     ``awaited`` has the keys of updates that must be replaced, and ``until`` is the deadline.
     """
     accepted = len(collected.accepted)
-    rejected = len(collected.rejected)
+    rejected = len(collected.faulty)
     wanted = limits.max_count or f"at least {limits.min_count}"
     attendance = collected.attendance
     names = tuple[str, ...]()
@@ -32,13 +32,15 @@ def waiting_step(
     if attendance is not None:
         shortage = too_few_members(len(attendance.members), limits.min_count)
         wanted = wanted if shortage else len(attendance.members)
-        usable = {entry.update.key for entry in collected.accepted}.difference(awaited)
+        usable = set(collected.responses).difference(awaited)
         names = RoundMembers(attendance.members, (*collected.lateness, limits.prefix)).without(
             usable
         )
     message = f"received {accepted} of {wanted} updates"
     if rejected:
         message += f", {rejected} rejected"
+    if sitting_out := sum(notice.key not in awaited for notice in collected.notices):
+        message += f", {sitting_out} sitting out"
     if names:
         message += f"; waiting for {describe_members(names)}"
     if shortage:
@@ -56,7 +58,8 @@ def waiting_step(
     rejection = _first_rejection(collected)
     if rejection:
         message += f"; first rejection: {rejection}"
-    counts = Counts(collected.found, accepted, rejected, ignored=sum(collected.ignored.values()))
+    found = collected.found - len(collected.notices)
+    counts = Counts(found, accepted, rejected, ignored=sum(collected.ignored.values()))
     return Step(
         RoundPhase.COLLECTING,
         delay,
@@ -70,7 +73,10 @@ def waiting_step(
 
 
 def member_rejections(collected: Collected) -> tuple[RejectedUpdate, ...]:
-    """List the rejected updates of members, each with the cause that its member may read."""
+    """List the rejected updates of members, each with the cause that its member may read.
+
+    Notices are included, so that a site which restarts with data may replace its notice.
+    """
     if collected.attendance is None:
         return ()
     updates = []
@@ -94,10 +100,10 @@ def _first_rejection(collected: Collected) -> str:
     Files without their index come last, because their upload is usually still in progress.
     Those of non-members come next to last, because the round does not wait for them.
     """
-    if not collected.rejected:
+    if not collected.faulty:
         return ""
     first = min(
-        collected.rejected,
+        collected.faulty,
         key=lambda rejection: (
             is_piece(rejection.key),
             rejection.code is RejectionCode.NOT_A_MEMBER,

@@ -103,7 +103,9 @@ class RoundMembers:
         """Determine who has not delivered."""
         accepted = [entry.update.key for entry in collected.accepted]
         absent = self.without([*accepted, *(rejection.key for rejection in collected.rejected)])
-        return Attendance(self.names, self.without(accepted), absent)
+        with_notice = {self._name(notice.key) for notice in collected.notices}
+        sitting_out = tuple(name for name in self.without(accepted) if name in with_notice)
+        return Attendance(self.names, self.without(collected.responses), absent, sitting_out)
 
 
 def describe_members(names: Sequence[str]) -> str:

@@ -8,6 +8,7 @@ from gradsharding.documents.keys import prefix_of
 from gradsharding.errors import RoundFailed
 from gradsharding.formats import suffixes
 from gradsharding.formats.metadata.content import CONTENT
+from gradsharding.formats.names import member_of
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.planning.inputs.dtypes import logical_dtypes
 from gradsharding.planning.inputs.layout import merge_metadata
@@ -158,9 +159,12 @@ def no_quorum(spec: RoundSpec, collected: Collected) -> str:
         if shortage := too_few_members(len(attendance.members), spec.updates.min_count):
             message += f"; {shortage}"
     hint = f"; {conversion_hint(collected.convertible)}" if collected.convertible else ""
-    if collected.rejected:
-        first = collected.rejected[0]
-        message += f"; {len(collected.rejected)} rejected, first {first.key}: {first.reason}"
+    if collected.notices:
+        names = [member_of(notice.key, spec.updates.prefix) for notice in collected.notices]
+        message += f"; sat out, which does not count toward minCount: {describe_members(names)}"
+    if collected.faulty:
+        first = collected.faulty[0]
+        message += f"; {len(collected.faulty)} rejected, first {first.key}: {first.reason}"
     if collected.found:
         return message + hint
     others = f"; ignored: {describe_ignored(collected.ignored)}" if collected.ignored else ""

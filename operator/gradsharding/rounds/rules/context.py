@@ -10,6 +10,7 @@ from gradsharding.planning.inputs.participant import ExcludedUpdate
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.reason import Reason
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.manifest import (
     Price,
@@ -78,10 +79,12 @@ class Revision:
     def counts(self) -> Counts:
         """The counts shown in status and progress output."""
         accepted = len(self.plan.participants) + len(self.plan.excluded) + len(self.plan.surplus)
+        codes = [rejection_code(update.reason) for update in self.plan.rejected]
+        rejected = len(codes) - codes.count(RejectionCode.SAT_OUT)
         return Counts(
-            found=accepted + len(self.plan.rejected),
+            found=accepted + rejected,
             accepted=accepted,
-            rejected=len(self.plan.rejected),
+            rejected=rejected,
             ignored=sum(self.plan.ignored.values()),
             excluded=len(self.plan.excluded),
             participants=len(self.plan.participants),

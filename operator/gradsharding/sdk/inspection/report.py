@@ -10,12 +10,13 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.sit_out import NOTICE_BYTES
 from gradsharding.errors import ResourceError, StoreRefused, TooManyObjects
 from gradsharding.formats.names import client_of, is_candidate
 from gradsharding.members.expiry import expiry_warning, read_marks
 from gradsharding.planning.estimates.traffic import ClientBytes, recorded_bytes
 from gradsharding.planning.inputs.metrics import MemberCoverage, member_coverage
-from gradsharding.rounds.participation import ABSENT, client_outcomes
+from gradsharding.rounds.participation import ABSENT, SITTING_OUT, client_outcomes
 from gradsharding.rounds.participation import Participation as Participation
 from gradsharding.rounds.results import committed_manifest, ended_manifest, manifest_damage
 from gradsharding.rounds.secure import progress
@@ -619,7 +620,7 @@ class SeriesReader:
             summary = replace(summary, files="Kept" if exists else "Deleted")
         prefix = self._series.updates_location(summary.round)[1]
         try:
-            keys = [info.key for info in self._updates.list(prefix, self._limit)]
+            sizes = {info.key: info.size for info in self._updates.list(prefix, self._limit)}
         except (StoreRefused, TooManyObjects) as error:
             self._warnings["listing"] = f"late and waiting updates may be missing: {error}"
             return summary
@@ -629,11 +630,11 @@ class SeriesReader:
             outcome = _ABANDONED
             members.update(self._members)
         clients = dict(summary.clients)
-        for key in keys:
+        for key, size in sizes.items():
             if is_candidate(key) and key != summary.key:
                 name = client_of(key, prefix, members)
                 if clients.get(name, ABSENT) == ABSENT:
-                    clients[name] = outcome
+                    clients[name] = SITTING_OUT if size == NOTICE_BYTES else outcome
         return replace(summary, clients=clients)
 
 

@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -88,7 +90,8 @@ class ProgressReporter(RoundObserver):
         last = self._last
         if plan is not None:
             updates = len(plan.participants)
-            rejected = len(plan.rejected)
+            codes = [rejection_code(update.reason) for update in plan.rejected]
+            rejected = len(codes) - codes.count(RejectionCode.SAT_OUT)
         elif last is not None:
             updates = last.updates
             rejected = last.rejected

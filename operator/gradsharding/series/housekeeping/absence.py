@@ -21,7 +21,11 @@ UNUSED_ROUNDS = 3
 _MAX_NAMED = 8
 """Maximum names in a message, which must fit into a status and an Event."""
 
-_CAUSES = {"Unchosen": "not chosen by the method", "Unused": "delivered, but the round failed"}
+_CAUSES = {
+    "Unchosen": "not chosen by the method",
+    "Unused": "delivered, but the round failed",
+    "SatOut": "sat out",
+}
 
 
 class AbsenceTracker:

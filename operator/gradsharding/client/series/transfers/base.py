@@ -104,6 +104,10 @@ class Transfer(ABC):
         """Store an update for the pointer's round. Raises TooLate if it could not count."""
 
     @abstractmethod
+    def sit_out(self, pointer: Pointer) -> None:
+        """Tell the pointer's round not to wait for this site."""
+
+    @abstractmethod
     def may_send_metrics(self, pointer: Pointer) -> bool:
         """Check whether the site's metrics and evaluations may leave it."""
 

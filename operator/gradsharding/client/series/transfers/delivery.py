@@ -17,9 +17,13 @@ from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.client.series.participation import UNREADABLE_ETAG, SentUpdate
 from gradsharding.client.series.rejections import rejection_of
+from gradsharding.client.sources.content import MemoryContent
+from gradsharding.client.transfer import sending
 from gradsharding.client.transfer.folder import stored_etag
+from gradsharding.client.transfer.options import UploadOptions
 from gradsharding.client.transfer.single_put import is_damaged
 from gradsharding.client.upload import Uploaded, suffix_of, upload
+from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.update_key import update_key
@@ -77,7 +81,8 @@ class Delivery:
             self._replaces = True
         if usable:
             self._served = pointer
-            self._participation.record_upload(pointer, usable[0])
+            if self._participation.sat_out_round != pointer.round:
+                self._participation.record_upload(pointer, usable[0])
         return bool(usable)
 
     def has_room_for(self, pointer: Pointer, content: Content) -> bool:
@@ -139,7 +144,8 @@ class Delivery:
             return found
 
         is_rejected = rejection_of(pointer.round, self._access, self._participation) is not None
-        defaults = {"replace": self._replaces or is_rejected, "owns_key": True}
+        has_notice = self._participation.sat_out_round == pointer.round
+        defaults = {"replace": self._replaces or is_rejected or has_notice, "owns_key": True}
         settings = defaults | options | {"check": check}
         send = partial(upload, update, key=key, **settings)
         try:
@@ -152,6 +158,26 @@ class Delivery:
             sent = Uploaded(key, 0, UNREADABLE_ETAG, 0, tuple(found))
         self._record(pointer, sent.etag)
         return sent
+
+    def send_notice(self, pointer: Pointer) -> None:
+        """Store the notice that the site sits the round out, unless it has a usable update there."""
+        if self.has_sent(pointer):
+            return
+        access = self._access
+        key = update_key(pointer.prefix, access.client)
+        body = notice_for(repr((key, pointer.deadline, pointer.unusable)))
+        is_rejected = rejection_of(pointer.round, access, self._participation) is not None
+        options = UploadOptions(replace=self._replaces or is_rejected)
+        store = access.store.other(pointer.bucket)
+        try:
+            sent = sending.send(MemoryContent([memoryview(body)]), store, key, {}, options)
+        except StoreRefused as error:
+            if error.code != "KeyExists":
+                raise
+            self._record(pointer, UNREADABLE_ETAG)  # what the site stored before a restart stands
+            return
+        self._record(pointer, sent.etag)
+        self._participation.record_notice(pointer)
 
     def _key_for(self, pointer: Pointer, update: Update | Content) -> str:
         if not self._access.store.can_sign:

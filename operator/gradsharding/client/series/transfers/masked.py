@@ -129,6 +129,10 @@ class MaskedTransfer(Transfer):
         """Allow metrics only if the site has agreed, whatever the pointer says."""
         return self._setup.shares_metrics
 
+    def sit_out(self, pointer: Pointer) -> None:  # noqa: ARG002
+        """Drop out of the current round, which sends the protocol's signed notice."""
+        self._site.leave()
+
     def leave(self) -> None:
         """Drop out of the current round."""
         self._site.leave()

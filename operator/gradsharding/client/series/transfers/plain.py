@@ -110,6 +110,16 @@ class PlainTransfer(Transfer):
             self._access.estimate.record_upload(started)
         return sent
 
+    def sit_out(self, pointer: Pointer) -> None:
+        """Store a notice. A quantization residual stays as it is, for the site's next update."""
+        latest = self._access.require_open(pointer)
+        self._require_plain(latest)
+        try:
+            self._delivery.send_notice(latest)
+        except StoreRefused:
+            self._access.explain_refusal(pointer)
+            raise
+
     def may_send_metrics(self, pointer: Pointer) -> bool:
         """Allow metrics, unless the series is or was secure and the site has not agreed."""
         is_plain = pointer.roster is None and self._access.plain_refusal() is None
