@@ -21,6 +21,7 @@ from urllib3.exceptions import HTTPError
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store.credentials import static
 from gradsharding.store.embedded import supervisor
+from gradsharding.store.embedded.compaction import Compaction
 from gradsharding.store.embedded.seaweedfs import (
     HOST,
     PortTaken,
@@ -47,16 +48,23 @@ class EmbeddedStore:
         access_key: The access key ID.
         secret_key: The secret access key.
         region: The region to sign for.
+        compaction: Frees the disk space of deleted objects on request.
     """
 
     region = REGION
 
     def __init__(
-        self, endpoint: str, access_key: str, secret_key: str, process: subprocess.Popen[bytes]
+        self,
+        endpoint: str,
+        access_key: str,
+        secret_key: str,
+        process: subprocess.Popen[bytes],
+        master: str = "",
     ) -> None:
         self.endpoint = endpoint
         self.access_key = access_key
         self.secret_key = secret_key
+        self.compaction = Compaction(master)
         self._process = process
         # A bucket with 40 GB in it takes more than ten seconds to remove.
         timeout = urllib3.Timeout(connect=10.0, read=120.0)
@@ -133,7 +141,8 @@ class EmbeddedStore:
                 pass_fds=(lock.fileno(),),  # keeps the lock for as long as the server runs
                 env=environment | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "2"},
             )  # fmt: skip
-        store = cls(f"http://{HOST}:{ports.s3}", access_key, secret_key, process)
+        master = f"http://{HOST}:{ports.master}"
+        store = cls(f"http://{HOST}:{ports.s3}", access_key, secret_key, process, master)
         try:
             store._wait_until_ready(log, deadline)
         except BaseException:
@@ -237,6 +246,7 @@ class EmbeddedStore:
         except subprocess.TimeoutExpired:
             self._process.kill()  # the server dies with its supervisor
             self._process.wait()
+        self.compaction.stop()
 
     def __enter__(self) -> Self:
         return self
