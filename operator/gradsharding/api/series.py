@@ -21,7 +21,14 @@ from gradsharding.api.constraints import (
 )
 from gradsharding.api.fields import Fields
 from gradsharding.api.late_updates import LateUpdates, check_policy, read_policy
-from gradsharding.api.members import Member, read_members
+from gradsharding.api.members import (
+    MAX_SAMPLE,
+    Member,
+    Sampling,
+    check_quorum,
+    read_members,
+    read_sampling,
+)
 from gradsharding.api.pointer import check_room
 from gradsharding.api.resource_file import resource_in_yaml
 from gradsharding.api.restarts import NO_RESTARTS, Restarts
@@ -187,12 +194,17 @@ class SeriesSpec:
     """The rounds whose models, and all that descend from them, no longer count. It is sorted."""
     restarts: Restarts = field(default=NO_RESTARTS, compare=False)
     """The restarts recorded in the store. They are not part of the resource."""
+    evaluators: tuple[str, ...] = field(init=False, compare=False, repr=False)
+    """The names of the members that never train. It is stored, as each member's grant needs it."""
+    sampling: Sampling | None = None
     _settings_json: bytes = field(init=False, repr=False)
     """Stands for ``trainer_settings`` in comparisons, because Python takes 1 and True for equal."""
 
     def __post_init__(self) -> None:
         settings = dict(self.trainer_settings or {})
         object.__setattr__(self, "_settings_json", canonical_json(settings))
+        evaluators = tuple(member.name for member in self.members or () if member.is_evaluator)
+        object.__setattr__(self, "evaluators", evaluators)
 
     @property
     def roster(self) -> Roster | None:
@@ -207,14 +219,14 @@ class SeriesSpec:
         return tuple(member for member in self.members if not member.is_evaluator)
 
     @property
-    def evaluators(self) -> tuple[str, ...]:
-        """The names of the members that never train."""
-        return tuple(member.name for member in self.members or () if member.is_evaluator)
-
-    @property
     def scorers(self) -> tuple[str, ...]:
         """The names of the members whose evaluations count: the evaluators, or else all."""
         return self.evaluators or tuple(member.name for member in self.members or ())
+
+    @property
+    def trainer_names(self) -> tuple[str, ...]:
+        """The names from which a round's sample is drawn."""
+        return tuple(member.name for member in self.trainers or ())
 
     @property
     def invitation_secrets(self) -> dict[str, str]:
@@ -326,7 +338,10 @@ class SeriesSpec:
                 spec["aggregation"]["state"] = {"prefix": last["statePrefix"]}
         elif model is not None and isinstance(spec.get("updates"), dict):
             spec["updates"]["model"] = {"key": model}
-        if (trainers := self.trainers) is not None:
+        if self.sampling is not None:  # a round that has opened takes the sample in its record
+            sample = self.sampling.draw(self.trainer_names, number)
+            spec["members"] = [{"name": name} for name in sample]
+        elif (trainers := self.trainers) is not None:
             spec["members"] = [{"name": member.name} for member in trainers]
         if (roster := self.roster) is not None:
             spec[SECURE] = SecureRound(roster, number).to_resource()
@@ -390,6 +405,7 @@ def parse_series(document: object) -> SeriesSpec:
         secure=secure,
         trainer_settings=read_trainer_settings(spec),
         discarded_rounds=_discarded_rounds(spec),
+        sampling=read_sampling(spec),
     )
     _check(series, spec)
     _check_published(series, spec)
@@ -399,7 +415,7 @@ def parse_series(document: object) -> SeriesSpec:
 _SPEC = (
     "rounds", "firstRound", "template", "initialModel", "onRoundFailure", "retries", "history",
     "suspend", "pointer", "best", "retention", "compression", "members", "lateUpdates", "evaluation",
-    SECURE, TRAINER_SETTINGS, "discardedRounds",
+    SECURE, TRAINER_SETTINGS, "discardedRounds", "sampling",
 )  # fmt: skip
 
 
@@ -528,6 +544,8 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
         raise ResourceError(_with_template_path(f"{error}")) from None
     if latest.updates.content == DELTAS and not series.has_base:
         raise ResourceError(f"spec.template.updates.content {NO_MODEL}")
+    if series.sampling is not None:
+        check_quorum(series.sampling, latest.updates.min_count)
 
 
 def _check_published(series: SeriesSpec, spec: Fields) -> None:
@@ -546,6 +564,9 @@ def _check_published(series: SeriesSpec, spec: Fields) -> None:
     }
     if series.takes_marked_deltas:
         published["spec.template.aggregation.buffers"] = first.aggregation.buffers
+    if series.sampling is not None:
+        largest = min(series.sampling.count * series.tries, MAX_SAMPLE)
+        published["spec.sampling"] = sorted(series.trainer_names, key=len)[-largest:]
     check_room(published)
 
 

@@ -59,6 +59,11 @@ def evaluation_prefix(pointer_key: str, model: int) -> str:
     return f"{pointer_key}{SUFFIX}{model}/"
 
 
+def evaluated_model(prefix: str) -> int:
+    """Return the number of the model that an ``evaluation_prefix`` is for."""
+    return int(prefix.rpartition(SUFFIX)[2].removesuffix("/"))
+
+
 def evaluation_key(prefix: str, member: str) -> str:
     """Return the key of a member's evaluation, given ``Pointer.evaluation``."""
     return f"{prefix}{member}.json"

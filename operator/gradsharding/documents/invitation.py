@@ -12,6 +12,7 @@ from pathlib import PureWindowsPath
 from typing import Any, TypeVar
 from urllib.parse import unquote, urlsplit
 
+from gradsharding.documents.keys import MODELS
 from gradsharding.documents.urls import (
     INVITATION_KIND,
     ObjectLocation,
@@ -113,6 +114,25 @@ class Receipt:
 
 
 @dataclass(frozen=True, slots=True)
+class UnscoredModel:
+    """A model that the pointer no longer names, and that an evaluator has yet to score.
+
+    Attributes:
+        round: The round that started from it.
+        key: Its key, in the bucket of the pointer's model.
+        etag: Its ETag.
+        bytes: Its size.
+        config: The names of the config files next to it, if no manifest lists them.
+    """
+
+    round: int
+    key: str
+    etag: str
+    bytes: int
+    config: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class AccessDocument:
     """The URLs that a member needs now. The runner of the series keeps them current.
 
@@ -126,6 +146,7 @@ class AccessDocument:
         receipts: The member's updates that were rejected, or whose multipart upload is complete.
         is_certain: False if temporary credentials may end the URLs before they expire. None if
             the runner's release does not say.
+        backlog: For an evaluator, the earlier models that await its scores, oldest first.
     """
 
     invitation: Invitation
@@ -136,6 +157,7 @@ class AccessDocument:
     runner: dict[str, Any] = field(default_factory=dict, repr=False)
     receipts: tuple[Receipt, ...] = ()
     is_certain: bool | None = None
+    backlog: tuple[UnscoredModel, ...] = ()
 
     def all_urls(self) -> list[str]:
         """List every URL of the document. Treat them as secrets."""
@@ -159,6 +181,8 @@ class AccessDocument:
         }
         if self.receipts:
             document["receipts"] = [asdict(receipt) for receipt in self.receipts]
+        if self.backlog:
+            document["backlog"] = [asdict(model) for model in self.backlog]
         if self.is_certain is not None:
             document["is_certain"] = self.is_certain
         return json.dumps(document).encode()
@@ -252,6 +276,17 @@ def _receipt(row: dict[str, Any]) -> Receipt:
     return Receipt(_count(row, "round"), _text(row, "etag"), rejection)
 
 
+def _unscored_model(row: dict[str, Any]) -> UnscoredModel:
+    key = _text(row, "key")
+    if not key.endswith(MODELS) or "\0" in key:  # a site may use it as a file name
+        raise ValueError("backlog: expected the key of a model")
+    config = row["config"]
+    if not isinstance(config, list) or not all(isinstance(name, str) for name in config):
+        raise TypeError("config: expected a list of file names")
+    etag = _text(row, "etag")
+    return UnscoredModel(_count(row, "round"), key, etag, _count(row, "bytes"), tuple(config))
+
+
 def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
     if "revoked" in document:
         return Revocation(_text(document, "member"), _text(document, "revoked"))
@@ -261,6 +296,7 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
     if not isinstance(is_certain, bool | None):
         raise TypeError("is_certain: expected true or false")
     receipts = _rows(document, "receipts") if "receipts" in document else []
+    backlog = _rows(document, "backlog") if "backlog" in document else []
     return AccessDocument(
         _invitation(document),
         _count(document, "renew_at"),
@@ -270,4 +306,5 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
         runner,
         tuple(map(_receipt, receipts)),
         is_certain,
+        tuple(map(_unscored_model, backlog)),
     )

@@ -98,6 +98,21 @@ class EvaluationKeeper:
         """The latest models that still accept evaluations."""
         return sorted(self._open)[-RECENT_MODELS:]
 
+    def unscored_by(self, member: str) -> dict[int, ModelId]:
+        """Return the models that count and await a member's scores, by number."""
+        return {
+            number: record.model
+            for number, record in self._open.items()
+            if member in self._awaited_for(record) and not self.series.restarts.drops(number)
+        }
+
+    def _watched_models(self) -> set[int]:
+        """Return the open models whose scores may arrive next. Evaluators start with the oldest."""
+        watched = set(self.open_models)
+        for evaluator in self.series.evaluators:
+            watched.update(sorted(self.unscored_by(evaluator))[:RECENT_MODELS])
+        return watched
+
     @property
     def awaited(self) -> tuple[str, ...] | None:
         """The members that some open record waits for, or None if there is no reason to wait."""
@@ -149,12 +164,12 @@ class EvaluationKeeper:
         if self.failure is not None:
             return True
         senders: dict[str, dict[str, str | None]] = {}
-        recent = self.open_models
+        watched = self._watched_models()
         for number, record in self._open.items():
             awaited = self._awaited_for(record)
             if not awaited or self._is_overdue(record):
                 return True
-            if number in recent:
+            if number in watched:
                 for name, known in self._known_etags(number, awaited):
                     senders.setdefault(name, {}).update(known)
         return self._arrivals.check_next(list(senders.values()))
@@ -170,11 +185,11 @@ class EvaluationKeeper:
         """Freeze the records that are complete or overdue. Returns ``delay``."""
         self.failure = None
         self.offer(pointer)
-        recent = self.open_models
+        watched = self._watched_models()
         # Newest first: an earlier model is listed after the evaluation that shows a member past it.
         for number in sorted(self._open, reverse=True):
             record = self._open[number]
-            if number in recent or self._is_overdue(record) or not self._awaited_for(record):
+            if number in watched or self._is_overdue(record) or not self._awaited_for(record):
                 with self._recording_failure():
                     self._collect(record)
         return self.delay(pointer)
@@ -284,7 +299,7 @@ class EvaluationKeeper:
         return now >= found.opened + self._wait + self._extensions.get(found.number, 0.0)
 
     def _members(self) -> tuple[str, ...]:
-        return tuple(member.name for member in self.series.members or ())
+        return self.series.scorers
 
     def _number(self, pointer: Pointer | None) -> int | None:
         """Return the number of the model that a pointer offers for evaluation."""

@@ -12,6 +12,7 @@ from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.documents.evaluation import evaluation_key
+from gradsharding.documents.invitation import UnscoredModel
 from gradsharding.documents.keys import MANIFEST_SUFFIX, PATCH_SUFFIX
 from gradsharding.documents.urls import ObjectLocation
 from gradsharding.formats.names import is_config_path
@@ -40,6 +41,7 @@ class Grant:
         up_to: The size to allow for in a multipart upload, or None if a single PUT suffices.
         messages: The location of each message to upload in a secure round, and of the notice.
         phases: The objects that close its phases, which may not exist yet.
+        backlog: The earlier models that an evaluator has yet to score. None for a trainer.
     """
 
     reads: tuple[ObjectLocation, ...] = ()
@@ -50,6 +52,7 @@ class Grant:
     up_to: int | None = None
     messages: tuple[ObjectLocation, ...] = ()
     phases: tuple[ObjectLocation, ...] = ()
+    backlog: tuple[UnscoredModel, ...] | None = None
 
 
 def member_grant(
@@ -60,12 +63,17 @@ def member_grant(
     ``unfrozen`` are the models that a slow site may still be evaluating.
     """
     writes = [(number, update_of(series, number, member)) for number in _open(series, pointer)]
-    if pointer.roster is not None and member not in pointer.roster.names:
+    evaluators = series.evaluators
+    if member in evaluators:
+        writes = []
+        unfrozen = [model.round - 1 for model in published.backlog or ()]
+    elif pointer.roster is not None and member not in pointer.roster.names:
         writes = []  # it was added after the round had started
     elif pointer.roster is not None and writes:
         published = _with_phases(published, pointer, member)
     evaluations = []
-    if pointer.evaluation is not None and series.pointer is not None:
+    may_score = not evaluators or member in evaluators
+    if may_score and pointer.evaluation is not None and series.pointer is not None:
         # The current model is included even if it is frozen, so that a site need not know.
         prefixes = dict.fromkeys([*map(series.evaluations_prefix, unfrozen), pointer.evaluation])
         home = series.pointer.bucket
@@ -95,6 +103,13 @@ def member_grant(
         writes=tuple(writes),
         evaluations=tuple(evaluations),
     )
+
+
+def is_resting(pointer: Pointer | None, member: str) -> bool:
+    """Return whether a member neither trains nor scores until a later round samples it."""
+    if pointer is None or pointer.samples(member):
+        return False
+    return member not in (pointer.evaluators or ())
 
 
 def _with_phases(grant: Grant, pointer: Pointer, member: str) -> Grant:

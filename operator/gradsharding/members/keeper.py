@@ -39,10 +39,17 @@ from gradsharding.documents.invitation import (
 )
 from gradsharding.documents.urls import ObjectLocation
 from gradsharding.errors import ModelWarning, StoreError, StoreRefused, StoreUnreachable
+from gradsharding.members.backlog import Backlogs, Unscored
 from gradsharding.members.delivery import Delivery, sign_delivery
 from gradsharding.members.documents import MAX_LIFETIME, Documents, Entry, Record, concurrently
 from gradsharding.members.expiry import ExpiredMembers
-from gradsharding.members.grants import Grant, member_grant, published_objects, update_of
+from gradsharding.members.grants import (
+    Grant,
+    is_resting,
+    member_grant,
+    published_objects,
+    update_of,
+)
 from gradsharding.members.receipts import Offer, Receipts
 from gradsharding.members.rotation import SigningKeys
 from gradsharding.members.signing import Signer, credentials_warnings
@@ -82,6 +89,9 @@ It is backdated twice as far until a listing has shown it to be the latest. A se
 invitation therefore loses to one that may already be in the Secret.
 """
 
+_RESTING = "resting"
+"""The digest of a member outside the sample. It is the same in every round, to save the write."""
+
 _BATCH_SECONDS = 0.5
 _ATTEMPTS = 5
 
@@ -111,12 +121,14 @@ class AccessKeeper:
         clock: Callable[[], float] = time.time,
         *,
         fills_secrets: bool = False,
+        unscored: Unscored = lambda _member: {},
     ) -> None:
         assert series.pointer is not None
         self._updates, self._output, self._home = buckets
         self._pointer = ObjectLocation(series.pointer.bucket, series.pointer.key)
         self._documents = Documents(self._home, series.pointer.key)
         self._unfrozen = unfrozen
+        self._backlogs = Backlogs(self._output, unscored)
         self._clock = clock
         self._public_endpoint = series.round(series.first_round, None).store.public_endpoint
         self.failures: dict[str, Exception] = {}
@@ -391,7 +403,7 @@ class AccessKeeper:
             and record.admitted is not None
             and not self._misleads_pod(entry)
             and now < record.due
-            and record.digest == _digest(pointer, grant)
+            and record.digest == _digest(pointer, grant, entry.member)
             and (record.can_write or not grant.writes)
             and self.receipts.are_current(entry, pointer, grant)
         ):
@@ -460,7 +472,7 @@ class AccessKeeper:
             due=now + signer.reliable / 3,
             round=None if pointer is None else pointer.round,
             has_ended=pointer is not None and pointer.has_ended,
-            digest=_digest(pointer, grant),
+            digest=_digest(pointer, grant, entry.member),
             can_write=bool(grant.writes),
         )
         url = signer.sign("GET", ObjectLocation(self._home.name, entry.key))
@@ -476,6 +488,7 @@ class AccessKeeper:
             runner=asdict(record),
             receipts=tuple(offer.receipts),
             is_certain=signer.is_certain,
+            backlog=grant.backlog or (),
         )
         return document, signer.is_certain
 
@@ -520,7 +533,12 @@ class AccessKeeper:
     def _grant(self, member: str, pointer: Pointer | None) -> Grant:
         if pointer is None:
             return Grant()
-        return member_grant(self._series, pointer, self._published[1], member, self._unfrozen())
+        series = self._series
+        published = self._published[1]
+        if member in series.evaluators:
+            current = None if pointer.model is None else series.model_number(pointer.model.key)
+            published = self._backlogs.extend(published, member, current)
+        return member_grant(series, pointer, published, member, self._unfrozen())
 
     def _contention(self) -> StoreUnreachable:
         return StoreUnreachable(
@@ -536,12 +554,16 @@ def _is_ahead(record: Record, pointer: Pointer | None) -> bool:
     return (record.round, record.has_ended) > (pointer.round, pointer.has_ended)
 
 
-def _digest(pointer: Pointer | None, grant: Grant) -> str:
+def _digest(pointer: Pointer | None, grant: Grant, member: str) -> str:
     """Identify what a document must be rewritten for. Closing a round is not worth a write.
 
     A member that is asked to replace its update needs a new multipart upload.
     """
+    if is_resting(pointer, member):
+        return _RESTING
     position = pointer and (pointer.round, pointer.has_ended, pointer.unusable)
     # The URL for an earlier model's evaluation is harmless once that is frozen.
-    objects = (grant.reads, grant.best, *grant.evaluations[-1:])
+    objects: list[object] = [grant.reads, grant.best, *grant.evaluations[-1:]]
+    if grant.backlog is not None:  # even an empty one, so that a new evaluator loses its write URL
+        objects.append(grant.backlog)
     return hashlib.sha256(repr((position, *objects)).encode()).hexdigest()

@@ -42,6 +42,7 @@ class MemberServices:
             lambda: self._evaluations.open_models,
             clock,
             fills_secrets=fills_secrets,
+            unscored=self._evaluations.unscored_by,
         )
         # Reading through the session's writer would defeat the condition of its next write.
         self._reader = PointerWriter(series, pointer)
@@ -184,7 +185,10 @@ class MemberServices:
         self.request_renewal(POLL_SECONDS)
         if keeps_documents:
             return put()
-        self._evaluations.offer(new)
+        if self._series.evaluators:
+            self._evaluations.advance(new)  # or a backlog would list models that are scored
+        else:
+            self._evaluations.offer(new)
         if stored is None:
             # No member has a URL for the pointer yet, and none gets one before it exists.
             is_written = put()

@@ -127,7 +127,10 @@ def _rules_digest(series: SeriesSpec) -> str:
     """Cover whatever else gives the same records another ranking."""
     goal = series.best and [series.best.metric, series.best.mode]
     restarts = [asdict(restart) for restart in series.restarts.history]
-    return _digest([goal, restarts, publishes_evaluations(series)])
+    rules: list[object] = [goal, restarts, publishes_evaluations(series)]
+    if series.evaluators:
+        rules.append("evaluators")
+    return _digest(rules)
 
 
 def _digest(value: object) -> str:

@@ -4,6 +4,7 @@ A round's metrics describe the model that its clients started from, not the roun
 Once a frozen evaluation has the metric, only evaluations count: they are measured on other data, so
 neither their values nor their weights compare with those of updates. Sites differ more than models do,
 so a mean over other sites proves nothing, and its model is kept next to the best one.
+In a series with evaluators, updates never count.
 
 Pure, apart from its callbacks. ``ranking`` reads the inputs from the store. Only values that can
 still matter are remembered. A change to the rules or to ``state`` needs a new ``checkpoint.VERSION``.
@@ -473,13 +474,16 @@ class BestTracker:
 
     def add(self, number: int, manifest: Manifest) -> None:
         """Consider the next successful round."""
-        if (goal := self._series.best) is not None:
+        goal = self._series.best
+        if goal is not None and not self._series.evaluators:
             self._note_names(goal.metric, manifest.metric_means)
             self.add_metrics(number, manifest, self._described_model(number, manifest))
         self._previous = number
 
     def add_metrics(self, number: int, manifest: Manifest, model: str | None) -> None:
         """Rank ``model`` by the metrics of a round that started from it, even a discarded round."""
+        if self._series.evaluators:
+            return
         metric = self._series.best_metric
         means = manifest.metric_means
         if model is None or metric is None or metric not in means:
@@ -580,10 +584,11 @@ class BestTracker:
                 else "With secure aggregation, sites report only if they pass --share-metrics "
                 "to join, or share_metrics=True in a script"
             )
+            source = "evaluator" if self._series.evaluators else "round"
             yield ModelWarning(
                 WarningCode.BEST_UNAVAILABLE,
-                f"no round has reported the metric {goal.metric!r}, so there is no best model and "
-                "retention deletes no model: report it from the clients or correct "
+                f"no {source} has reported the metric {goal.metric!r}, so there is no best model "
+                "and retention deletes no model: report it from the clients or correct "
                 f"spec.best.metric. {needs}. "
                 f"Reported metrics: {', '.join(map(repr, self._reported)) or 'none'}",
             )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.transfer.sending import Uploaded
-    from gradsharding.documents.invitation import Receipt
+    from gradsharding.documents.invitation import Receipt, UnscoredModel
 
 
 class SeriesAccess:
@@ -59,7 +60,18 @@ class SeriesAccess:
         if response is None:
             return None
         self.estimate.observe_clock(response, sent, time.time())
-        return Pointer.from_json(response.body, f"{self.store.bucket}/{key}")
+        pointer = Pointer.from_json(response.body, f"{self.store.bucket}/{key}")
+        if pointer.evaluators and not self.is_evaluator(pointer):
+            return replace(pointer, evaluation=None)
+        return pointer
+
+    def is_evaluator(self, pointer: Pointer) -> bool:
+        """Check whether the pointer names the site as one that only scores."""
+        return self.client in (pointer.evaluators or ())
+
+    def backlog(self) -> tuple[UnscoredModel, ...]:
+        """Return the earlier models that the runner asks this evaluator to score, oldest first."""
+        return ()
 
     def check_membership(self, until: float) -> None:
         """Raise MemberRemoved if the site's access was revoked, without reading the pointer."""

@@ -12,6 +12,7 @@ from gradsharding.client.errors import TooLate
 from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.client.series.access.origins import delivered_origin
 from gradsharding.client.series.access.renewal import InvitationRenewal, MemberBucket
+from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.update_key import update_key
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.transfer.sending import Uploaded
-    from gradsharding.documents.invitation import Invitation, Receipt
+    from gradsharding.documents.invitation import Invitation, Receipt, UnscoredModel
     from gradsharding.documents.urls import UpdateUrls
 
 log = logging.getLogger(__name__)
@@ -81,7 +82,19 @@ class InvitedAccess(SeriesAccess):
         model = pointer.model
         if model is not None and (model.bucket, model.key) not in self._renewal.index.reads:
             return False
+        if self.is_evaluator(pointer):
+            return self._covers_evaluation(pointer)
         return pointer.state is not SeriesState.COLLECTING or self._urls_for(pointer) is not None
+
+    def _covers_evaluation(self, pointer: Pointer) -> bool:
+        if pointer.evaluation is None:
+            return True
+        location = (self.store.bucket, evaluation_key(pointer.evaluation, self.client))
+        return location in self._renewal.index.updates
+
+    def backlog(self) -> tuple[UnscoredModel, ...]:
+        """Return the access document's list of unscored models."""
+        return self._renewal.backlog
 
     def receipt(self, number: int) -> Receipt | None:
         """Return the access document's receipt for a round, if it has one."""

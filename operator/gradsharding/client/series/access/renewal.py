@@ -36,6 +36,7 @@ from gradsharding.documents.invitation import (
     Invitation,
     Receipt,
     Revocation,
+    UnscoredModel,
     parse_access,
 )
 from gradsharding.documents.urls import ObjectLocation, UrlSet
@@ -139,6 +140,12 @@ class InvitationRenewal:
         """What the last document says about the member's stored updates."""
         last = self._last_read
         return () if last is None else last.document.receipts
+
+    @property
+    def backlog(self) -> tuple[UnscoredModel, ...]:
+        """The earlier models that the last document asks an evaluator to score."""
+        last = self._last_read
+        return () if last is None else last.document.backlog
 
     def close(self) -> None:
         """Stop the thread. ``refresh`` keeps working."""
