@@ -51,6 +51,8 @@ LONGEST_SECRETS = [{"name": f"m{number}", "secretName": f"{number:0253}"} for nu
 EVALUATED = members("north") | {"spec.pointer": AT, EVALUATION: {}}
 EVALUATOR = {"name": "lab", "role": "Evaluator"}
 WITH_EVALUATOR = EVALUATED | {MEMBERS: [{"name": "north", "role": "Trainer"}, EVALUATOR]}
+SAMPLING = "spec.sampling"
+SAMPLED = members("north", "south") | {"spec.pointer": AT, SAMPLING: {"count": 100}}
 MASKED = {
     SECURE: {"id": "3f2a"},
     MEMBERS: keyed(4),
@@ -87,6 +89,10 @@ SERIES_ACCEPTED = [
     Good("late-compressed-adam", LATE_SERIES | COMPRESSED | ADAM),
     Good("late-deltas", LATE_SERIES | {"spec.template.updates.content": "Deltas"}),
     Good("evaluated", EVALUATED),
+    Good("sampled", SAMPLED),
+    Good("sampled-largest", SAMPLED | {SAMPLING: {"count": 256, "seed": 2**31 - 1}}),
+    Good("sampled-compressed-adam", SAMPLED | COMPRESSED | ADAM),
+    Good("sampled-quorum", SAMPLED | {"spec.template.updates.minCount": 100}),
     Good("evaluated-with-deadline", EVALUATED | {EVALUATION: {"deadlineSeconds": 5}}),
     *MEMBERS_ACCEPTED,
     Good("secret-name", {"spec.pointer": AT, MEMBERS: [{"name": "a", "secretName": "a.invitation"}, {"name": "b"}]}),
@@ -183,6 +189,21 @@ SERIES_REJECTED = [
         Bad(f"evaluated-without-{path}", without(EVALUATED, path), EVALUATION, "requires")
         for path in (MEMBERS, "spec.pointer")
     ),
+    *(
+        Bad(f"sampled-without-{path}", without(SAMPLED, path), SAMPLING, "requires")
+        for path in (MEMBERS, "spec.pointer")
+    ),
+    Bad("sampled-secure", SAMPLED | MASKED, SAMPLING, "secureAggregation"),
+    Bad("sampled-late", SAMPLED | LATE_SERIES, SAMPLING, "lateUpdates"),
+    Bad(
+        "sample-below-quorum",
+        SAMPLED | {"spec.template.updates.minCount": 101},
+        f"{SAMPLING}.count",
+        "minCount",
+    ),
+    Bad("sample-without-count", SAMPLED | {SAMPLING: {"seed": 1}}, f"{SAMPLING}.count"),
+    Bad("sample-too-large", SAMPLED | {SAMPLING: {"count": 257}}, f"{SAMPLING}.count"),
+    Bad("sample-seed", SAMPLED | {SAMPLING: {"count": 100, "seed": -1}}, f"{SAMPLING}.seed"),
     Bad(
         "evaluation-deadline",
         EVALUATED | {EVALUATION: {"deadlineSeconds": 0}},
@@ -409,6 +430,7 @@ SERIES_ALLOWED_CHANGES = [
     Good("retention", {"spec.retention": {"rounds": 2}}),
     Good("trainer-settings", {"spec.trainerSettings": {"lr": 1e-4}}),
     Good("discarded", {"spec.discardedRounds": [3]}),
+    Good("sampling", SAMPLED),
     Good("members-added", members("north", "south")),
     Good("members-changed", members("south", "west")),
     Good("evaluation", EVALUATED | {EVALUATION: {"deadlineSeconds": 5}}),

@@ -338,12 +338,35 @@ spec:
                 - rule: "!has(self.evaluation) || has(self.members) && has(self.pointer)"
                   message: requires spec.members and spec.pointer, which tells each site what to evaluate
                   fieldPath: .evaluation
+                - rule: >-
+                    has(self.evaluation) || !has(self.members)
+                    || !self.members.exists(m, has(m.role) && m.role == 'Evaluator')
+                  message: "is required for a member with the role Evaluator: add 'evaluation: {}'"
+                  fieldPath: .evaluation
+                - rule: >-
+                    !has(self.secureAggregation) || !has(self.members)
+                    || !self.members.exists(m, has(m.role) && m.role == 'Evaluator')
+                  message: must have no Evaluator with secureAggregation, where every member trains
+                  fieldPath: .members
+                - rule: "!has(self.sampling) || has(self.members) && has(self.pointer)"
+                  message: requires spec.members and spec.pointer, which tells each site whether it trains
+                  fieldPath: .sampling
+                - rule: "!has(self.sampling) || !has(self.secureAggregation)"
+                  message: must not be set with secureAggregation, whose threshold counts the whole roster
+                  fieldPath: .sampling
+                - rule: "!has(self.sampling) || !has(self.lateUpdates)"
+                  message: must not be set with lateUpdates, because a later round has another sample
+                  fieldPath: .sampling
+                - rule: "!has(self.sampling) || self.sampling.count >= self.template.updates.minCount"
+                  message: must be at least template.updates.minCount, or no round could succeed
+                  fieldPath: .sampling.count
                 - rule: "!has(self.members) || !has(self.template.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
                   fieldPath: .template.updates.maxCount
                 - rule: >-
-                    !has(self.members) || size(self.members) <= 256 || !has(self.template.aggregation.method)
-                    || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
+                    !has(self.members) || size(self.members.filter(m, !has(m.role) || m.role == 'Trainer')) <= 256
+                    || !has(self.template.aggregation.method)
+                    || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum']) || has(self.sampling)
                   message: must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .members
               properties:
@@ -405,6 +428,12 @@ spec:
                           secureAggregation. Unset means 1.
                         minimum: 1
                         maximum: 2147483647
+                      role:
+                        type: string
+                        description: >-
+                          role is Trainer or Evaluator. An evaluator scores every model and takes part in no round. If
+                          there is one, trainers do not score. It requires evaluation. Unset means Trainer.
+                        enum: [Trainer, Evaluator]
                       secretName:
                         type: string
                         description: >-
@@ -416,6 +445,27 @@ spec:
                         x-kubernetes-validations:
                           - rule: self.matches('^[a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*$')
                             message: must be the lowercase name of a Secret in the same namespace
+                sampling:
+                  type: object
+                  description: >-
+                    sampling makes only some members train in each round. It requires members and pointer, and rules
+                    out secureAggregation and lateUpdates. A change applies from the next round. Unset means that every
+                    round takes all members.
+                  required: [count]
+                  properties:
+                    count:
+                      type: integer
+                      format: int32
+                      description: count is the number of members in a sample. Each retry of a round adds as many again.
+                      minimum: 1
+                      maximum: 256
+                    seed:
+                      type: integer
+                      format: int32
+                      description: seed determines the samples, with the round numbers and the names. Unset means 0.
+                      default: 0
+                      minimum: 0
+                      maximum: 2147483647
                 firstRound:
                   type: integer
                   format: int32

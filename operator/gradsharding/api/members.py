@@ -1,7 +1,9 @@
-"""Parse ``spec.members``, the sites that train or evaluate."""
+"""Parse ``spec.members``, the sites that train or evaluate, and draw each round's sample."""
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from gradsharding.api import validation as names
 from gradsharding.api.fields import Fields, shown
@@ -9,6 +11,10 @@ from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
 
 MAX_MEMBERS = 1000
+MAX_SAMPLE = 256
+"""The pointer names the sample, and this many of the longest names take a quarter of it."""
+
+_SEEDS = range(2**31)
 
 TRAINER = "Trainer"
 EVALUATOR = "Evaluator"
@@ -20,6 +26,10 @@ _SERIES_FIELDS = (*_FIELDS, "secretName", "role")
 ONLY_SECURE = "must have no publicKey or weight outside the roster of secureAggregation"
 NEEDS_KEY = "must each have a publicKey with secureAggregation, as 'gradsharding keygen' prints it"
 DISTINCT_KEYS = "must have distinct public keys"
+SAMPLING_NEEDS = "requires spec.members and spec.pointer, which tells each site whether it trains"
+NOT_SECURE = "must not be set with secureAggregation, whose threshold counts the whole roster"
+NOT_LATE = "must not be set with lateUpdates, because a later round has another sample"
+BELOW_QUORUM = "must be at least template.updates.minCount, or no round could succeed"
 NO_SECURE_EVALUATOR = "must have no Evaluator with secureAggregation, where every member trains"
 
 
@@ -103,3 +113,69 @@ def _normalize_member(entry: object) -> object:
     if isinstance(entry, Mapping) and isinstance(entry.get("publicKey"), str):
         return {**entry, "publicKey": strip_pasted(entry["publicKey"])}
     return entry
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """A series' policy: ``count`` members train in each round."""
+
+    count: int
+    seed: int = 0
+
+    def draw(self, names: Iterable[str], number: int) -> tuple[str, ...]:
+        """Return the sample for the first attempt at a round."""
+        return _ordered(self.seed, number, tuple(names))[: self.count]
+
+    def extend(
+        self, stored: Sequence[str], names: Sequence[str], number: int, tries: int, needed: int
+    ) -> tuple[str, ...]:
+        """Return the sample for an attempt at a round, given that of its earlier ones.
+
+        Sites may be training, so a sampled member stays for as long as it is among ``names``. The
+        next names are added for a retry, and if fewer than the ``needed`` members are left.
+        """
+        kept = [name for name in stored if name in names]
+        size = min(self.count * tries, MAX_SAMPLE)
+        is_new_retry = tries > 1 and len(stored) < size
+        if len(kept) >= needed and not is_new_retry:
+            return tuple(stored)
+        following = [name for name in _ordered(self.seed, number, tuple(names)) if name not in kept]
+        return (*kept, *following)[:size]
+
+
+@lru_cache(maxsize=16)  # a step builds the specs of the same few rounds many times
+def _ordered(seed: int, number: int, names: tuple[str, ...]) -> tuple[str, ...]:
+    def rank(name: str) -> bytes:
+        return hashlib.sha256(f"{seed}/{number}/{name}".encode()).digest()
+
+    return tuple(sorted(names, key=rank))
+
+
+def in_sample(members: Iterable[Member], sample: Sequence[str] | None) -> tuple[Member, ...]:
+    """Narrow members to a round's sample, if it has one."""
+    if sample is None:
+        return tuple(members)
+    sampled = set(sample)
+    return tuple(member for member in members if member.name in sampled)
+
+
+def read_sampling(spec: Fields) -> Sampling | None:
+    """Read a series' ``sampling``, or None if unset. Raises ResourceError."""
+    if not spec.given("sampling"):
+        return None
+    at = spec.section("sampling", ("count", "seed"))
+    if not spec.given("members") or not spec.given("pointer"):
+        raise ResourceError(f"spec.sampling {SAMPLING_NEEDS}")
+    if spec.given("secureAggregation"):
+        raise ResourceError(f"spec.sampling {NOT_SECURE}")
+    if spec.given("lateUpdates"):
+        raise ResourceError(f"spec.sampling {NOT_LATE}")
+    return Sampling(at.integer("count", range(1, MAX_SAMPLE + 1)), at.integer("seed", _SEEDS, 0))
+
+
+def check_quorum(sampling: Sampling, min_count: int) -> None:
+    """Raise ResourceError if a whole sample would be too few updates."""
+    if sampling.count < min_count:
+        raise ResourceError(
+            f"spec.sampling.count {BELOW_QUORUM}; got {sampling.count}, and minCount is {min_count}"
+        )

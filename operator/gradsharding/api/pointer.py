@@ -65,6 +65,7 @@ _OPTIONAL = (
     "best_metric",
     "trainer_settings",
     "restart_round",
+    "sample",
     "evaluators",
 )
 
@@ -160,6 +161,7 @@ class Pointer:
             Give a trainer ``Assignment.settings`` instead, which a secure round's masks cover.
         restart_round: The first round after the series last went back, or None if it never has. No
             update for an earlier round counts. It exceeds ``round`` until that round opens.
+        sample: The members that train in the current round, or None if the round takes them all.
         evaluators: The members that score every model and never train, or None. If there are any,
             the ``Federation`` of every other member reads ``evaluation`` as None.
     """
@@ -188,6 +190,7 @@ class Pointer:
     best_metric: str | None = None
     trainer_settings: dict[str, Any] | None = field(default=None, hash=False)
     restart_round: int | None = None
+    sample: tuple[str, ...] | None = None
     evaluators: tuple[str, ...] | None = None
 
     def to_json(self) -> bytes:
@@ -266,6 +269,17 @@ class Pointer:
             True if it is the current round and is collecting.
         """
         return (self.round, self.state) == (number, SeriesState.COLLECTING)
+
+    def samples(self, member: str) -> bool:
+        """Check whether the current round's sample has a member.
+
+        Args:
+            member: The member's name.
+
+        Returns:
+            True if it is in the sample, or if the round has none.
+        """
+        return self.sample is None or member in self.sample
 
     def is_before(self, other: Pointer) -> bool:
         """Compare two pointers by round, then by state.
@@ -374,6 +388,7 @@ def _pointer(document: dict[str, Any]) -> Pointer:
         best_metric=None if document.get("best_metric") is None else _text(document, "best_metric"),
         trainer_settings=_trainer_settings(document),
         restart_round=_restart_round(document),
+        sample=_sample(document.get("sample")),
         evaluators=evaluators or None,
     )
 
@@ -401,6 +416,14 @@ def _restart_round(document: dict[str, Any]) -> int | None:
     if document.get("restart_round") is None:
         return None
     return _count(document, "restart_round")
+
+
+def _sample(names: object) -> tuple[str, ...] | None:
+    if names is None:
+        return None
+    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
+        raise ValueError("sample must be a list of names")
+    return tuple(names)
 
 
 def _roster(document: dict[str, Any]) -> Roster | None:

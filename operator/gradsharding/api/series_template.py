@@ -82,6 +82,11 @@ _MEMBERS = """\
   members:
 """
 
+_SAMPLING = """\
+  # Only this many members train in each round. The same seed draws the same samples.
+  sampling: {{count: {count}, seed: {seed}}}
+"""
+
 _SECURE = """\
   # Sites mask their updates, so a coordinator that follows the protocol sees only the sum.
   # This cannot be turned off later.
@@ -118,6 +123,9 @@ _TRAINER_SETTINGS = """\
 """
 
 _OPTIONS = {
+    "spec.sampling.seed": "--seed",
+    "spec.sampling.count must be at least t": "--sample or --min-clients",
+    "invalid: spec.sampling": "--sample",
     "spec.trainerSettings": "--setting",
     "invalid character": "--setting",
     "levels deep": "--setting",
@@ -177,6 +185,9 @@ class SeriesTemplate:
     parameters: Mapping[str, Any] = field(default_factory=dict)
     trainer_settings: Mapping[str, Any] = field(default_factory=dict)
     patience: int | None = None
+    sample: int | None = None
+    """The number of members that train in each round, which are drawn with ``seed``."""
+    seed: int | None = None
     keep_rounds: int | None = None
     evaluators: tuple[str, ...] = ()
 
@@ -229,6 +240,8 @@ class SeriesTemplate:
             for name in self.evaluators:
                 policy += _EVALUATOR.format(_quoted(name))
             max_count = selection = ""
+        if self.sample is not None:
+            policy += _SAMPLING.format(count=self.sample, seed=self.seed or 0)
         if self.public_keys is not None:
             threshold = default_threshold(len(self.public_keys))
             policy += _SECURE.format(

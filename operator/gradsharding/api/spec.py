@@ -67,6 +67,7 @@ _COUNT = range(1, MAX_UPDATES + 1)
 _SECONDS = range(1, _YEAR + 1)
 
 BEST_METRIC = "gradsharding.dev/best-metric"
+SAMPLE = "gradsharding.dev/sample"
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +99,9 @@ class RoundSpec:
     best_metric: str | None = field(default=None, compare=False)
     """The metric that ranks the models of the round's series, which no limit drops. It does not
     affect the output, and reaches a round in a cluster as the annotation ``BEST_METRIC``."""
+    sample: tuple[str, ...] | None = field(default=None, compare=False)
+    """The members that the round's series has drawn for it, to which edits of ``members`` are
+    narrowed. It reaches a round in a cluster as the annotation ``SAMPLE``."""
 
     @property
     def prefixes(self) -> tuple[str, ...]:
@@ -218,15 +222,22 @@ def parse_round(document: object) -> RoundSpec:
         members=members,
         late_updates=late_updates,
         secure=read_secure_round(spec, updates, aggregation),
-        best_metric=_best_metric(manifest.mapping("metadata")),
+        best_metric=_annotation(manifest.mapping("metadata"), BEST_METRIC),
+        sample=annotated_sample(manifest.mapping("metadata")),
     )
 
 
-def _best_metric(metadata: Mapping[str, Any]) -> str | None:
-    """Read the annotation. Annotations are not validated, so a malformed one is ignored."""
+def annotated_sample(metadata: Mapping[str, Any]) -> tuple[str, ...] | None:
+    """Return the sample in a round's metadata, or None if the round takes every member."""
+    text = _annotation(metadata, SAMPLE)
+    return None if text is None else tuple(text.split())
+
+
+def _annotation(metadata: Mapping[str, Any], key: str) -> str | None:
+    """Read an annotation. Annotations are not validated, so a malformed one is ignored."""
     annotations = metadata.get("annotations")
-    name = annotations.get(BEST_METRIC) if isinstance(annotations, Mapping) else None
-    return name if isinstance(name, str) else None
+    text = annotations.get(key) if isinstance(annotations, Mapping) else None
+    return text if isinstance(text, str) else None
 
 
 def cli_uid(spec: RoundSpec) -> str:
@@ -394,7 +405,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        if row.name in ("secrets", "members", "secure", "best_metric"):
+        if row.name in ("secrets", "members", "secure", "best_metric", "sample"):
             continue
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name

@@ -31,8 +31,17 @@ MinClients = Annotated[
         min=1,
         metavar="N",
         help="Number of updates that suffices at the deadline. "
-        "Default: all clients, or a majority of the members.",
+        "Default: all clients, or a majority of the members or the sample.",
     ),
+]
+Sample = Annotated[
+    int | None,
+    typer.Option(
+        min=1, metavar="K", help="Number of sites that train in each round. Default: all."
+    ),
+]
+Seed = Annotated[
+    int | None, typer.Option(min=0, metavar="S", help="Seed of the samples. Default: 0.")
 ]
 Rounds = Annotated[int, typer.Option(min=1, metavar="N", help="Number of rounds.")]
 Method = Annotated[

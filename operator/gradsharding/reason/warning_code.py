@@ -46,5 +46,6 @@ class WarningCode(StrEnum):
     LOCAL_INVITATION = "LocalInvitation"
     SUSPICIOUS_SETTING = "SuspiciousSetting"
     MISPLACED_FIELD = "MisplacedField"
+    SAMPLED_COMPRESSION = "SampledCompression"
     NO_MOMENTUM = "NoMomentum"
     STALE_UPDATES = "StaleUpdates"

@@ -172,7 +172,7 @@ def _model_digest(settings: SeriesTemplate, model: InitialModel, stored: StoredM
 
 
 def _min_clients(wanted: SeriesTemplate) -> int | None:
-    """Return ``minCount``: by default all clients, or a majority of the members."""
+    """Return ``minCount``: by default all clients, or a majority of the members or the sample."""
     if (wanted.clients is None) == (wanted.members is None):
         raise UsageError(
             "give either --members with the names of the sites, or --clients with their number."
@@ -180,8 +180,10 @@ def _min_clients(wanted: SeriesTemplate) -> int | None:
     if wanted.members is None:
         return wanted.clients if wanted.min_clients is None else wanted.min_clients
     count = len(wanted.members)
+    if wanted.sample is not None and wanted.sample > count:
+        raise UsageError(f"--sample is {wanted.sample}, but only {count} sites train. Lower it.")
     if wanted.min_clients is None:
-        return count // 2 + 1
+        return (wanted.sample or count) // 2 + 1
     if wanted.min_clients > count:
         raise UsageError(
             f"--min-clients is {wanted.min_clients}, but --members names only {count}, so no "

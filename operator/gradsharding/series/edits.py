@@ -6,7 +6,7 @@ operator then opens a new session, and ``run`` has to be restarted.
 
 from dataclasses import replace
 
-from gradsharding.api.members import Member
+from gradsharding.api.members import Member, in_sample
 from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
@@ -47,4 +47,4 @@ def members_of(series: SeriesSpec, round_: RoundSpec) -> tuple[Member, ...] | No
     """Return the members of a collecting round, which follow its series' list where they can."""
     if series.members is None or round_.updates.max_count is not None:
         return round_.members
-    return series.members
+    return in_sample(series.trainers or (), round_.sample)

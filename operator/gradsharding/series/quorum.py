@@ -20,7 +20,9 @@ def describe_shortage(
     with_secret: Container[str] = (),
 ) -> str | None:
     """Explain why a round waits, or return None if enough members can deliver to it."""
-    names = {member.name for member in series.members or ()}
+    names = set(series.trainer_names)
+    if spec.sample is not None:
+        names &= set(spec.sample)
     needed = spec.updates.min_count
     if spec.secure is not None:
         # A round keeps its roster, so members that were added since cannot help.

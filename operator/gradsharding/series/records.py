@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 from gradsharding.api.aggregation import MAX_UPDATES
+from gradsharding.api.members import MAX_SAMPLE, Member, in_sample
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
 from gradsharding.api.spec import RoundSpec, parse_round
@@ -38,6 +39,7 @@ class RoundRecord:
         initial_etag: The ETag of the initial model that the series started from, if known.
         settings: The parts of the spec digest that may change between rounds.
         trainer_settings: What ``spec.trainerSettings`` was when the round opened, or None.
+        sample: The members that were drawn for the round, or None if it takes them all.
     """
 
     series: str
@@ -49,6 +51,7 @@ class RoundRecord:
     initial_etag: str | None
     settings: dict[str, Any]
     trainer_settings: dict[str, Any] | None = None
+    sample: list[str] | None = None
 
     def conflict(self, series: SeriesSpec) -> str | None:
         """Explain why the round is not part of ``series``, or return None if it is."""
@@ -73,7 +76,8 @@ class RoundRecord:
 
     def spec(self, series: SeriesSpec, number: int) -> RoundSpec | None:
         """Rebuild the round's spec, or return None if the record does not fit the series."""
-        return with_settings(series, number, self.before, self.settings)
+        spec = with_settings(series, number, self.before, self.settings)
+        return spec and with_sample(series, spec, self.sample)
 
 
 def immutable_fields(series: SeriesSpec) -> dict[str, Any]:
@@ -110,6 +114,31 @@ def settings_for_trainers(series: SeriesSpec, stored: RoundRecord | None) -> dic
     if stored is not None and stored.conflict(series) is None:
         return stored.trainer_settings
     return dict(series.trainer_settings or {}) or None
+
+
+def sample_for(
+    series: SeriesSpec, number: int, tries: int, needed: int, stored: RoundRecord | None
+) -> list[str] | None:
+    """Return the sample for an attempt at a round. ``stored`` is its record, if any.
+
+    A round that has opened without a sample never gets one, because every site may be training.
+    """
+    drawn = stored.sample if stored is not None and stored.conflict(series) is None else []
+    if drawn is None or series.members is None:
+        return None
+    if series.sampling is not None:
+        return list(series.sampling.extend(drawn, series.trainer_names, number, tries, needed))
+    # Sampling has been turned off, so a round that needs more members takes them all.
+    remaining = set(drawn).intersection(series.trainer_names)
+    return drawn if tries == 1 and len(remaining) >= needed else None
+
+
+def with_sample(series: SeriesSpec, spec: RoundSpec, sample: list[str] | None) -> RoundSpec:
+    """Give a round's spec the sample in its record, instead of what would be drawn now."""
+    if sample is None and series.sampling is None:
+        return spec
+    members = tuple(Member(member.name) for member in in_sample(series.trainers or (), sample))
+    return replace(spec, members=members, sample=None if sample is None else tuple(sample))
 
 
 def settings_of(spec: RoundSpec) -> dict[str, Any]:
@@ -160,12 +189,19 @@ def read_record(output: Bucket, key: str) -> RoundRecord | None:
         and isinstance(values["immutable"], dict)
         and isinstance(values["settings"], dict)
         and _are_valid_settings(values["trainer_settings"])
+        and _is_valid_sample(values["sample"])
         and isinstance(values["before"], int | None)
         and isinstance(values["initial_etag"], str | None)
         and isinstance(values["skipped"], list)
         and all(isinstance(number, int) for number in values["skipped"])
     )
     return RoundRecord(**values) if is_valid else None
+
+
+def _is_valid_sample(sample: object) -> bool:
+    if not isinstance(sample, list):
+        return sample is None
+    return len(sample) <= MAX_SAMPLE and all(isinstance(name, str) for name in sample)
 
 
 def _are_valid_settings(settings: object) -> bool:
@@ -177,15 +213,27 @@ def _are_valid_settings(settings: object) -> bool:
     return True
 
 
-def write_record(output: Bucket, key: str, record: RoundRecord) -> None:
-    """Store the record for an output key. A concurrent writer wins. Raises StoreError."""
+def write_record(
+    output: Bucket, key: str, record: RoundRecord, replaced: RoundRecord | None
+) -> RoundRecord:
+    """Store the record for an output key in place of ``replaced``. Raises StoreError.
+
+    A concurrent writer wins. Returns the record that is stored, whose sample the caller must adopt.
+    """
     document = {"version": VERSION, **asdict(record)}
-    if record.trainer_settings is None:
-        del document["trainer_settings"]  # the record stays as in releases without the field
+    for name in ("trainer_settings", "sample"):
+        if document[name] is None:
+            del document[name]  # the record stays as in releases without the field
     body = canonical_json(document)
-    key = key + SERIES_SUFFIX
-    existing = output.stat(key)
+    existing = output.stat(key + SERIES_SUFFIX)
     if existing is None:
-        output.put_new(key, body)
+        is_written = output.put_new(key + SERIES_SUFFIX, body)
     else:
-        output.put_over(key, body, existing.etag)
+        # The ETag is newer than ``replaced``, so it would not protect a sample drawn in between.
+        latest = read_record(output, key)
+        if latest is not None and latest != replaced and latest.sample != record.sample:
+            return latest
+        is_written = output.put_over(key + SERIES_SUFFIX, body, existing.etag)
+    if is_written:
+        return record
+    return read_record(output, key) or record

@@ -281,7 +281,7 @@ class SeriesSession:
         if last is not None and not committed_manifest(self.output, self.series.output_key(last)):
             self._progress = None
 
-    def start_round(self, *, resume: bool) -> RoundSpec:
+    def start_round(self, *, resume: bool, tries: int = 1) -> RoundSpec:
         """Check that the current round can start, record it, and return its spec.
 
         With ``resume``, a round that was planned outside a cluster keeps its spec.
@@ -297,7 +297,7 @@ class SeriesSession:
             check_model_digest(self.series, self.output, self.progress.current, model)
         with _blocked_as(Reason.OUTPUT_EXISTS):
             spec = start_round(
-                self.series, self._updates, self.output, self.progress, resume=resume
+                self.series, self._updates, self.output, self.progress, resume=resume, tries=tries
             )
         self._maintenance.claim_prefix(self.progress)
         return replace(spec, best_metric=self.series.best_metric)
@@ -401,7 +401,7 @@ class SeriesSession:
                 # A round must close even if the model is missing. No site starts on the old one
                 # then, but a released site that is downloading it would fail if none were named.
                 best = self._contents.best(best_round, stored)
-                contents = replace(Contents.of(stored), best=best)
+                contents = replace(Contents.of(stored), best=best, sample=stored.sample)
             self._write_pointer(announcement, contents)
 
     def mark_deleted(self) -> None:

@@ -10,8 +10,23 @@ _STEERING_FIELDS = ("suspend", "discardedRounds")
 
 
 def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
-    """Return the warnings about mistyped settings and misplaced fields."""
-    return settings_warnings(series.trainer_settings) + _misplaced_fields(series)
+    """Return the warnings about mistyped settings, misplaced fields and poor combinations."""
+    warnings = settings_warnings(series.trainer_settings) + _misplaced_fields(series)
+    if series.sampling is not None and series.sampling.count < len(series.trainer_names):
+        warnings += sampling_warnings(series.compression)
+    return warnings
+
+
+def sampling_warnings(compression: str | None) -> tuple[ModelWarning, ...]:
+    """Return the warnings for a series whose sites wait for several rounds between updates."""
+    if compression is None:
+        return ()
+    message = (
+        f"with sampling and {compression} compression, a site that has waited for many rounds "
+        "downloads the whole model, and loses the rounding error that its next update would have "
+        "corrected. Compare the accuracy with that of an uncompressed trial"
+    )
+    return (ModelWarning(WarningCode.SAMPLED_COMPRESSION, message),)
 
 
 def _misplaced_fields(series: SeriesSpec) -> tuple[ModelWarning, ...]:

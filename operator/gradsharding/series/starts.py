@@ -19,8 +19,10 @@ from gradsharding.series.records import (
     RoundRecord,
     immutable_fields,
     read_record,
+    sample_for,
     settings_for_trainers,
     settings_of,
+    with_sample,
     with_settings,
     write_record,
 )
@@ -30,7 +32,13 @@ _log = logging.getLogger(__name__)
 
 
 def start_round(
-    series: SeriesSpec, updates: Bucket, output: Bucket, progress: SeriesProgress, *, resume: bool
+    series: SeriesSpec,
+    updates: Bucket,
+    output: Bucket,
+    progress: SeriesProgress,
+    *,
+    resume: bool,
+    tries: int = 1,
 ) -> RoundSpec:
     """Check that the current round's output keys are free, record it, and return its spec.
 
@@ -70,10 +78,11 @@ def start_round(
         initial_etag=etag or _current_etag(series, output),
         settings=settings_of(spec),
         trainer_settings=settings_for_trainers(series, stored),
+        sample=sample_for(series, number, tries, spec.updates.min_count, stored),
     )
     if record != stored:
-        write_record(output, spec.output.key, record)
-    return spec
+        record = write_record(output, spec.output.key, record, stored)
+    return with_sample(series, spec, record.sample)
 
 
 def _check_not_rebased(

@@ -67,6 +67,8 @@ def init(
             "the protocol. Needs --members NAME=KEY,... with the keys that keygen printed.",
         ),
     ] = False,
+    sample: series_options.Sample = None,
+    seed: series_options.Seed = None,
     min_clients: series_options.MinClients = None,
     rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
     method: series_options.Method = series_options.DEFAULT_METHOD,
@@ -96,6 +98,7 @@ def init(
         from gradsharding.api.series_template import SeriesTemplate
         from gradsharding.api.trainer_settings import settings_warnings
         from gradsharding.sdk.new_series import init_series
+        from gradsharding.series.spec_warnings import sampling_warnings
 
         try:
             bucket, prefix = bucket_and_key(target)
@@ -103,6 +106,10 @@ def init(
             raise typer.BadParameter(f"{target} is not of the form s3://BUCKET/PREFIX/.") from None
         if evaluation and members is None:
             raise typer.BadParameter("--evaluation needs --members, because only members score.")
+        if sample is not None and members is None:
+            raise typer.BadParameter("--sample needs --members, from which it draws.")
+        if seed is not None and sample is None:
+            raise typer.BadParameter("--seed needs --sample. For trainers, use --setting seed=S.")
         names, keys = _parse_members(members, secure)
         wanted = SeriesTemplate(
             bucket=bucket,
@@ -113,6 +120,8 @@ def init(
             best_metric=best,
             best_mode=best_mode,
             patience=patience,
+            sample=sample,
+            seed=seed,
             min_clients=min_clients,
             rounds=rounds,
             method=method,
@@ -154,6 +163,7 @@ def init(
         message = f"{bucket}/{settings.model_key(0)} {outcome}: {size}"
         warnings = (
             *series.warnings,
+            *(sampling_warnings(compression) if sample and sample < len(names or ()) else ()),
             *momentum_warnings(method, settings.parameters),
             *misread_settings(trainer_settings),
             *settings_warnings(settings.trainer_settings),

@@ -4,9 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gradsharding.api.members import EVALUATOR
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SeriesSpec
-from gradsharding.api.spec import BEST_METRIC, RoundSpec, parse_round
+from gradsharding.api.spec import BEST_METRIC, SAMPLE, RoundSpec, annotated_sample, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding.kube.rounds.orphans import NUMBER_LABEL, SERIES_LABEL
 from gradsharding.kube.rounds.status import (
@@ -139,8 +140,12 @@ def members_due(series: Mapping[str, Any], round_: Mapping[str, Any]) -> list[An
     """Return the members that a collecting round must take from its series, or None if none."""
     members = series["spec"].get("members")
     spec = round_["spec"]
+    members = members and [member for member in members if member.get("role") != EVALUATOR]
     # Keys and weights belong to the roster, which a round never changes.
     members = members and [{"name": member["name"]} for member in members]
+    sample = annotated_sample(round_.get("metadata", {}))
+    if members and sample is not None:
+        members = [member for member in members if member["name"] in sample]
     # A round's maxCount is immutable, so such a round's successor is the first with members.
     return None if members == spec.get("members") or "maxCount" in spec["updates"] else members
 
@@ -156,7 +161,7 @@ def round_body(
     """Build the object of a round owned by the series ``owner``.
 
     ``start`` is the round's recorded spec, which may take its state or config from an earlier round,
-    and its roster from an earlier version of the series.
+    and its roster or sample from an earlier version of the series.
     """
     body = series.manifest(number, before)
     if start is not None and start.aggregation.state is not None:
@@ -167,7 +172,11 @@ def round_body(
         body["spec"]["output"]["configFrom"] = start.output.config_from
     if start is not None and start.secure is not None:
         body["spec"][SECURE] = start.secure.to_resource()
+    if start is not None and start.members is not None:
+        body["spec"]["members"] = [{"name": member.name} for member in start.members]
     annotations = {TRIES: str(tries)}
+    if start is not None and start.sample is not None:
+        annotations[SAMPLE] = " ".join(start.sample)
     if series.pointer is not None:
         annotations[POINTER] = f"{series.pointer.bucket}/{series.pointer.key}"
     if series.best_metric is not None:

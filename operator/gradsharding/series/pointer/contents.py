@@ -57,6 +57,7 @@ class ContentsReader:
             trainer_settings=self._trainer_settings(before if has_ended else announcement.number),
             unusable=self._unusable(announcement, stored, before, obsolete),
             config=self._config if before is None else (),
+            sample=None if has_ended else self._sample(announcement, stored),
         )
 
     def best(self, number: int | None, stored: Pointer | None) -> Model | None:
@@ -93,6 +94,21 @@ class ContentsReader:
                 return None
             self._settings = (number, record.trainer_settings)
         return self._settings[1]
+
+    def _sample(self, announcement: Announcement, stored: Pointer | None) -> tuple[str, ...] | None:
+        """Return the sample in a round's record, which another runner may have extended."""
+        number = announcement.number
+        spec = announcement.collecting
+        own = None if spec is None else spec.sample
+        if stored is not None and stored.round == number:
+            if spec is None or own == stored.sample:
+                return stored.sample
+        elif own is None and self._series.sampling is None:
+            return None
+        record = read_record(self._output, self._series.output_key(number))
+        if record is None:
+            return own
+        return None if record.sample is None else tuple(record.sample)
 
     def _unusable(
         self,

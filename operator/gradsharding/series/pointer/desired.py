@@ -54,6 +54,7 @@ class Contents:
     trainer_settings: dict[str, Any] | None
     unusable: tuple[str, ...]
     config: tuple[str, ...]
+    sample: tuple[str, ...] | None = None
 
     @staticmethod
     def of(stored: Pointer) -> Contents:
@@ -94,6 +95,7 @@ def desired_pointer(
         best_metric=series.best_metric,
         trainer_settings=contents.trainer_settings if allows_settings else None,
         restart_round=None if restart is None else restart.round,
+        sample=contents.sample,
         evaluators=series.evaluators or None,
     )
     pointer = _with_evaluation(series, pointer)

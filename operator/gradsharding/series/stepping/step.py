@@ -242,7 +242,7 @@ class SeriesStepper:
         is_listed = number in series.discarded_rounds and number not in series.restarts.entries
         awaits_record = is_listed and read_record(session.output, series.output_key(number)) is None
         try:
-            spec = session.start_round(resume=self._in_process)
+            spec = session.start_round(resume=self._in_process, tries=due.tries)
         except SeriesBlocked:
             self._close_past_round(rounds)
             raise
