@@ -21,6 +21,7 @@ class View:
 
     updates: dict = field(default_factory=dict)
     members: dict = field(default_factory=dict)
+    sitting_out: dict = field(default_factory=dict)
     outage_seconds: float = 0.0
     outage_end: float = 0.0
 
@@ -43,6 +44,8 @@ class Attendance:
             number = int(prefix[1])
             view = self._views[self._scheduler.actor]
             view.updates[number] = self._ledger.stored_updates(number)
+            uploads = self._ledger.stored_uploads(number)
+            view.sitting_out[number] = set(uploads) - set(view.updates[number])
             view.members[number] = member_names(runner.spec)
         elif operation == "put_new" and (decision := DECISION.fullmatch(key)):
             stored = self._ledger.objects[key]
@@ -71,16 +74,22 @@ class Attendance:
         message = f"round {number} fails"
         count = len(self._eligible(number))
         require(count < self._ledger.min_count, f"{message} with a quorum of {count}")
-        require(self._is_overdue(number), f"{message} before its deadline")
+        require(self._may_end(number), f"{message} before its deadline")
 
     def _close(self, number, uid):
         updates = self._eligible(number)
         members = self._views[self._scheduler.actor].members[number]
         message = f"round {number} closes with {len(updates)} of {len(members)} updates"
         require(len(updates) >= self._ledger.min_count, f"{message}, below its quorum")
-        is_complete = len(updates) == len(members)
-        require(is_complete or self._is_overdue(number), f"{message} before its deadline")
+        require(self._may_end(number), f"{message} before its deadline")
         self._closed_with[uid] = updates
+
+    def _may_end(self, number):
+        """Before its deadline, a round needs an update or a notice of every member."""
+        view = self._views[self._scheduler.actor]
+        delivered = {self._ledger.updates[update].site for update in self._eligible(number)}
+        awaited = set(view.members[number]) - delivered - view.sitting_out[number]
+        return not awaited or self._is_overdue(number)
 
     def _is_overdue(self, number):
         """An edit races with the start of a round, so the shortest deadline so far applies."""

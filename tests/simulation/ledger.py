@@ -99,6 +99,11 @@ class Ledger:
 
     def stored_updates(self, number):
         """Return the updates under a round's prefix, by site."""
+        uploads = self.stored_uploads(number).items()
+        return {site: upload for site, upload in uploads if self.updates[upload].weight}
+
+    def stored_uploads(self, number):
+        """Return the updates, and the notices of the sites that had no examples, by site."""
         return {
             site: Update(key, self.objects[key].etag)
             for site, key in self._update_keys.get(number, {}).items()

@@ -81,6 +81,6 @@ class Promptness:
 
     def _is_complete(self, pointer, members):
         ledger = self._world.ledger
-        updates = ledger.stored_updates(pointer.round)
+        updates = ledger.stored_uploads(pointer.round)
         usable = {site for site, update in updates.items() if update.etag not in pointer.unusable}
         return usable.issuperset(members) and len(members) >= ledger.min_count

@@ -26,6 +26,8 @@ class Site:
         self.name = name
         self.weight = 10 + ascii_lowercase.index(name)
         self.training_seconds = 1.0
+        self.empty_rounds = set()
+        """The rounds in which it has no examples."""
         self.downloads = []
         self.final_model = None
         self.is_removed = False
@@ -107,17 +109,16 @@ class Site:
         assignment = self._federation.assignment
         noise = np.random.default_rng([ord(self.name), assignment.round, base])
         delta = {name: noise.uniform(-1, 1, model[name].shape) for name in sorted(model)}
-        training = Training(
-            self.name, assignment.round, base, delta, self.weight, assignment.settings
-        )
+        weight = 0 if assignment.round in self.empty_rounds else self.weight
+        training = Training(self.name, assignment.round, base, delta, weight, assignment.settings)
         self._world.ledger.trainings.append(training)
         tensors = {name: (model[name] + delta[name]).astype(np.float32) for name in delta}
-        self._trained = (tensors, self._world.metrics(base))
+        self._trained = (tensors, weight, self._world.metrics(base))
 
     def _upload(self):
-        tensors, metrics = self._trained
+        tensors, weight, metrics = self._trained
         self._trained = None
-        self._federation.upload(tensors, num_examples=self.weight, metrics=metrics)
+        self._federation.upload(tensors, num_examples=weight, metrics=metrics)
         return 0.0
 
 

@@ -50,6 +50,11 @@ _LISTS: Mapping[str, UpdateStatus] = {
 }
 
 
+def status_words(status: str) -> str:
+    """Return a status as it reads in a sentence or a table."""
+    return "sat out" if status == SITTING_OUT.status else status.lower()
+
+
 def client_outcomes(manifest: Manifest, prefix: str) -> dict[str, Participation]:
     """Map client names to outcomes. A client's second update is listed under its file name."""
     succeeded = manifest.outcome == "Succeeded"

@@ -198,7 +198,8 @@ class Participant:
         assert self._current is not None
         with suppress(TooLate):
             self._retry(self._federation.sit_out)
-        self._skipped = (self._current.round, self._current.deadline)
+        if self._is_secure:  # in a plain round, the stored notice holds the wait back
+            self._skipped = (self._current.round, self._current.deadline)
 
     def upload(self, num_examples: int | None, metrics: Mapping[str, Any] | None) -> bool:
         """Upload the saved update. Returns False, and reports why, if the round goes on without it.

@@ -198,7 +198,7 @@ def case_rejection_changes_nothing(folder):
     rejected("unexpected.*'more'", load_aggregate, model, file)
     assert torch.equal(model.weight, before)
     old = file.read_bytes()
-    rejected("num_examples is 0", save_update, model, file, num_examples=0)
+    rejected("num_examples is -1", save_update, model, file, num_examples=-1)
     rejected(
         "complex64.*'w'",
         save_update,

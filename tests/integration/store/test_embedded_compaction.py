@@ -3,7 +3,7 @@
 import os
 import threading
 
-from support.waiting import wait_for
+from support.e2e.waiting import wait_for
 
 from gradsharding.store.embedded import EmbeddedStore
 

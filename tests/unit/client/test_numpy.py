@@ -120,8 +120,8 @@ def test_invalid_update_leaves_file_untouched(tmp_path, tree, pattern):
     file = save_update(np.ones(3), tmp_path / "u.safetensors", num_examples=1)
     with pytest.raises(UpdateError, match=pattern):
         save_update(tree, file, num_examples=1)
-    with pytest.raises(UpdateError, match="num_examples is 0"):
-        save_update(np.ones(2), file, num_examples=0)
+    with pytest.raises(UpdateError, match="num_examples is -1"):
+        save_update(np.ones(2), file, num_examples=-1)
     with pytest.raises(UpdateError, match=r"num_examples.*812\.5"):
         save_update(np.ones(2), file, num_examples=812.5)
     with pytest.raises(ValueError, match=r"'w'.*mask"):

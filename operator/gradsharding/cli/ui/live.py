@@ -26,6 +26,7 @@ from gradsharding.cli.ui.series_table import (
 from gradsharding.cli.ui.summary import named
 from gradsharding.cli.ui.terminal import console, format_count, printable, printing_above
 from gradsharding.planning.inputs.metrics import format_metrics
+from gradsharding.rounds.participation import status_words
 from gradsharding.secure.phases import Phase
 
 if TYPE_CHECKING:
@@ -284,15 +285,13 @@ def _phase(snapshot: Snapshot) -> str:
 
 def _state(summary: RoundSummary, name: str) -> str:
     status = display_status(summary, name)
-    if status == "SatOut":
-        return "sat out"
     if status == "Stale":
         return f"used, staleness {summary.late_updates[name].staleness}"
     secure = summary.secure
     has_masks = secure is not None and secure.phase not in (Phase.KEYS, Phase.SHARES)
     if secure is not None and has_masks and status == "Absent" and name not in secure.awaited:
         return "absent"
-    return (_STATES.get(status) if summary.state == "Open" else None) or status.lower()
+    return (_STATES.get(status) if summary.state == "Open" else None) or status_words(status)
 
 
 def _outcome(summary: RoundSummary) -> str:

@@ -16,7 +16,7 @@ from gradsharding.cli.ui.summary import (
 from gradsharding.cli.ui.terminal import format_bytes, format_count
 from gradsharding.documents.manifest import LEFT_OUT, Manifest
 from gradsharding.planning.estimates.traffic import recorded_bytes
-from gradsharding.rounds.participation import member_outcomes
+from gradsharding.rounds.participation import member_outcomes, status_words
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.state.outcome import Attempt, stored_attempts
 
@@ -86,7 +86,7 @@ def member_table(manifest: Manifest, prefix: str) -> list[list[str]]:
         if manifest.prefix_of(contribution.key, prefix) != prefix
     }
     rows = [
-        [name, outcome.status.lower(), outcome.reason or late.get(name, "")]
+        [name, status_words(outcome.status), outcome.reason or late.get(name, "")]
         for name, outcome in outcomes.items()
     ]
     return [["member", "outcome", "reason"], *rows] if rows else []

@@ -11,6 +11,7 @@ from gradsharding.cli.ui.ranges import format_rounds
 from gradsharding.cli.ui.terminal import format_bytes, printable
 from gradsharding.planning.inputs.metrics import format_share
 from gradsharding.rounds.collection.membership import describe_members
+from gradsharding.rounds.participation import status_words
 from gradsharding.sdk.inspection.report import COUNTED_LATER
 from gradsharding.secure.phases import Phase
 
@@ -225,7 +226,7 @@ def _failure(report: SeriesReport) -> str:
 
 def _count_unused(statuses: Iterable[str]) -> list[str]:
     unused = Counter(status for status in statuses if status not in _USED)
-    return [f"{count} {status.lower()}" for status, count in sorted(unused.items())]
+    return [f"{count} {status_words(status)}" for status, count in sorted(unused.items())]
 
 
 def _count_stale(staleness: list[int]) -> list[str]:
