@@ -9,7 +9,7 @@ import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from simulation.features import member_names
+from simulation.features import trainer_names
 from simulation.scheduler import require
 
 DECISION = re.compile(r"(?P<number>\d+)/.+\.round/(?P<uid>.+)/1/(?P<name>plan|outcome)\.json")
@@ -46,7 +46,7 @@ class Attendance:
             view.updates[number] = self._ledger.stored_updates(number)
             uploads = self._ledger.stored_uploads(number)
             view.sitting_out[number] = set(uploads) - set(view.updates[number])
-            view.members[number] = member_names(runner.spec)
+            view.members[number] = trainer_names(runner.spec)
         elif operation == "put_new" and (decision := DECISION.fullmatch(key)):
             stored = self._ledger.objects[key]
             if self._decisions.get(key) is stored:

@@ -1,6 +1,6 @@
 """What can happen to a series, apart from the scheduler's faults in single requests."""
 
-from simulation.features import DEADLINE_SECONDS, POLICIES, member_names, members
+from simulation.features import DEADLINE_SECONDS, POLICIES, evaluator_names, member_names, members
 from simulation.ledger import SUMMARY
 from simulation.world import MAIN, RIVAL
 
@@ -56,6 +56,13 @@ def change_members(world, random):
     known = member_names(world.spec)
     names = random.choice([names for names in ("ab", "ac", "bc", "abc") if list(names) != known])
     world.edit(members=members(names))
+    _invite_newcomers(world, known)
+
+
+def change_roles(world, random):
+    known = member_names(world.spec)
+    trainers, evaluators = random.choice([("ab", "e"), ("ae", "b"), ("ab", "ef"), ("abe", "")])
+    world.edit(members=members(trainers, evaluators))
     _invite_newcomers(world, known)
 
 
@@ -198,4 +205,8 @@ def possible_events(world):
     if "members" in world.spec:
         weights |= {change_members: 4, change_evaluation: 1, add_access_key: 1}
         weights |= {invite_again: 8} if world.has_expired else {expire_access: 1}
+    if evaluator_names(world.spec):
+        del weights[change_evaluation]
+    if "evaluation" in world.spec and "sampling" not in world.spec:
+        weights[change_roles] = 1
     return weights

@@ -15,8 +15,17 @@ POLICIES = (
 )
 
 
-def members(names):
-    return [{"name": name} for name in names]
+def members(names, evaluators=""):
+    trainers = [{"name": name} for name in names]
+    return trainers + [{"name": name, "role": "Evaluator"} for name in evaluators]
+
+
+def evaluator_names(spec):
+    return [row["name"] for row in spec.get("members", ()) if row.get("role") == "Evaluator"]
+
+
+def trainer_names(spec):
+    return [name for name in member_names(spec) if name not in evaluator_names(spec)]
 
 
 def member_names(spec):

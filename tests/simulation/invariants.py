@@ -74,8 +74,22 @@ def check_access(runner, old, new):
     require(old is None or "revoked" not in old, f"the revocation of {member} is overwritten")
     if member in runner.members:
         require(new.get("revoked") != "removed", f"the member {member} is revoked")
+        _check_role(runner, new)
     else:
         require("revoked" in new, f"the removed member {member} gets new URLs")
+
+
+def _check_role(runner, document):
+    evaluators = runner.session.series.evaluators
+    member = document["member"]
+    if not evaluators or not document.get("urls"):
+        return
+    forbidden = "/updates/" if member in evaluators else ".evaluations/"
+    for write in document["urls"]["updates"]:
+        require(forbidden not in write["key"], f"{member} may write {write['key']}")
+    for model in document.get("backlog", ()):
+        number = round_of(model["key"])
+        require(number not in runner.outset.dropped, f"{member} must score dropped model {number}")
 
 
 def check_deletion(world, runner, key):
@@ -96,6 +110,8 @@ def check_deletion(world, runner, key):
         return
     offered = [model.key for model in (world.pointer.model, world.pointer.best) if model]
     require(key not in offered, f"{message}, which the pointer offers")
+    if series.evaluators and number not in ledger.dropped:
+        require(not ledger.awaits_scores(number), f"{message}, which awaits an evaluator")
     require(number != _undisputed_best(world, series), f"{message}, the best model that remains")
 
 

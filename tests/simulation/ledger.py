@@ -97,6 +97,15 @@ class Ledger:
     def has_model(self, number):
         return model_key(number) in self.objects
 
+    def evaluations(self, number):
+        """Return the runner's record of a model's scores, or None."""
+        stored = self.objects.get(f"{POINTER}.evaluations/{number}.json")
+        return stored and json.loads(stored.body)
+
+    def awaits_scores(self, number):
+        record = self.evaluations(number)
+        return record is not None and record["frozen"] is None
+
     def stored_updates(self, number):
         """Return the updates under a round's prefix, by site."""
         uploads = self.stored_uploads(number).items()

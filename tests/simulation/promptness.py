@@ -4,7 +4,7 @@ Deadlines and periodic steps repair a lost wake-up sooner or later, so the end o
 show one. Here, each duty has a timer, which starts again after every fault.
 """
 
-from simulation.features import member_names
+from simulation.features import member_names, trainer_names
 from simulation.ledger import round_of
 from simulation.scheduler import require
 
@@ -60,7 +60,8 @@ class Promptness:
         pointer = world.pointer
         if pointer is None or pointer.round > world.spec["rounds"]:
             return
-        if pointer.state is SeriesState.COLLECTING and self._is_complete(pointer, members):
+        trainers = trainer_names(world.spec)
+        if pointer.state is SeriesState.COLLECTING and self._is_complete(pointer, trainers):
             yield f"closed the complete round {pointer.round}", PROMPT_SECONDS
         if pointer.round in world.ledger.counted and round_of(pointer.model.key) < pointer.round:
             yield f"offered model {pointer.round}", PROMPT_SECONDS

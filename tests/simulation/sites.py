@@ -37,6 +37,8 @@ class Site:
         self.invitation = self.folder / "invitation.json"
         self._world = world
         self._federation = None
+        self._busy_until = 0.0
+        """When an evaluator is ready for its next model."""
 
     def start(self):
         """Start a new process, which has only the files of the previous one."""
@@ -60,6 +62,8 @@ class Site:
 
     def notice_pointer(self):
         scheduler = self._world.scheduler
+        if scheduler.now < self._busy_until:
+            return
         if self._federation is not None and self._trained is None:
             scheduler.wake(self._actor, scheduler.random.choice([0.1, 0.5]))
 
@@ -91,6 +95,9 @@ class Site:
         if pointer.has_ended:
             self.final_model = number
             return inf
+        if self.name in (pointer.evaluators or ()):
+            self._busy_until = self._world.scheduler.now + self.training_seconds
+            return self.training_seconds
         if not federation.poll().accepts(federation.assignment.round):
             return 0.0  # as ``join`` does, instead of training in vain
         self._train(number, model)

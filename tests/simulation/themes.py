@@ -42,6 +42,10 @@ THEMES = {
         {"best": {"metric": "loss"}, "retention": {"rounds": 2}, "evaluation": None},
         (events.spoil_summary, events.discard_round),
     ),
+    "evaluators": Theme(
+        {"members": members("ab", evaluators="e"), "evaluation": {"deadlineSeconds": 40}},
+        (events.change_roles, events.slow_down_site),
+    ),
     "failures": Theme(
         {"min_count": 2, "rounds": 3, **POLICIES[1]},
         (events.lose_site, events.slow_down_site),
