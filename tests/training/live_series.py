@@ -51,6 +51,7 @@ class LiveSeries:
     Args:
         initial: The initial model: a module, or tensors by name.
         members: The sites' names.
+        evaluators: The names of further members, which only score.
         secure: Use secure aggregation, in which every member has the weight 1.
         aggregation: ``template.aggregation``.
         updates: Changes of ``template.updates``. ``minCount`` defaults to all members.
@@ -70,6 +71,7 @@ class LiveSeries:
         rounds,
         *,
         secure=False,
+        evaluators=(),
         aggregation=None,
         updates=None,
         **changes,
@@ -90,6 +92,8 @@ class LiveSeries:
         endpoint = {"endpoint": store.endpoint}
         spec = series_spec(self.bucket.name, endpoint, entries, rounds, aggregation, **changes)
         spec["template"]["updates"] |= {"minCount": len(entries), **(updates or {})}
+        spec["members"] += [{"name": name, "role": "Evaluator"} for name in evaluators]
+        self.members += evaluators
         self._resource = {
             "apiVersion": "gradsharding.dev/v1alpha1",
             "kind": "AggregationSeries",

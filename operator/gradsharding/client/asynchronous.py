@@ -122,6 +122,11 @@ class AsyncFederation:
         return self._federation.is_evaluator
 
     @property
+    def downloaded(self) -> Pointer | None:
+        """The pointer of the last downloaded model, as ``Federation.downloaded``."""
+        return self._federation.downloaded
+
+    @property
     def membership(self) -> tuple[str, ...]:
         """An opaque value for the series and this client's name, as ``Federation.membership``."""
         return self._federation.membership

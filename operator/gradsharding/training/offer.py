@@ -32,6 +32,8 @@ class Offer:
         restart_round: The first round after the series last went back. Only warnings may depend on
             it, since a secure round's masks do not cover it.
         needs_every_tensor: Whether the model is subtracted from an update, which must match it.
+        is_evaluator: Whether the site only scores models.
+        model_number: For an evaluator, the number of the model to score, if there is one.
     """
 
     round: int
@@ -48,6 +50,8 @@ class Offer:
     settings_json: str | None = None
     restart_round: int | None = None
     needs_every_tensor: bool = False
+    is_evaluator: bool = False
+    model_number: int | None = None
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.connection.waiting import POLL_SECONDS
 from gradsharding.client.errors import TooLate
 from gradsharding.client.series.transfers.delta import delta_rules
+from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import (
     ResourceError,
     StoreError,
@@ -111,6 +112,8 @@ class Participant:
             if self._files is None:
                 self._files = SiteFiles(self._federation.state_folder)
             if self._download(pointer, self._files):
+                if self._federation.is_evaluator:  # it gets the next model if this one is gone
+                    pointer = self._federation.downloaded or pointer
                 self._current = pointer
                 self.is_round_over = False
                 return self._offer(pointer, self._files)
@@ -130,7 +133,7 @@ class Participant:
         path = files.prepare_download(pointer.model)
         done = self._transfer(partial(self._federation.download, path, tell=tell))
         self._model = done.path
-        if pointer.has_ended:
+        if pointer.has_ended or self._federation.is_evaluator:
             return True
         # The download follows the pointer if the model is gone, and may outlast the round.
         assignment = self._federation.assignment
@@ -145,6 +148,8 @@ class Participant:
         selection = files.selection(pointer)
         asks_for_scores = pointer.evaluation is not None and self._model is not None
         has_base = pointer.validation is not None and pointer.validation.has_base
+        is_evaluator = self._federation.is_evaluator
+        scores = pointer.evaluation if is_evaluator else None
         return Offer(
             round=assignment.round,
             rounds=assignment.rounds,
@@ -160,6 +165,8 @@ class Participant:
             settings_json=assignment.settings_json,
             restart_round=pointer.restart_round,
             needs_every_tensor=has_base or pointer.takes_marked_deltas or pointer.content == DELTAS,
+            is_evaluator=is_evaluator,
+            model_number=None if scores is None else evaluated_model(scores),
         )
 
     def watch(self) -> None:

@@ -55,6 +55,14 @@ _OVERLAP_CANNOT_EVALUATE = (
     "overlap=True cannot be used with evaluation, because the live model is never the global one: "
     "remove overlap, or ask the series' owner to remove spec.evaluation"
 )
+_EVALUATOR_CANNOT_TRAIN = (
+    "this member has the role Evaluator, so no round takes its update: loop over Site.models(), "
+    "or ask the series' owner to change the role"
+)
+_TRAINER_HAS_ROUNDS = (
+    "Site.models() is for a member with the role Evaluator, and rounds wait for this one: loop "
+    "over Site.rounds(), or ask the series' owner to change the role"
+)
 _MERGES_LATE = (
     "with overlap=True, this loop merges each global model only at the end of the next round, "
     "which can ruin the accuracy: take several steps per round and call round.should_stop() after "
@@ -264,7 +272,8 @@ class Site:
             MemberRemoved: The invitation was revoked.
             RankFailed: Another rank has failed or was killed.
             UpdateError: The global model does not match this one.
-            SettingsError: The series asks a site with overlap for evaluations.
+            SettingsError: The series asks a site with overlap for evaluations, or the member is an
+                evaluator.
             ResourceError: The roster is not the pinned one, or the pointer is invalid.
             StoreError: The store rejected a request, or has never responded.
             OSError: Rank 0's disk is too small.
@@ -280,6 +289,31 @@ class Site:
                 self._started_early = self._is_exchanging
                 self._pace.start_round()
                 yield self._round
+
+    def models(self) -> Iterator[int]:
+        """As an evaluator, load each global model in place, and yield its number.
+
+            for number in site.models():
+                site.submit_evaluation({"accuracy": score(model)})
+
+        A model has the number of the round that wrote it. The initial and final ones are included.
+
+        Raises:
+            SettingsError: The member is not an evaluator, or the site uses overlap.
+            GradsShardingError: The site has ended, as ``rounds`` describes.
+        """
+        previous = None
+        while not self._has_finished:
+            with self._ending_on_error():
+                self._start(_fetch)
+                offer = self._receive(as_evaluator=True)
+                self._weights.load(offer)
+            self._has_finished = offer.is_final
+            # A series whose last round failed ends with a model that it has offered before.
+            if offer.model_number is not None and offer.model_number != previous:
+                previous = offer.model_number
+                self._report(f"scoring model {offer.model_number} of {offer.rounds}")
+                yield offer.model_number
 
     def submit(self, *, num_examples: int | None, metrics: Mapping[str, Any] | None = None) -> None:
         """Upload the model as this round's update. With overlap, only save it before returning.
@@ -454,8 +488,10 @@ class Site:
         self._is_uploading = False
         return bool(is_sent)
 
-    def _receive(self) -> Offer:
+    def _receive(self, *, as_evaluator: bool = False) -> Offer:
         offer = Offer(**self._await_result("rounds"))
+        if offer.is_evaluator != as_evaluator:
+            raise SettingsError(_TRAINER_HAS_ROUNDS if as_evaluator else _EVALUATOR_CANNOT_TRAIN)
         self._has_gone_back = self._is_exchanging and offer.reset_state
         self._is_exchanging = False
         if self._overlaps and offer.wants_evaluation and not offer.is_final:

@@ -228,6 +228,11 @@ class Federation:
         return self._latest is not None and self._access.is_evaluator(self._latest)
 
     @property
+    def downloaded(self) -> Pointer | None:
+        """The pointer of the model that ``submit_evaluation`` reports on, after a ``download``."""
+        return self._downloaded
+
+    @property
     def membership(self) -> tuple[str, ...]:
         """An opaque value that identifies the series and this client's name."""
         return tuple(self._access.identity)
@@ -312,6 +317,8 @@ class Federation:
         a timeout it retries indefinitely, unless the store has never responded, which usually
         indicates a wrong endpoint.
 
+        With sampling, this skips the rounds that do not sample the client, and says so to ``tell``.
+
         With late updates, this first waits until the client's last update has been used, has been
         refused or has expired, even if it was uploaded before a restart.
 
@@ -377,10 +384,15 @@ class Federation:
         self._last_awaited = pointer
         transfer = self._transfer_for(pointer)
         transfer.observe(pointer)
-        if pointer.state is not SeriesState.FAILED and not self._access.covers(pointer):
+        needs_urls = pointer.state is not SeriesState.FAILED and not pointer.rests(client)
+        if needs_urls and not self._access.covers(pointer):
             return Pause(f"the access document of {client} does not cover round {pointer.round}")
         if unused := self.participation.observe(pointer, self._access.store):
             self._last_wait.report(unused)
+        if pointer.rests(client):
+            not_sampled = f"{client} is not sampled for round {pointer.round}"
+            self._last_wait.report(not_sampled)
+            return Pause(not_sampled)
         if rejected := rejection_message(pointer, self._access, self.participation):
             self._last_wait.report(rejected)
         if self._hold.applies(pointer, self._access.store):
@@ -478,7 +490,8 @@ class Federation:
         pointer, done = fetch(pointer, path, tell, options)
         self._config_changes.observe(done, options.get("config_folder"), tell)
         self._downloaded = pointer
-        if pointer != self._current and (entered := self._transfer.follow(pointer)):
+        is_new = pointer != self._current and not pointer.rests(self.client)
+        if is_new and (entered := self._transfer.follow(pointer)):
             self._begin(entered)
         if self._assignment is not None and _has_same_model(self._current, pointer):
             folder = options.get("config_folder")
