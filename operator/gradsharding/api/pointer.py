@@ -281,6 +281,17 @@ class Pointer:
         """
         return self.sample is None or member in self.sample
 
+    def rests(self, member: str) -> bool:
+        """Check whether a member neither trains nor scores until a later round samples it.
+
+        Args:
+            member: The member's name.
+
+        Returns:
+            True if it is neither sampled nor an evaluator.
+        """
+        return not self.samples(member) and member not in (self.evaluators or ())
+
     def is_before(self, other: Pointer) -> bool:
         """Compare two pointers by round, then by state.
 

@@ -7,7 +7,7 @@ and optimizer state come from the last successful round, never from the template
 
 import copy
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -275,6 +275,13 @@ class SeriesSpec:
         """The earlier round whose output is the initial model, or None."""
         number = None if self.initial_model is None else self.round_of(self.initial_model)
         return number if number is not None and number < self.first_round else None
+
+    def scorers_among(self, offered: Collection[str]) -> tuple[str, ...]:
+        """Return who scores a model, given the members that it was first ``offered`` to."""
+        if self.sampling is None or self.evaluators:
+            return self.scorers
+        sample = set(offered)
+        return tuple(name for name in self.scorers if name in sample)
 
     def round_name(self, number: int) -> str:
         """Return the name of a round's resource."""

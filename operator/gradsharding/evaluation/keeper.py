@@ -152,7 +152,8 @@ class EvaluationKeeper:
             self._read_before(number)
             if number >= pointer.round and not pointer.has_ended:
                 return  # sites evaluate nothing during a pause, so their time must not run yet
-            opened = ModelEvaluations(number, model, self._clock(), self._members())
+            scorers = tuple(name for name in self.series.scorers if not pointer.rests(name))
+            opened = ModelEvaluations(number, model, self._clock(), scorers)
             stored = self._write(opened, unless=lambda found: found.model == model)
             if stored is not None and stored.model == model:
                 self._remember(stored)
@@ -201,7 +202,7 @@ class EvaluationKeeper:
 
     def _collect(self, opened: ModelEvaluations) -> None:
         is_overdue = self._is_overdue(opened)  # before the listing, which then misses nothing
-        current = replace(opened, members=self._members())
+        current = replace(opened, members=self._members(opened))
         known = self._objects.setdefault(opened.number, {})
         found = with_arrivals(
             self._home, self._pointer_key, current, known, concurrently, self.series.best_metric
@@ -292,14 +293,16 @@ class EvaluationKeeper:
     def _awaited_for(self, found: ModelEvaluations) -> list[str]:
         """List the members that may still report. A site never returns to an earlier model."""
         number = found.number
-        return [name for name in self._members() if self._latest.get(name, number - 1) < number]
+        return [
+            name for name in self._members(found) if self._latest.get(name, number - 1) < number
+        ]
 
     def _is_overdue(self, found: ModelEvaluations) -> bool:
         now = self._clock() if self._outage_since is None else self._outage_since
         return now >= found.opened + self._wait + self._extensions.get(found.number, 0.0)
 
-    def _members(self) -> tuple[str, ...]:
-        return self.series.scorers
+    def _members(self, found: ModelEvaluations) -> tuple[str, ...]:
+        return self.series.scorers_among(found.members)
 
     def _number(self, pointer: Pointer | None) -> int | None:
         """Return the number of the model that a pointer offers for evaluation."""

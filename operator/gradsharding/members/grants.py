@@ -67,6 +67,8 @@ def member_grant(
     if member in evaluators:
         writes = []
         unfrozen = [model.round - 1 for model in published.backlog or ()]
+    elif not pointer.samples(member):
+        writes = []
     elif pointer.roster is not None and member not in pointer.roster.names:
         writes = []  # it was added after the round had started
     elif pointer.roster is not None and writes:
@@ -103,13 +105,6 @@ def member_grant(
         writes=tuple(writes),
         evaluations=tuple(evaluations),
     )
-
-
-def is_resting(pointer: Pointer | None, member: str) -> bool:
-    """Return whether a member neither trains nor scores until a later round samples it."""
-    if pointer is None or pointer.samples(member):
-        return False
-    return member not in (pointer.evaluators or ())
 
 
 def _with_phases(grant: Grant, pointer: Pointer, member: str) -> Grant:

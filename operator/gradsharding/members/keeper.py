@@ -43,13 +43,7 @@ from gradsharding.members.backlog import Backlogs, Unscored
 from gradsharding.members.delivery import Delivery, sign_delivery
 from gradsharding.members.documents import MAX_LIFETIME, Documents, Entry, Record, concurrently
 from gradsharding.members.expiry import ExpiredMembers
-from gradsharding.members.grants import (
-    Grant,
-    is_resting,
-    member_grant,
-    published_objects,
-    update_of,
-)
+from gradsharding.members.grants import Grant, member_grant, published_objects, update_of
 from gradsharding.members.receipts import Offer, Receipts
 from gradsharding.members.rotation import SigningKeys
 from gradsharding.members.signing import Signer, credentials_warnings
@@ -308,7 +302,14 @@ class AccessKeeper:
                 invited |= uninvited
                 continue
             served = [entries for name, entries in listed.items() if name in self._members]
-            due = [due_at for due_at in concurrently(serve, served) if due_at is not None]
+            due = []
+            active = []
+            for entries in served:
+                if self._keeps_resting(pointer, entries):
+                    due.append(entries[-1].record.due)
+                else:
+                    active.append(entries)
+            due += [due_at for due_at in concurrently(serve, active) if due_at is not None]
             if len(due) < len(served):
                 continue
             self._sign_deliveries(listed, listed_at)
@@ -398,11 +399,7 @@ class AccessKeeper:
                 )
                 return until
         elif (
-            record.signed >= self._keys.since
-            and len(entries) == 1  # revoking another one has aborted this one's upload too
-            and record.admitted is not None
-            and not self._misleads_pod(entry)
-            and now < record.due
+            self._is_fresh(entries)
             and record.digest == _digest(pointer, grant, entry.member)
             and (record.can_write or not grant.writes)
             and self.receipts.are_current(entry, pointer, grant)
@@ -412,6 +409,24 @@ class AccessKeeper:
             return None
         next_check = self.receipts.next_check(entry.member, self._clock(), grant)
         return min(self._documents.due(entry.key), next_check)
+
+    def _is_fresh(self, entries: Sequence[Entry]) -> bool:
+        """Return whether a member's document can stay, provided that it has the right objects."""
+        record = entries[-1].record
+        return (
+            record.signed >= self._keys.since
+            and len(entries) == 1  # revoking another one has aborted this one's upload too
+            and record.admitted is not None
+            and not self._misleads_pod(entries[-1])
+            and self._clock() < record.due
+        )
+
+    def _keeps_resting(self, pointer: Pointer | None, entries: Sequence[Entry]) -> bool:
+        """Recognize cheaply the many documents that a sampled round leaves alone."""
+        entry = entries[-1]
+        if pointer is None or entry.record.digest != _RESTING:
+            return False
+        return pointer.rests(entry.member) and self._is_fresh(entries)
 
     def _misleads_pod(self, entry: Entry) -> bool:
         """Return whether ``invite`` signed for another host than the Secret's, as a port-forward."""
@@ -559,7 +574,7 @@ def _digest(pointer: Pointer | None, grant: Grant, member: str) -> str:
 
     A member that is asked to replace its update needs a new multipart upload.
     """
-    if is_resting(pointer, member):
+    if pointer is not None and pointer.rests(member):
         return _RESTING
     position = pointer and (pointer.round, pointer.has_ended, pointer.unusable)
     # The URL for an earlier model's evaluation is harmless once that is frozen.

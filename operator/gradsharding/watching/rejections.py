@@ -4,6 +4,9 @@ The runner records rejections only in the members' access documents, which hold 
 members with credentials do not have.
 """
 
+from dataclasses import replace
+
+from gradsharding.api.members import Member
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
@@ -35,8 +38,9 @@ class RejectionReader:
         if series.members is None or not delivered or not is_collecting:
             return {}
         before = None if report.model is None else series.round_of(report.model)
+        members = tuple(map(Member, current.members))  # its sample may differ from a new draw
         try:
-            causes = self._collect(series.round(current.round, before))
+            causes = self._collect(replace(series.round(current.round, before), members=members))
         except (RoundFailed, StoreRefused, TooManyObjects):
             return {}  # a watcher may not be allowed to read updates, and the runner reports the rest
         return {name: causes[name] for name in delivered if name in causes}

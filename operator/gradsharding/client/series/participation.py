@@ -33,7 +33,7 @@ class RoundCounts:
     """Counts of the rounds that ended since a client first read the pointer.
 
     Attributes:
-        rounds: Rounds that ended.
+        rounds: Rounds that ended. With sampling, only those that it saw sample this client.
         used: Rounds that aggregated this client's update.
         left_out: Rounds that received an update but did not use it.
         unknown: Rounds that received an update, and whose manifest the client could not read.
@@ -46,6 +46,7 @@ class RoundCounts:
         self._client = client
         self._contributors = 0
         self._open_round: int | None = None
+        self._open_sample: tuple[str, ...] | None = None
         self._pending: SentUpdate | None = None
         self._checked_model: Model | None = None
         """The last model whose manifests were searched for a pending late update."""
@@ -94,7 +95,12 @@ class RoundCounts:
             else:
                 message = self._settle_late(pending, pointer, store)
         if self._open_round is not None:
-            self.rounds += max(0, open_round - self._open_round)
+            ended = max(0, open_round - self._open_round)
+            if ended and self._open_sample is not None:
+                ended = int(self._client in self._open_sample)
+            self.rounds += ended
+        if pointer.state is not SeriesState.FAILED:  # it names no sample, but its round is open
+            self._open_sample = pointer.sample
         self._open_round = open_round
         return message
 

@@ -106,7 +106,7 @@ class StoredEvaluations:
         if found is not None and self._etags.get(number) not in (None, found.model.etag):
             found = None
         if found is not None and found.frozen is None:
-            found = replace(found, members=series.scorers)
+            found = replace(found, members=series.scorers_among(found.members))
             found = with_arrivals(
                 bucket, series.pointer.key, found, known, best_metric=series.best_metric
             )

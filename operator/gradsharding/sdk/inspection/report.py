@@ -492,8 +492,8 @@ class SeriesReader:
         if manifest is not None and state != "Succeeded":
             summary = replace(summary, message=f"{manifest.reason}: {manifest.message}")
         if state == "Open":
-            awaited = dict.fromkeys(self._members, ABSENT)
-            summary = replace(summary, members=self._members, clients=awaited)
+            awaited = dict.fromkeys(self._open_members(number), ABSENT)
+            summary = replace(summary, members=tuple(awaited), clients=awaited)
             summary = replace(summary, secure=self._open_phase(number))
         elif manifest is not None:
             previous = self._rounds.get(number - 1)
@@ -543,6 +543,16 @@ class SeriesReader:
             self._model = series.initial_model
         else:
             self._model = series.output_key(restart.model_round)
+
+    def _open_members(self, number: int) -> tuple[str, ...]:
+        """Return the members that a round waits for, or will once it has opened."""
+        series = self._series
+        names = series.trainer_names
+        if series.sampling is None:
+            return names
+        record = read_record(self._output, series.output_key(number))
+        sample = series.sampling.draw(names, number) if record is None else record.sample
+        return tuple(name for name in names if sample is None or name in sample)
 
     def _open_phase(self, number: int) -> SecureSummary | None:
         """Find how far the protocol of a secure round has come."""

@@ -18,6 +18,9 @@ from gradsharding.store import Bucket
 UNUSED_ROUNDS = 3
 """The number of rounds in a row after which an unused member is reported, plus ``maxStaleness``."""
 
+SAMPLED_ROUNDS = 50
+"""How many rounds a sampled series looks back for a member's latest turns."""
+
 _MAX_NAMED = 8
 """Maximum names in a message, which must fit into a status and an Event."""
 
@@ -37,18 +40,19 @@ class AbsenceTracker:
         # A site whose updates are S rounds late is used in only one of S + 1 rounds.
         reach = series.late_updates.max_staleness if series.late_updates else 0
         self._span = UNUSED_ROUNDS + reach
-        self._unused: dict[int, dict[str, str]] = {}
-        """For each of the latest rounds in order, the status of each member that it did not use."""
+        self._statuses: dict[int, dict[str, str]] = {}
+        """For each of the latest rounds in order, the status of each of its members."""
 
     def catch_up(self, progress: SeriesProgress) -> None:
         """Read the rounds that have ended since the last call. Raises StoreError."""
         series = self._series
         end = series.last_round + 1 if progress.current is None else progress.current
-        latest = range(end - self._span, end)
-        if series.members is None or latest.start < series.first_round:
+        reach = self._span if series.sampling is None else SAMPLED_ROUNDS
+        latest = range(max(series.first_round, end - reach), end)
+        if series.members is None or len(latest) < self._span:
             latest = range(0)
-        self._unused = {
-            number: self._unused[number] if number in self._unused else self._read(number)
+        self._statuses = {
+            number: self._statuses[number] if number in self._statuses else self._read(number)
             for number in latest
         }
 
@@ -58,17 +62,26 @@ class AbsenceTracker:
         if manifest is None:
             return {}
         outcomes = member_outcomes(manifest, self._series.updates_location(number)[1])
+        return {name: outcome.status for name, outcome in outcomes.items()}
+
+    def _unused(self) -> dict[str, str]:
+        """Return the latest status of each member that was not used in any of its latest turns."""
+        turns: defaultdict[str, list[str]] = defaultdict(list)
+        for statuses in self._statuses.values():
+            for name, status in statuses.items():
+                turns[name].append(status)
         return {
-            name: outcome.status for name, outcome in outcomes.items() if outcome.status != "Used"
+            name: statuses[-1]
+            for name, statuses in turns.items()
+            if len(statuses) >= self._span and "Used" not in statuses[-self._span :]
         }
 
     def warnings(self) -> Iterator[ModelWarning]:
         """Yield the current warnings. They name no round, so that they are not repeated."""
         series = self._series
-        rounds = list(self._unused.values())
         if series.members is None:
             return
-        names = [member.name for member in series.members]
+        names = series.trainer_names
         needed = series.round(series.first_round, None).updates.min_count
         if len(names) < needed:
             yield ModelWarning(
@@ -76,14 +89,12 @@ class AbsenceTracker:
                 f"spec.members lists {len(names)}, but a round needs {needed} updates: add "
                 "members, or lower spec.template.updates.minCount",
             )
-        if rounds and (
-            unused := [
-                name for name in names if all(name in round_unused for round_unused in rounds)
-            ]
-        ):
+        latest = self._unused()
+        if unused := [name for name in names if name in latest]:
+            rounds = "rounds" if series.sampling is None else "rounds that sampled them"
             yield ModelWarning(
                 WarningCode.MEMBER_UNUSED,
-                f"the last {self._span} rounds used no update of {_named(unused, rounds[-1])}. "
+                f"the last {self._span} {rounds} used no update of {_named(unused, latest)}. "
                 "Run gradsharding report for the reasons. If a site is too slow, raise "
                 "spec.template.updates.deadlineSeconds; if it has left, remove it from spec.members",
             )

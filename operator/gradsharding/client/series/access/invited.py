@@ -67,8 +67,12 @@ class InvitedAccess(SeriesAccess):
         self.store = self.store.other(location.bucket)
         self.pointer_key = location.key
         pointer = super().read_pointer(until)
+        if pointer is None:
+            self._last_pointer = None
+            return None
+        lacks_urls = not self.covers(pointer) and not pointer.rests(self.client)
         # A retried round has the same keys as before, but may have another multipart upload.
-        if pointer is not None and (pointer != self._last_pointer or not self.covers(pointer)):
+        if pointer != self._last_pointer or lacks_urls:
             renewal.refresh(until, force=True)
         self._last_pointer = pointer
         return pointer
