@@ -90,6 +90,7 @@ SERIES_ACCEPTED = [
     Good("late-deltas", LATE_SERIES | {"spec.template.updates.content": "Deltas"}),
     Good("evaluated", EVALUATED),
     Good("sampled", SAMPLED),
+    Good("sampled-best", SAMPLED | WITH_EVALUATOR | {"spec.best": {"metric": "loss", "patience": 2}}),
     Good("sampled-largest", SAMPLED | {SAMPLING: {"count": 256, "seed": 2**31 - 1}}),
     Good("sampled-compressed-adam", SAMPLED | COMPRESSED | ADAM),
     Good("sampled-quorum", SAMPLED | {"spec.template.updates.minCount": 100}),
@@ -194,6 +195,7 @@ SERIES_REJECTED = [
         for path in (MEMBERS, "spec.pointer")
     ),
     Bad("sampled-secure", SAMPLED | MASKED, SAMPLING, "secureAggregation"),
+    Bad("sampled-best", SAMPLED | {"spec.best": {"metric": "loss"}}, "spec.best", "Evaluator"),
     Bad("sampled-late", SAMPLED | LATE_SERIES, SAMPLING, "lateUpdates"),
     Bad(
         "sample-below-quorum",

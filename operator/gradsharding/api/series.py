@@ -105,6 +105,10 @@ LATE_NEEDS_MODEL = "is required for lateUpdates, because clients upload differen
 USE_LATE_UPDATES = "must not be set: use spec.lateUpdates, which also notifies the clients"
 EVALUATION_NEEDS = "requires spec.members and spec.pointer, which tells each site what to evaluate"
 EVALUATOR_NEEDS = "is required for a member with the role Evaluator: add 'evaluation: {}'"
+BEST_NEEDS_EVALUATOR = (
+    "requires a member with the role Evaluator if spec.sampling is set, because the scores of "
+    "different samples cannot be compared"
+)
 USE_MEMBERS = "must not be set: use spec.members, whose changes also apply to the current round"
 USE_SECURE = "must not be set: use spec.secureAggregation, which also notifies the clients"
 SECURE_NEEDS = (
@@ -553,6 +557,8 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
         raise ResourceError(f"spec.template.updates.content {NO_MODEL}")
     if series.sampling is not None:
         check_quorum(series.sampling, latest.updates.min_count)
+        if series.best is not None and not series.evaluators:
+            raise ResourceError(f"spec.best {BEST_NEEDS_EVALUATOR}")
 
 
 def _check_published(series: SeriesSpec, spec: Fields) -> None:

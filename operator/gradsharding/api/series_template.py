@@ -123,6 +123,7 @@ _TRAINER_SETTINGS = """\
 """
 
 _OPTIONS = {
+    "spec.best requires": "--best, or add --evaluators",
     "spec.sampling.seed": "--seed",
     "spec.sampling.count must be at least t": "--sample or --min-clients",
     "invalid: spec.sampling": "--sample",

@@ -73,13 +73,20 @@ def member_commands(
     ``programs`` are the options of ``join`` that name the site's programs. The default is an example.
     """
     if programs is None:
-        programs = _TRAINER + _EVALUATOR if series.has_evaluation else _TRAINER
+        programs = _example_programs(series, member)
+    options = [] if member in series.evaluators else required_join_options(series)
     invitation = f"{member}.json"
     pin = ["--identity", f"{member}.key", "--roster", FINGERPRINT] if series.public_keys else []
     return {
         "invite": [path_argument(file), member, "-o", invitation, *_credentials(profile)],
-        "join": ["--urls", invitation, *pin, *programs, *required_join_options(series)],
+        "join": ["--urls", invitation, *pin, *programs, *options],
     }
+
+
+def _example_programs(series: SeriesTemplate, member: str) -> tuple[str, ...]:
+    if series.evaluators:
+        return _EVALUATOR if member in series.evaluators else _TRAINER
+    return _TRAINER + _EVALUATOR if series.has_evaluation else _TRAINER
 
 
 def invite_all_arguments(file: Path, profile: str | None) -> list[str]:

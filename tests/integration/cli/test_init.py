@@ -249,6 +249,17 @@ def test_init_writes_members(init_with, names, majority):
     assert "maxCount" not in Path("series.yaml").read_text()
 
 
+def test_init_adds_evaluators(init_with):
+    _, out, _ = init_with("--members", "north", "--evaluators", "lab", "--evaluation")
+    series = read_series()
+    assert series.evaluators == ("lab",)
+    assert series.round(1, None).updates.min_count == 1
+    assert [line for line in out.splitlines() if line.startswith("gradsharding join")] == [
+        "gradsharding join --urls north.json --exec 'python train.py'",
+        "gradsharding join --urls lab.json --evaluate 'python evaluate.py'",
+    ]
+
+
 def test_init_prints_commands_of_members(init_with):
     _, out, _ = init_with("--members", "north,south", "-o", "my $series.yaml")
     lines = [shlex.split(line)[1:] for line in out.splitlines() if line.startswith("gradsharding")]

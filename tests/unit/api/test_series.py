@@ -197,7 +197,7 @@ def test_pointer_round_trips_and_is_ordered(one, other):
 
 def test_schema_matches_pointer_fields():
     documented = json.loads(SCHEMA.read_text())["properties"]
-    assert set(documented) == {"version", *Pointer.__dataclass_fields__}
+    assert set(documented) == {"version", "evaluators_prefix", *Pointer.__dataclass_fields__}
     assert set(documented["model"]["properties"]) == set(Model.__dataclass_fields__)
     assert documented["unusable"]["maxItems"] == MAX_UNUSABLE
 

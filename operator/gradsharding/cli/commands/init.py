@@ -77,6 +77,14 @@ def init(
     compression: series_options.Compression = None,
     exclude: series_options.Exclude = None,
     evaluation: series_options.Evaluation = False,
+    evaluators: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME,...",
+            help="Further members, which never train and score every model. The others then "
+            "do not score.",
+        ),
+    ] = None,
     best: series_options.Best = None,
     best_mode: series_options.BestMode = None,
     patience: series_options.Patience = None,
@@ -130,6 +138,7 @@ def init(
             compression=compression,
             exclude=tuple(exclude or ()),
             has_evaluation=evaluation,
+            evaluators=() if evaluators is None else tuple(map(str.strip, evaluators.split(","))),
             deadline_seconds=deadline,
             name=name,
             endpoint=endpoint,
@@ -144,7 +153,7 @@ def init(
         commands = _command_lines(next_commands.series_commands(settings, output, profile))
         sites = {
             member: _command_lines(next_commands.member_commands(settings, member, output, profile))
-            for member in settings.members or ()
+            for member in (*(settings.members or ()), *settings.evaluators)
         }
         commands |= next(iter(sites.values()), {})
         fields = {

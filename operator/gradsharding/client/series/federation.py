@@ -56,6 +56,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_NOTHING_TO_SCORE = (
+    "this evaluator has nothing to do: a series with noise collects scores only with "
+    "spec.template.updates.metrics: Always"
+)
 _NOT_SHARED = (
     "no evaluation was sent: with secure aggregation, a site shares evaluations only with "
     "--share-metrics, or share_metrics=True"
@@ -400,6 +404,8 @@ class Federation:
         if more_rounds and pointer.state is SeriesState.FINISHED:
             return Pause(f"the series finished after round {pointer.round}")
         if self.is_evaluator:
+            if pointer.model is not None and pointer.evaluation is None:
+                self._last_wait.report(_NOTHING_TO_SCORE)
             return self._scoring.next_model(pointer) or Pause("no model awaits an evaluation")
         if pointer.has_ended:
             return pointer

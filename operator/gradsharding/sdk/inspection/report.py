@@ -103,7 +103,7 @@ class RoundSummary:
         bytes_per_client: The bytes that each client uploaded, and downloads to get the output.
         coverage: For each of `metrics` that only some clients reported, their share of the
             round's weight.
-        members: The names of the round's members. Empty if it has none.
+        members: The names of the round's members, or of its sample. Empty if it has none.
         member_coverage: For each of `metrics`, the `count` of members that it covers and the
             number of `members`. Empty without members.
         late_updates: The used updates that were trained for an earlier round, by member.
@@ -155,7 +155,7 @@ class SeriesReport:
         best: The best `value` of that metric, the `round` that reported it, and the key of the
             `model` that it describes. None if no round has reported it.
         warnings: Limitations of this report, such as updates that could not be listed.
-        members: The names in `spec.members`. Each round has its own list.
+        members: The names in `spec.members`, without the evaluators. Each round has its own list.
         evaluations: The sites' evaluations of each model, in order. Empty without `spec.evaluation`.
         ancestry: The rounds that `model` descends from, and each member's share of them.
         method: The aggregation method that made `model` or, without one, that of the resource.
@@ -163,6 +163,8 @@ class SeriesReport:
         early_finish: Why the series finished with rounds left, or None.
         pause: Why the open round does not start, or None unless `spec.suspend` holds it.
         trial: The folder of a trial, as it was given to the command. None for any other series.
+        sample: The `count` in `spec.sampling`, or None if every member trains in every round.
+        evaluators: The `members` that score the models and never train.
     """
 
     name: str
@@ -183,6 +185,13 @@ class SeriesReport:
     early_finish: str | None = None
     pause: str | None = None
     trial: str | None = None
+    sample: int | None = None
+    evaluators: tuple[str, ...] = ()
+
+    @property
+    def trainers(self) -> tuple[str, ...]:
+        """The members that are not evaluators."""
+        return tuple(name for name in self.members if name not in self.evaluators)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding report --json` prints for a series."""
@@ -195,6 +204,7 @@ class SeriesReport:
             "best": None if self.best is None else self.best.to_json(),
             "warnings": list(self.warnings),
             "members": list(self.members),
+            "evaluators": list(self.evaluators),
             "evaluations": [
                 evaluation | {name: list(evaluation[name]) for name in ("members", "missing")}
                 for evaluation in document["evaluations"]
@@ -385,13 +395,15 @@ class SeriesReader:
             best_metric=None if series.best is None else series.best.metric,
             best=best,
             warnings=tuple(warnings.values()),
-            members=self._members,
+            members=self._series.trainer_names,
             evaluations=self._evaluations.summaries,
             ancestry=ancestry,
             method=self._method,
             parameters=self._parameters,
             early_finish=None if stop is None else stop.describe(),
             pause=pause,
+            sample=None if series.sampling is None else series.sampling.count,
+            evaluators=series.evaluators,
         )
 
     def _pause(self, number: int) -> str | None:

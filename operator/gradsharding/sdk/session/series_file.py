@@ -108,6 +108,9 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         for verb, names in (("added", after - before), ("removed", before - after))
         if names
     ]
+    if set(new.evaluators) != set(old.evaluators):
+        evaluators = describe_members(sorted(new.evaluators)) if new.evaluators else "none"
+        changes.append(f"the evaluators are now {evaluators}")
     if (roster := new.roster) is not None and roster != old.roster:
         changes.append(f"from the next round, sites must pin the roster {roster.fingerprint}")
     if new.rounds != old.rounds:
