@@ -103,6 +103,7 @@ def _compare(paths: list[Path], runtime: "Runtime", html: Path | None, as_json: 
         return
     settings = tables.settings_table(runs, tables.TERMINAL_VALUE)
     _print_columns(tables.result_table(runs))
+    _print_columns(tables.seed_table(runs))
     _print_columns(settings)
     _print_columns([list(row) for row in tables.note_rows(runs)])
     rows = [] if settings else [("settings", f"None differs. {tables.NOT_COMPARED}")]
@@ -181,7 +182,12 @@ def _show_round(spec: "RoundSpec", source: "Source", html: Path | None, as_json:
 def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> None:
     from gradsharding.cli.ui import ancestry
     from gradsharding.cli.ui.evaluations import LAGGING, model_table, site_table
-    from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS, newest_rows
+    from gradsharding.cli.ui.long_history import (
+        TERMINAL_MEMBERS,
+        TERMINAL_ROUNDS,
+        first_rows,
+        newest_rows,
+    )
     from gradsharding.cli.ui.series_page import series_page
     from gradsharding.cli.ui.series_table import (
         WHICH_MEMBERS,
@@ -197,12 +203,15 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
     if as_json:
         print_json(history.to_dict())
         return
-    limit = TERMINAL_ROUNDS if console(stderr=False).is_terminal else None
+    is_terminal = console(stderr=False).is_terminal
+    limit = TERMINAL_ROUNDS if is_terminal else None
+    max_members = TERMINAL_MEMBERS if is_terminal else None
     _print_columns(newest_rows(round_table(history), limit))
-    _print_columns(member_table(history))
+    _print_columns(first_rows(member_table(history), max_members))
     _print_columns(newest_rows(model_table(history), limit))
-    _print_columns(sites := site_table(history))
-    _print_lines(list(ancestry.terminal_lines(history, limit)))
+    sites = site_table(history)
+    _print_columns(first_rows(sites[:-1], max_members) + sites[-1:])  # The last row is the mean.
+    _print_lines(list(ancestry.terminal_lines(history, limit, max_members)))
     rows = list(overview(history))
     if any(cell.endswith(" !") for row in sites for cell in row):
         rows.append(("sites", LAGGING))

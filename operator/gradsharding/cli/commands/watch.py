@@ -27,6 +27,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding watch series.yaml --html report.html --tensorboard runs
 
+  gradsharding watch trial --tensorboard runs
+
   gradsharding watch series.yaml --mlflow http://localhost:5000
 
 It only reads the store, and prints one line per change if stdout is not a terminal. It exits when the \
@@ -44,7 +46,13 @@ _MLFLOW_DEFAULTS = {
 
 def watch(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(metavar="SERIES.yaml", help="The file of the series.")],
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="SERIES.yaml",
+            help="The file of the series, or the folder of a stopped trial, which is shown once.",
+        ),
+    ],
     html: Annotated[
         Path | None, typer.Option("--html", metavar="FILE", help="Keep an HTML report current.")
     ] = None,

@@ -1,8 +1,11 @@
 """Lay out a comparison as tables, for the terminal and the HTML page."""
 
+import json
 from collections.abc import Iterator, Sequence
 
+from gradsharding.abbreviation import abbreviate
 from gradsharding.cli.comparing.runs import Metric, Run, differing_settings, metrics_of
+from gradsharding.cli.comparing.seeds import Group, group_by_seed
 from gradsharding.cli.ui.series_table import (
     MAX_METRIC_COLUMNS,
     describe_state,
@@ -17,6 +20,7 @@ NOT_COMPARED = "The initial models, and the sites' commands and data, are not co
 TERMINAL_VALUE = 40
 PAGE_VALUE = 2000
 """The characters of a setting's value that are shown."""
+_NAMED_RUNS = 3
 
 
 def result_table(runs: Sequence[Run]) -> list[list[str]]:
@@ -37,6 +41,18 @@ def result_table(runs: Sequence[Run]) -> list[list[str]]:
             row.append(_best_value(report))
         table.append(row)
     return table
+
+
+def seed_table(runs: Sequence[Run]) -> list[list[str]]:
+    """Return a header and a row per experiment with several seeds, or nothing if there is none."""
+    metrics = metrics_of(runs)[:MAX_METRIC_COLUMNS]
+    rows = []
+    for group in group_by_seed(runs):
+        if group.is_repeated:
+            names = abbreviate([run.name for run in group.runs], _NAMED_RUNS)
+            rows.append([names, *(_last_spread(group, metric) for metric in metrics)])
+    header = ["mean (range) of", *(f"last {metric.title}" for metric in metrics)]
+    return [header, *rows] if rows and metrics else []
 
 
 def settings_table(runs: Sequence[Run], limit: int) -> list[list[str]]:
@@ -77,6 +93,18 @@ def _last_value(run: Run, metric: Metric) -> str:
     return value if number == newest else f"{value} ({_round_name(run.report, number)})"
 
 
+def _last_spread(group: Group, metric: Metric) -> str:
+    """Format the end of a group's curve, and name its round if any run went further."""
+    curve = group.curve(metric)
+    if not curve:
+        return "-"
+    number = max(curve)
+    details = curve[number].describe_range()
+    if any(later > number for run in group.runs for later in _counted_rounds(run.report)):
+        details += f", {_round_name(group.runs[0].report, number)}"
+    return f"{curve[number].mean:.5g} ({details})"
+
+
 def _best_value(report: SeriesReport) -> str:
     if (best := report.best) is None:
         return "-"
@@ -96,7 +124,9 @@ def _describe_setting(run: Run, name: str, limit: int) -> str:
         # A trainer's strings keep their quotes, because it can tell "0.1" from 0.1.
         if not name.startswith("trainerSettings."):
             text = text.replace('"', "")
-        if len(text) > limit:
+        if name == "members" and value is not None and len(text) > limit:
+            text = abbreviate(json.loads(value), 1)
+        elif len(text) > limit:
             text = f"{text[: limit // 2]}...{text[-limit // 2 :]}"
         parts.append(text if number is None else f"{text} from round {number}")
     return ", ".join(parts)

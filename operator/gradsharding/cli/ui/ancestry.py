@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.cli.ui.long_history import PAGE_ROUNDS, newest_rows
 from gradsharding.cli.ui.ranges import format_rounds
-from gradsharding.cli.ui.series_table import aligned
+from gradsharding.cli.ui.series_table import aligned, asked_members
 from gradsharding.cli.ui.terminal import format_count, printable
 from gradsharding.sdk.inspection.ancestry import BY_EXAMPLES, BY_ROSTER
 from gradsharding.sdk.inspection.shares import has_shares
@@ -95,7 +95,7 @@ def total_table(report: SeriesReport, limits: Limits) -> list[list[str]]:
         [printable(name), f"{total.rounds}/{count}", _number(total.examples), _percent(total.share)]
         for name, total in ancestry.totals.items()
     ]
-    idle = [name for name in report.members if name not in ancestry.totals]
+    idle = [name for name in asked_members(report) if name not in ancestry.totals]
     rows += [[printable(name), f"0/{count}", "0", "0%"] for name in idle]
     header = [_noun(report), "rounds", "total examples", "mean share"]
     return [header, *_first_rows(rows, limits.rows)]
@@ -137,7 +137,9 @@ def omitted_note(report: SeriesReport, shown: int) -> str:
     return f"The shares of {format_count(omitted, 'earlier round')} are omitted; --json lists all."
 
 
-def terminal_lines(report: SeriesReport, max_rounds: int | None = None) -> Iterator[str]:
+def terminal_lines(
+    report: SeriesReport, max_rounds: int | None = None, max_members: int | None = None
+) -> Iterator[str]:
     """Yield the escaped lines of the ancestry, or nothing if no round has succeeded."""
     rows = round_rows(report, TERMINAL, max_rounds)
     shares = share_tables(report, TERMINAL)
@@ -157,7 +159,7 @@ def terminal_lines(report: SeriesReport, max_rounds: int | None = None) -> Itera
     yield from aligned(newest_rows(table, max_rounds))
     yield ""
     yield from aligned(_joined(shares, labels))
-    if totals := total_table(report, TERMINAL):
+    if totals := total_table(report, TERMINAL._replace(rows=max_members or TERMINAL.rows)):
         yield ""
         yield from aligned(totals)
     yield ""

@@ -99,6 +99,12 @@ def color(index: int) -> str:
     return f"c{index % COLORS}"
 
 
+def area_between(lower: Chart, upper: Chart) -> str:
+    """Return the SVG path that encloses the space between two curves."""
+    outline = [*lower.marks(), *reversed(upper.marks())]
+    return "M" + "L".join(f"{point.x} {point.y}" for point in outline) + "z"
+
+
 def labels(curves: Sequence[tuple[str, Chart]]) -> list[Label]:
     """Label each (name, chart) near its end. Labels that would overlap move apart."""
     ends = [curve.points[-1] for _, curve in curves]

@@ -36,6 +36,14 @@ def evaluation_names(report: SeriesReport) -> list[str]:
     return sorted(counts, key=lambda name: (name != report.best_metric, -counts[name], name))
 
 
+def only_evaluator(report: SeriesReport) -> str | None:
+    """Name the evaluator if it alone has scored the models. There are then no sites to compare."""
+    scorers = {name for evaluation in report.evaluations for name in evaluation.members}
+    if len(scorers) == 1 and scorers.issubset(report.evaluators):
+        return scorers.pop()
+    return None
+
+
 def latest(models: Sequence[EvaluationSummary]) -> EvaluationSummary | None:
     """Return the newest results, preferring frozen ones, to which slow sites can no longer add."""
     scored = [model for model in models if model.metrics and not model.discarded]
@@ -74,6 +82,8 @@ def worst_first(metric: SiteMetric) -> list[str]:
 
 def describe(metric: SiteMetric) -> str:
     """Format the mean and the worst site, such as ``mean 0.79, worst 0.1 (north)``."""
+    if len(metric.sites) == 1:
+        return f"{metric.mean:.5g} ({metric.worst})"
     word = "furthest" if metric.mode is None else "worst"
     return f"mean {metric.mean:.5g}, {word} {metric.sites[metric.worst]:.5g} ({metric.worst})"
 
@@ -83,10 +93,10 @@ def evaluation_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
     if (evaluation := latest(report.evaluations)) is None:
         return
     scored = len(evaluation.members) - len(evaluation.missing) - len(evaluation.invalid)
-    yield (
-        "evaluation",
-        f"{model_name(report, evaluation)}, at {scored} of {len(evaluation.members)} sites",
-    )
+    subject = model_name(report, evaluation)
+    if not only_evaluator(report):
+        subject += f", at {scored} of {len(evaluation.members)} sites"
+    yield "evaluation", subject
     for name in evaluation_names(report):
         if metric := evaluation.metrics.get(name):
             yield "", f"{name}: {describe(metric)}"
@@ -104,7 +114,7 @@ def site_values(evaluation: EvaluationSummary, name: str) -> dict[str, str]:
 
 def site_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per site for the latest evaluation, with the worst site first."""
-    if (evaluation := latest(report.evaluations)) is None:
+    if (evaluation := latest(report.evaluations)) is None or only_evaluator(report):
         return []
     names = [name for name in evaluation_names(report) if name in evaluation.metrics]
     columns = [site_values(evaluation, name) for name in names]
@@ -129,12 +139,14 @@ def site_table(report: SeriesReport) -> list[list[str]]:
 def model_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per evaluated model, or nothing without evaluations."""
     names = evaluation_names(report)[:MAX_COLUMNS]
+    compares_sites = not only_evaluator(report)
     rows = []
     for evaluation in report.evaluations:
         row = ["initial" if evaluation.round < report.first_round else str(evaluation.round)]
         for metric in map(evaluation.metrics.get, names):
-            worst = f"{metric.sites[metric.worst]:.5g} ({metric.worst})" if metric else "-"
-            row += [f"{metric.mean:.5g}" if metric else "-", worst]
+            row.append(f"{metric.mean:.5g}" if metric else "-")
+            if compares_sites:
+                row.append(f"{metric.sites[metric.worst]:.5g} ({metric.worst})" if metric else "-")
         notes = []
         if report.best is not None and report.best.model == evaluation.model:
             notes.append("best")
@@ -147,5 +159,7 @@ def model_table(report: SeriesReport) -> list[list[str]]:
         if evaluation.invalid:
             notes.append(f"{len(evaluation.invalid)} invalid")
         rows.append([*row, ", ".join(notes)])
-    header = [title for name in names for title in (f"mean {name}", "worst site")]
+    header = names
+    if compares_sites:
+        header = [title for name in names for title in (f"mean {name}", "worst site")]
     return [["model", *header, "notes"], *rows] if rows else []

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.ui import evaluations
-from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS
+from gradsharding.cli.ui.long_history import TERMINAL_MEMBERS, TERMINAL_ROUNDS
 from gradsharding.cli.ui.series_table import (
     aligned,
     best_rows,
@@ -21,6 +21,7 @@ from gradsharding.cli.ui.series_table import (
     display_status,
     phase_notes,
     restart_rows,
+    sample_rows,
     stop_rows,
 )
 from gradsharding.cli.ui.summary import named
@@ -217,7 +218,7 @@ def view(snapshot: Snapshot, now: float) -> Text:
             left = timedelta(seconds=max(0, min(round(pointer.deadline - now), 10**9)))
             title += f"  {left} left" if pointer.deadline > now else "  deadline passed"
     ended = next((summary for summary in reversed(report.rounds) if summary.state != "Open"), None)
-    rows = _reason_rows(report)
+    rows = [*_reason_rows(report), *sample_rows(report)]
     if ended is not None:
         rows.append((f"round {ended.round}", _outcome(ended)))
     rows += [*restart_rows(report), *evaluations.evaluation_rows(report), *best_rows(report)]
@@ -243,21 +244,30 @@ def _member_table(
     snapshot: Snapshot, current: RoundSummary, ended: RoundSummary | None
 ) -> list[list[str]]:
     report = snapshot.report
-    shown = [current] if ended is None or ended is current else [current, ended]
+    shown = [current]
+    # With sampling, the previous round had other members.
+    if ended is not None and ended is not current and report.sample is None:
+        shown.append(ended)
     columns = {
         f"round {summary.round}": {client: _state(summary, client) for client in summary.clients}
         for summary in shown
     }
     columns[f"round {current.round}"] |= dict.fromkeys(snapshot.rejections, "rejected")
-    if (model := evaluations.latest(report.evaluations)) is not None:
+    names = [name for summary in shown for name in (*summary.members, *summary.clients)]
+    model = evaluations.latest(report.evaluations)
+    if model is not None and not evaluations.only_evaluator(report):
+        names += model.members
         for name in evaluations.evaluation_names(report)[: evaluations.MAX_COLUMNS]:
             columns[name] = evaluations.site_values(model, name)
-    names = dict.fromkeys(
-        name for summary in shown for name in (*summary.members, *summary.clients)
-    )
-    rows = [[name, *(column.get(name, "-") for column in columns.values())] for name in names]
+    rows = [
+        [name, *(column.get(name, "-") for column in columns.values())]
+        for name in dict.fromkeys(names)
+    ]
     if not rows:
         return []
+    if len(rows) > TERMINAL_MEMBERS:
+        # The screen may cut the table off, so those who hold up the round come first.
+        rows.sort(key=lambda row: row[1] not in ("rejected", _STATES["Absent"]))
     title = "member" if current.members else "client"
     return [[title, *columns], *rows]
 

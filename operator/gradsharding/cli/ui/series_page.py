@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -14,6 +15,7 @@ from gradsharding.cli.ui.report_page import TEMPLATES
 from gradsharding.cli.ui.series_table import (
     WHICH_MEMBERS,
     WHICH_MODEL,
+    asked_members,
     coverage_note,
     describe_state,
     display_status,
@@ -103,11 +105,11 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
     set_aside = [one.round for one in report.rounds if one.discarded or one.state == "Abandoned"]
     lineage = ancestry.round_rows(report, ancestry.PAGE, PAGE_ROUNDS)
     shares = ancestry.share_tables(report, ancestry.PAGE)
-    members = set(report.members)
+    members = set(asked_members(report))
     # Members come first, so that other uploads cannot push one out of the grid.
     clients = sorted(
         members.union(*(summary.clients for summary in report.rounds)),
-        key=lambda name: (name not in members, name),
+        key=lambda name: (name not in members, _natural_order(name)),
     )
     grid = {name: list(_cells(report, name)) for name in clients[:MAX_CLIENTS]}
     reasons = sorted(
@@ -127,6 +129,7 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         reloads=reloads,
         state=describe_state(report),
         colors=colors,
+        evaluator=evaluations.only_evaluator(report),
         scores=[_scores(plotted, name, colors) for name in evaluated[:MAX_CHARTS]],
         more_scores=len(evaluated[MAX_CHARTS:]),
         sites=evaluations.site_table(report),
@@ -158,6 +161,11 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         ancestry_notes=list(ancestry.notes(report)),
         coverage={name: _covered_members(plotted, name) for name in names[:MAX_CHARTS]},
     )
+
+
+def _natural_order(name: str) -> tuple[str, str]:
+    """Return a key that sorts ``site-2`` before ``site-10``."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(12), name), name
 
 
 def _without_discarded(report: SeriesReport) -> SeriesReport:
@@ -211,6 +219,7 @@ def _scores(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Score
         {
             number: f", the mean of {len(site_metric.sites)} sites"
             for number, site_metric in metrics.items()
+            if len(site_metric.sites) > 1
         },
     )
     placed = charts.labels([("(mean)", mean), *curves.items()])

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.series import ALL_DISCARDED
 from gradsharding.cli.ui.evaluations import evaluation_rows
+from gradsharding.cli.ui.long_history import TERMINAL_MEMBERS
 from gradsharding.cli.ui.ranges import format_rounds
 from gradsharding.cli.ui.terminal import format_bytes, printable
 from gradsharding.planning.inputs.metrics import format_share
@@ -50,6 +51,7 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
     if report.method is not None:
         yield "method", describe_method(report)
     yield "rounds", ", ".join(counts)
+    yield from sample_rows(report)
     yield from restart_rows(report)
     yield from stop_rows(report)
     if secure := next(
@@ -66,6 +68,8 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
         what = "full models"
         if any(traffic.is_patch for traffic in sizes):
             what = f"patches; the full models are {format_bytes(sum(traffic.model for traffic in sizes))}"
+        if report.sample is not None:
+            what += "; for a site in every sample"
         yield "per client", f"{format_bytes(up)} up, {format_bytes(down)} down in total ({what})"
     for warning in report.warnings:
         yield "warning", warning
@@ -85,6 +89,25 @@ def describe_method(made: SeriesReport | Manifest) -> str:
     method = made.method or ""
     parameters = ", ".join(f"{name} {value}" for name, value in made.parameters.items())
     return f"{method} ({parameters})" if parameters else method
+
+
+def sample_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Yield a row with the size of the sample, if the series draws one."""
+    if report.sample is None:
+        return
+    count = len(report.trainers)
+    text = f"{min(report.sample, count)} of {count:,} members per round"
+    if left_out := count - len(asked_members(report)):
+        text += f"; {left_out:,} never sampled"
+    yield "sample", text
+
+
+def asked_members(report: SeriesReport) -> tuple[str, ...]:
+    """Return the members that train, except those that no sample has included."""
+    if report.sample is None:
+        return report.trainers
+    sampled = {name for summary in report.rounds for name in summary.members}
+    return tuple(name for name in report.trainers if name in sampled)
 
 
 def stop_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
@@ -160,7 +183,7 @@ def round_table(report: SeriesReport) -> list[list[str]]:
 
 def member_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row for each current or former member, or nothing without members."""
-    statuses: dict[str, dict[int, str]] = {name: {} for name in report.members}
+    statuses: dict[str, dict[int, str]] = {name: {} for name in asked_members(report)}
     staleness: dict[str, list[int]] = {}
     for summary in report.rounds:
         for name in summary.members if summary.state != "Open" else ():
@@ -178,6 +201,9 @@ def member_table(report: SeriesReport) -> list[list[str]]:
         ]
         last = str(used[-1]) if used else "never"
         rows.append([name, f"{len(used)}/{len(by_round)}", last, ", ".join(notes)])
+    if len(rows) > TERMINAL_MEMBERS:
+        # Members with a note come first, where a long table does not hide them.
+        rows.sort(key=lambda row: not row[-1])
     return [["member", "rounds used", "last used", "notes"], *rows] if rows else []
 
 

@@ -62,7 +62,9 @@ def _specified(series: SeriesSpec) -> dict[str, Any]:
     sections = {
         "rounds": series.rounds,
         "onRoundFailure": series.on_round_failure,
-        "members": sorted(member.name for member in members) or None,
+        "members": sorted(series.trainer_names) or None,
+        "evaluators": sorted(series.evaluators) or None,
+        "sampling": series.sampling and asdict(series.sampling),
         "best": series.best and asdict(series.best),
         "updates": first.to_manifest()["spec"]["updates"],
         "trainerSettings": series.trainer_settings,
