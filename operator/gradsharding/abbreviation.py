@@ -1,4 +1,4 @@
-"""Shorten a long list for a message: name the first items, and count the rest."""
+"""Shorten long lists and large sizes for messages."""
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -16,3 +16,12 @@ def and_more(omitted: int, joiner: str = " and ") -> str:
     if omitted <= 0:
         return ""
     return f"{joiner}{omitted} more"
+
+
+def format_bytes(count: float) -> str:
+    """Format a byte count in decimal units, such as ``1.2 GB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 1000:
+            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1000
+    return f"{count:.1f} TB"

@@ -64,12 +64,14 @@ def test_modules_have_docstrings(trees):
 
 
 def test_no_dynamic_imports(trees):
-    """The import contracts cannot see them."""
+    """The import contracts cannot see them. Only the loader of a user's function needs them."""
+    importers = ("import_module", "__import__", "exec_module")
     assert_none(
         f"{file}:{node.lineno}"
         for file, tree in trees.items()
         for node in ast.walk(tree)
-        if getattr(node, "id", getattr(node, "attr", "")) in ("import_module", "__import__")
+        if getattr(node, "id", getattr(node, "attr", "")) in importers
+        and not str(file).endswith("joining/loading.py")
     )
 
 

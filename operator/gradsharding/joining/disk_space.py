@@ -7,10 +7,10 @@ import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.cli.ui.terminal import format_bytes
+from gradsharding.abbreviation import format_bytes
 from gradsharding.documents.site_failure import ENLARGE_VOLUME, is_in_pod
+from gradsharding.joining.command.trainer_output import SUFFIXES
 from gradsharding.joining.local_folder import LOCAL
-from gradsharding.joining.trainer_output import SUFFIXES
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

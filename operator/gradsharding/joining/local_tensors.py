@@ -15,7 +15,6 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.api.pointer import Validation
-from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.sources.conversion import SEPARATOR
@@ -25,6 +24,7 @@ from gradsharding.formats import safetensors
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.selection import TensorPatterns
+from gradsharding.joining.events import LocalTensorsMoved, OnEvent, Problem
 from gradsharding.joining.local_folder import LocalFolder, Training
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding.model_files.locating import locate
@@ -67,16 +67,24 @@ class LocalTensors:
 
     Args:
         workspace: The working directory.
+        on_event: Receives warnings.
         keeps: Whether ``--keep-local`` was given.
         is_secure: Whether the site has pinned a roster.
         state_dict: The value of ``--state-dict``.
     """
 
     def __init__(
-        self, workspace: Workspace, *, keeps: bool, is_secure: bool, state_dict: str | None
+        self,
+        workspace: Workspace,
+        on_event: OnEvent,
+        *,
+        keeps: bool,
+        is_secure: bool,
+        state_dict: str | None,
     ) -> None:
         self._workspace = workspace
         self._folder = LocalFolder(workspace.folder)
+        self._on_event = on_event
         self._keeps = keeps
         self._is_secure = is_secure
         self._state_dict = state_dict
@@ -165,7 +173,7 @@ class LocalTensors:
         if not folder.path.exists() or self._is_of_series(folder.training(), pointer):
             return
         if folder.has_values:
-            print_message(f"moved the local tensors of another series to {folder.move_aside()}")
+            self._on_event(LocalTensorsMoved(folder.move_aside()))
         else:
             remove_path(folder.path)
 
@@ -193,11 +201,10 @@ class LocalTensors:
         if pointer.restart_round == self._reported_restart:
             return
         self._reported_restart = pointer.restart_round
-        print_error(
-            "warning",
+        self._warn(
             f"the series has gone back, but this site's local {listed(sorted(folder.values()))} "
             "keep anything that they learned from the discarded models: if the site's results "
-            f"stay poor, stop join and delete {folder.path}",
+            f"stay poor, stop join and delete {folder.path}"
         )
 
     def _check_round(self, pointer: Pointer) -> None:
@@ -213,7 +220,7 @@ class LocalTensors:
             )
         elif self._is_secure and not self._has_reported_state:
             self._has_reported_state = True
-            print_error("warning", carried_state_warning("the tensors of --keep-local"))
+            self._warn(carried_state_warning("the tensors of --keep-local"))
 
     def _reject_local(self, aggregated: Iterable[str]) -> None:
         names = sorted(self._folder.values().keys() & set(aggregated))
@@ -261,10 +268,9 @@ class LocalTensors:
                 )
             elif diverged := self._diverged(found.tensors):
                 # They would ruin every later round of this site.
-                print_error(
-                    "warning",
+                self._warn(
                     f"not keeping the local tensors of round {training.round}, because of an "
-                    f"infinity or a NaN in {listed(diverged)}: the earlier values stay",
+                    f"infinity or a NaN in {listed(diverged)}: the earlier values stay"
                 )
             else:
                 self._folder.store(found.tensors.values(), is_confirmed=not self._is_secure)
@@ -321,10 +327,13 @@ class LocalTensors:
                     found = _Excluded(excluded, marked_content(model.metadata) == DELTAS)
             yield found
 
+    def _warn(self, message: str) -> None:
+        self._on_event(Problem(message))
+
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            print_error("warning", message)
+            self._warn(message)
 
 
 def _has_diverged(written: StoredTensor, given: StoredTensor | None) -> bool:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Validation
-from gradsharding.cli.ui.terminal import print_error
 from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.series.model_check import read_model_header
 from gradsharding.client.series.transfers.delta import lineage_of
@@ -21,6 +20,7 @@ from gradsharding.client.upload import require_weight
 from gradsharding.errors import UpdateError
 from gradsharding.formats.selection import TensorPatterns, check_selected
 from gradsharding.joining.disk_space import find_shortage
+from gradsharding.joining.events import OnEvent, Problem, ignore
 from gradsharding.joining.local_folder import LocalFolder
 from gradsharding.model_files.filesystem import DiskFull
 from gradsharding.planning.estimates.site_needs import (
@@ -58,9 +58,11 @@ class Preflight:
         state_dict: str | None,
         checks_sizes: bool,
         keeps_local: bool = False,
+        on_event: OnEvent = ignore,
     ) -> None:
         self._federation = federation
         self._workspace = workspace
+        self._on_event = on_event
         self._client = client
         self._num_examples = num_examples
         self._weighted = weighted
@@ -101,7 +103,8 @@ class Preflight:
         model = pointer.model
         assert model is not None
         kind = _kind_of(pointer)
-        rounds = 0 if pointer.has_ended else pointer.rounds - pointer.round + 1
+        only_downloads = pointer.has_ended or self._federation.is_evaluator
+        rounds = 0 if only_downloads else pointer.rounds - pointer.round + 1
         # Without rounds, only the model's size matters.
         header = read_model_header(self._federation.access, model) if rounds else None
         tensors = None
@@ -150,7 +153,9 @@ class Preflight:
             return
         if find_shortage(least, self._workspace, state_folder) is not None:
             raise DiskFull(errno.ENOSPC, f"not enough disk space: {shortage}. {_OVERRIDE}")
-        print_error("warning", f"unless the trainer's update is smaller than the model, {shortage}")
+        self._on_event(
+            Problem(f"unless the trainer's update is smaller than the model, {shortage}")
+        )
 
 
 def _kind_of(pointer: Pointer) -> SeriesKind:

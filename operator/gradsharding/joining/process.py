@@ -11,9 +11,8 @@ from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 
-import typer
-
 from gradsharding.joining import process_tree
+from gradsharding.joining.errors import SetupError
 from gradsharding.joining.process_tree import RUN_VARIABLE, ProcessTree
 
 GRACE_SECONDS = 10.0
@@ -57,7 +56,7 @@ def run_trainer(
         The exit status, or None if the command was stopped.
 
     Raises:
-        BadParameter: The command cannot be started. The message names its ``option``.
+        SetupError: The command cannot be started. The message names its ``option``.
     """
     run_id = secrets.token_hex(16)
     deadline = time.monotonic() + timeout_seconds
@@ -99,7 +98,7 @@ def _start(
         message = f"{option}: {command[0]}: {error.strerror}"
         if command[0] in _SHELL_BUILTINS:
             message += ". The command runs without a shell: put it in a script"
-        raise typer.BadParameter(message) from None
+        raise SetupError(message) from None
 
 
 @contextmanager

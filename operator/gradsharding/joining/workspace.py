@@ -10,9 +10,8 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import TYPE_CHECKING
 
-import typer
-
 from gradsharding.documents.keys import INDEX_SUFFIX, MODELS
+from gradsharding.joining.errors import SetupError
 from gradsharding.model_files.filesystem import (
     LockHeld,
     exclusive_lock,
@@ -80,13 +79,13 @@ class Workspace:
         """Lock the folder. ``poll`` reads the pointer, if that is needed to recognize a model.
 
         Raises:
-            BadParameter: Another ``join`` is using the folder, or it holds the user's own model.
+            SetupError: Another ``join`` is using the folder, or it holds the user's own model.
         """
         with ExitStack() as stack:
             try:
                 stack.enter_context(exclusive_lock(self.folder / _LOCK))
             except LockHeld:
-                raise typer.BadParameter(
+                raise SetupError(
                     f"another gradsharding join is using the working directory {self.folder}. "
                     "Give each client of each series its own with --dir."
                 ) from None
@@ -94,7 +93,7 @@ class Workspace:
             # training on the series' model.
             is_unknown = os.path.lexists(self.model) and not self._marks()
             if is_unknown and not self.update.exists() and not _is_current(self.model, poll()):
-                raise typer.BadParameter(
+                raise SetupError(
                     f"{self.model} was not downloaded by join, which would replace it. "
                     "Move it, or choose another working directory with --dir."
                 )
@@ -145,6 +144,12 @@ class Workspace:
             if (self.model / name).is_file():
                 _link(self.model / name, folder / name)
         _link(self.model / index, folder / f"{library_stem(folder)}{INDEX_SUFFIX}")
+
+    def remove_models(self) -> None:
+        """Delete the model and the update, which an idle site of a trial has no use for."""
+        for path in (self.model, self.update, *self.model_folder.glob("*")):
+            if path.name.endswith(MODELS):
+                remove_path(path)
 
     def _link_shards(self, done: Downloaded) -> None:
         """Give both folders the shards and the config, as for a model of several files."""

@@ -26,10 +26,10 @@ from gradsharding.cli import main
 from gradsharding.client import Downloaded, Federation, UrlSet, load
 from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ObjectGone
+from gradsharding.joining.command.trainer_output import read_evaluation, read_metrics
 from gradsharding.joining.finished_update import FinishedUpdate, UpdateRecord
 from gradsharding.joining.process import describe_status, run_trainer
 from gradsharding.joining.process_tree import parse_ps
-from gradsharding.joining.trainer_output import read_evaluation, read_metrics
 from gradsharding.joining.workspace import Workspace
 
 POINTER, CONFIG, HOUR = "latest.json", "adapter_config.json", timedelta(hours=1)

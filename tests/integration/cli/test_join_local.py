@@ -17,11 +17,14 @@ from support.stepped_series import SteppedSeries, initial_tensors, model_key, up
 from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState, Validation
-from gradsharding.cli.exits import FAILED
+from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation, load
 from gradsharding.errors import UpdateError
+from gradsharding.joining.command.trainer import CommandTrainer
+from gradsharding.joining.errors import TrainerFailed
 from gradsharding.joining.local_folder import LOCAL, LocalFolder
-from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.loop import JoinLoop
+from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.preflight import Preflight
 from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.model_files.filesystem import DiskFull
@@ -52,7 +55,12 @@ def head(number):
 
 def options_for(folder, **changes):
     command = ["sh", "-ec", TRAINER, str(folder)]
-    return replace(JoinOptions("t", command, 1, True, 0, False, 0.02, keeps_local=True), **changes)
+    return replace(
+        JoinOptions(
+            CommandTrainer("t", command), num_examples=1, poll_seconds=0.02, keeps_local=True
+        ),
+        **changes,
+    )
 
 
 def models_in(folder):
@@ -94,7 +102,7 @@ class Series(SteppedSeries):
             self.before = self.round
             self.publish(SeriesState.FINISHED)
 
-    def join(self, until=None, shard_size=None, name="s", status=0, **changes):
+    def join(self, until=None, shard_size=None, name="s", **changes):
         """Run ``join`` to the end, or until round ``until`` opens."""
         series = self
 
@@ -113,8 +121,8 @@ class Series(SteppedSeries):
         workspace = Workspace(self.directory, name, shard_size)
         with Site(urls=self.urls(), state_dir=self.directory / STATE) as site:
             try:
-                loop = JoinLoop(site, workspace, options_for(self.folder, **changes))
-                assert loop.run() == status
+                loop = JoinLoop(site, workspace, options_for(self.folder, **changes), SiteDisplay())
+                assert loop.run() is SeriesState.FINISHED
             except Stop:
                 return
 
@@ -192,7 +200,8 @@ def test_restart_with_flag_rescues_the_last_update(start):
 
 def test_initial_values_outlast_a_missed_first_round(start, capsys):
     series = start()
-    series.join(status=FAILED, command=["false"])
+    with pytest.raises(TrainerFailed):
+        series.join(trainer=CommandTrainer("t", ["false"]))
     series.skip_first_round()
     series.join(until=3)
     np.testing.assert_equal(series.seen(2)["b"], initial_tensors()["b"])
@@ -211,7 +220,8 @@ def test_newcomer_is_told_that_the_model_lacks_the_tensors(start, capsys):
 
 def test_secure_site_never_keeps_the_values_of_a_model(start):
     series = start()  # its pointer claims that the round has no base
-    series.join(status=FAILED, command=["false"], is_secure=True)
+    with pytest.raises(TrainerFailed):
+        series.join(trainer=CommandTrainer("t", ["false"]), is_secure=True)
     assert not LocalFolder(series.directory).has_values
 
 
@@ -375,7 +385,9 @@ def test_secure_site_returns_to_the_values_before_an_unconfirmed_round(tmp_path,
     ):
         store.before = board.delay_polls
         site = board.site("a", state_dir=directory / STATE)
-        loop = JoinLoop(site, Workspace(directory, "s"), options_for(tmp_path, is_secure=True))
+        loop = JoinLoop(
+            site, Workspace(directory, "s"), options_for(tmp_path, is_secure=True), SiteDisplay()
+        )
         status = pool.submit(loop.run)
         try:
             for number in (1, 2, 3):
@@ -392,7 +404,7 @@ def test_secure_site_returns_to_the_values_before_an_unconfirmed_round(tmp_path,
             np.testing.assert_allclose(board.mean(), (3 * 0.25 - 0.5) / 5, atol=1e-6)
         finally:
             board.announce(state=SeriesState.FINISHED, validation=None)
-        assert status.result(30) == 0
+        assert status.result(30) is SeriesState.FINISHED
     seen = [models_in(tmp_path / f"seen-{number}")["frozen"] for number in (1, 2, 3)]
     np.testing.assert_equal(seen, [BASE["frozen"], head(1), head(1)])
     np.testing.assert_equal(models_in(directory)["frozen"], head(3))

@@ -15,8 +15,11 @@ from support.stepped_series import model_key, update_key
 from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation
-from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.command.trainer import CommandTrainer
+from gradsharding.joining.loop import JoinLoop
+from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.planning.estimates.site_needs import SeriesKind, site_needs
 from gradsharding.secure.phases import Phase
@@ -24,7 +27,7 @@ from gradsharding.secure.phases import Phase
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell command")
 
 COPY = ["sh", "-c", 'cp "$GRADSHARDING_MODEL" "$GRADSHARDING_UPDATE"']
-OPTIONS = JoinOptions("copy", COPY, None, True, 0, False, 0.02)
+OPTIONS = JoinOptions(CommandTrainer("copy", COPY), poll_seconds=0.02)
 LATE = {"compression": None, "max_staleness": 1}
 KINDS = {
     "plain": (PLAIN, SeriesKind()),
@@ -115,8 +118,10 @@ def test_needs_match_real_rounds(start, monkeypatch, name, dtype):
 
     peaks = watch_peaks(monkeypatch, series.directory)
     with Site(urls=series.urls(), state_dir=series.directory / STATE, step_progress=record) as site:
-        loop = JoinLoop(site, Workspace(series.directory, "s"), replace(OPTIONS, parallel=2))
-        assert loop.run() == 0
+        loop = JoinLoop(
+            site, Workspace(series.directory, "s"), replace(OPTIONS, parallel=2), SiteDisplay()
+        )
+        assert loop.run() is SeriesState.FINISHED
     upload = series.bucket.stat(update_key(3)).size
     needs = site_needs(series.model_bytes, layout_of(dtype), kind)
     assert_predicts(needs, **vars(peaks), upload=upload, download=site.downloaded.bytes_received)
@@ -147,7 +152,9 @@ def test_needs_match_real_secure_rounds(tmp_path, monkeypatch, dtype, rounds):
         board.model = board.put_model("large", tensors_of(dtype))
         board.start(1)
         site = board.site("a", state_dir=directory / STATE, step_progress=record)
-        loop = JoinLoop(site, Workspace(directory, "s"), replace(OPTIONS, is_secure=True))
+        loop = JoinLoop(
+            site, Workspace(directory, "s"), replace(OPTIONS, is_secure=True), SiteDisplay()
+        )
         status = pool.submit(loop.run)
         try:
             for number in range(1, rounds + 1):
@@ -159,7 +166,7 @@ def test_needs_match_real_secure_rounds(tmp_path, monkeypatch, dtype, rounds):
                     upload.result(30)
         finally:
             board.announce(state=SeriesState.FINISHED)
-        assert status.result(30) == 0
+        assert status.result(30) is SeriesState.FINISHED
         upload = len(board.stored(Phase.UPDATE, "a"))
     kind = SeriesKind(is_secure=True)
     needs = site_needs(board.model.bytes, layout_of(dtype), kind, rounds=rounds)

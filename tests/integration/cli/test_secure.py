@@ -15,11 +15,14 @@ from support.memory_store import MemoryStore
 from support.series_kit import POINTER, series
 
 from gradsharding.api.pointer import Pointer, SeriesState
+from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.cli.ui.live import facts, view
 from gradsharding.client import Assignment
 from gradsharding.client.secure.identity_file import read_identity
 from gradsharding.client.series.participation import RoundCounts
-from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.command.trainer import CommandTrainer
+from gradsharding.joining.loop import JoinLoop
+from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.masking import ValueOutOfRange
 from gradsharding.sdk.session.resources import read_series
@@ -205,6 +208,7 @@ def test_join_rejects_secure_options_before_waiting(command, monkeypatch, option
 class FailingFederation:
     """Two rounds in which every upload fails. A round ends once the site has left it."""
 
+    is_evaluator = False
     deadline, participation = None, RoundCounts("north")
 
     def __init__(self, first, error):
@@ -226,7 +230,7 @@ class FailingFederation:
     def upload(self, *_, **__):
         raise self.error
 
-    def leave_round(self):
+    def sit_out(self):
         del self.pointers[0]
 
 
@@ -234,8 +238,11 @@ class FailingFederation:
 def test_join_says_why_it_drops_out_and_goes_on(tmp_path, capsys, error):
     federation = FailingFederation(first_pointer(write_series()), error)
     code = "import os; open(os.environ['GRADSHARDING_UPDATE'], 'a').write('x')"
-    options = JoinOptions("train", [sys.executable, "-Sc", code], None, True, 0, False, 0.02)
-    assert JoinLoop(federation, Workspace(tmp_path / "north", "series"), options).run() == 0
+    options = JoinOptions(CommandTrainer("train", [sys.executable, "-Sc", code]), poll_seconds=0.02)
+    assert (
+        JoinLoop(federation, Workspace(tmp_path / "north", "series"), options, SiteDisplay()).run()
+        is SeriesState.FINISHED
+    )
     lines = [line for line in capsys.readouterr().err.splitlines() if str(error) in line]
     assert [f"round {number}" in line for number, line in enumerate(lines, 1)] == [True, True]
 

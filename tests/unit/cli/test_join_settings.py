@@ -8,8 +8,11 @@ from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation
-from gradsharding.joining.loop import JoinLoop, JoinOptions
+from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
+from gradsharding.joining.loop import JoinLoop
+from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.workspace import STATE, Workspace
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell script")
@@ -43,11 +46,13 @@ def join_until_upload(series, *, evaluates=False, uploads=True):
             raise Killed
 
     command = ["sh", "-ec", SCRIPT, str(series.folder)]
-    evaluator = (*command, "evaluate") if evaluates else ()
-    options = JoinOptions("t", [*command, "train"], 1, True, 0, False, 0.02, evaluator=evaluator)
+    scorer = CommandScorer([*command, "evaluate"]) if evaluates else None
+    options = JoinOptions(
+        CommandTrainer("t", [*command, "train"]), num_examples=1, poll_seconds=0.02, scorer=scorer
+    )
     folder = series.folder / "site"
     with Site(urls=series.urls(), state_dir=folder / STATE) as site, pytest.raises(Killed):
-        JoinLoop(site, Workspace(folder, "s"), options).run()
+        JoinLoop(site, Workspace(folder, "s"), options, SiteDisplay()).run()
     return (series.folder / "runs").read_text().splitlines()
 
 
@@ -94,7 +99,9 @@ def test_final_model_is_replaced_when_a_finished_series_goes_back(series):
     finals = []
     series.close()
     series.finish()
-    options = JoinOptions("t", ["false"], 1, True, 0, False, 0.02, wait_for_rounds=True)
+    options = JoinOptions(
+        CommandTrainer("t", ["false"]), num_examples=1, poll_seconds=0.02, wait_for_rounds=True
+    )
     with Site(urls=series.urls(), state_dir=series.state) as site, pytest.raises(Killed):
-        JoinLoop(site, Workspace(series.folder / "site", "s"), options).run()
+        JoinLoop(site, Workspace(series.folder / "site", "s"), options, SiteDisplay()).run()
     assert finals == [series.bucket.get(f"{number}/model.safetensors") for number in (2, 1)]

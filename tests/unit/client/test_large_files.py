@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gradsharding.errors import UpdateError
-from gradsharding.joining.run_files import TrainingFiles
+from gradsharding.joining.command.run_files import TrainingFiles
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import load

@@ -14,6 +14,8 @@ import traceback
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.abbreviation import format_bytes as format_bytes
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from typing import TextIO
@@ -119,15 +121,6 @@ def print_table(rows: Iterable[tuple[str, str]]) -> None:
         out.print(
             Text.assemble((name.ljust(width), "bold"), "  ", printable(value)), soft_wrap=True
         )
-
-
-def format_bytes(count: float) -> str:
-    """Format a byte count in decimal units, such as ``1.2 GB``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
-            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1000
-    return f"{count:.1f} TB"
 
 
 def format_mib(count: float) -> str:

@@ -21,7 +21,7 @@ from gradsharding.client.secure.ledger import Ledger
 from gradsharding.client.series.assignment import shared_values
 from gradsharding.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure
 from gradsharding.errors import ResourceError
-from gradsharding.joining.environment import trainer_environment
+from gradsharding.joining.command.environment import trainer_environment
 from gradsharding.secure.context import assignment_digest
 from gradsharding.secure.model_digest import model_digest
 from gradsharding.secure.phases import Phase, ProtocolError

@@ -26,7 +26,7 @@ from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, 
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
-from gradsharding.joining.trainer_output import TrainerOutput
+from gradsharding.joining.command.trainer_output import TrainerOutput
 from gradsharding.rounds.state.step import Calls
 
 MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"

@@ -1,14 +1,16 @@
 """``gradsharding join``: take part in a series with any training program."""
 
 import warnings
+from contextlib import ExitStack
 from functools import partial
 from math import isnan
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from gradsharding.cli.commands.client.locations import connect, open_url_file
+from gradsharding.cli.exits import DONE, FAILED
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import (
     AddressingStyle,
@@ -21,14 +23,15 @@ from gradsharding.cli.options import (
     Uniform,
     Urls,
     bucket_and_key,
-    command_arguments,
     parse_num_examples,
 )
 from gradsharding.cli.ui.outages import showing_site_log
-from gradsharding.cli.ui.terminal import print_message
-from gradsharding.cli.ui.transfer import StepBars
+from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.errors import ModelWarning
 from gradsharding.sdk.session.store_options import StoreOptions
+
+if TYPE_CHECKING:
+    from gradsharding.joining.loop import JoinLoop
 
 EPILOG = """[bold]Environment of the trainer[/bold]
 
@@ -56,9 +59,11 @@ The evaluator has the same environment. It writes GRADSHARDING_METRICS, which ma
 
   gradsharding join --urls hospital-7.json --exec "python train.py"   [dim]# without credentials[/dim]
 
+  gradsharding join --urls hospital-7.json --function train.py:train --test train.py:score
+
   gradsharding join --urls north.json --identity north.key --roster FINGERPRINT --exec "python train.py"
 
-The trainer is stopped once no round can use its update. The final model is left in DIR/model.safetensors and DIR/model/. \
+A command is stopped once no round can use its update. The final model is left in DIR/model.safetensors and DIR/model/. \
 After an interruption, rerun the command to rejoin at the current round; a finished update is not trained again.
 
 [bold]Exit status[/bold]  0 series finished · 2 invalid option or changed roster · 3 series or trainer failed · \
@@ -67,14 +72,22 @@ After an interruption, rerun the command to rejoin at the current round; a finis
 
 def join(
     context: typer.Context,
-    trainer: Annotated[
-        str,
+    command: Annotated[
+        str | None,
         typer.Option(
             "--exec",
             metavar="COMMAND",
             help="Training command, run once per round without a shell.",
         ),
-    ],
+    ] = None,
+    function: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE:NAME",
+            help="Python function to call instead, such as train.py:train. It takes (weights, site) "
+            "and returns (weights, num_examples, metrics).",
+        ),
+    ] = None,
     pointer: Annotated[
         str | None,
         typer.Argument(
@@ -118,6 +131,14 @@ def join(
             metavar="COMMAND",
             help="Command that scores each model before training, and the final model. "
             "It gets at most half of the round's remaining time. The series needs spec.evaluation.",
+        ),
+    ] = None,
+    test: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE:NAME",
+            help="Python function that scores each model instead, such as train.py:score. "
+            "It takes the weights and returns metrics.",
         ),
     ] = None,
     folder: Annotated[
@@ -208,28 +229,45 @@ def join(
         handle_interrupts("run the same command again to rejoin the series"),
         warnings.catch_warnings(),
         showing_site_log(verbose),
+        ExitStack() as stack,
     ):
+        from gradsharding.cli.commands.client.site_display import SiteDisplay
+        from gradsharding.cli.commands.client.trainers import (
+            choose_scorer,
+            choose_trainer,
+            setup_errors,
+        )
         from gradsharding.client import Federation, Invitation
         from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
         from gradsharding.client.transfer.file_names import file_name_problem
-        from gradsharding.joining.loop import JoinLoop, JoinOptions
+        from gradsharding.joining.loop import JoinLoop
+        from gradsharding.joining.options import JoinOptions
         from gradsharding.joining.preflight import Preflight
         from gradsharding.joining.workspace import STATE, Workspace
 
+        stack.enter_context(setup_errors())
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
-        command = command_arguments(trainer, "--exec", "training")
-        evaluator = (
-            [] if evaluate is None else command_arguments(evaluate, "--evaluate", "evaluation")
-        )
+        has_scorer = evaluate is not None or test is not None
+        if command is None and function is None and not has_scorer:
+            raise typer.BadParameter(
+                "Specify the trainer with --exec or --function. "
+                "An evaluator needs only --evaluate or --test."
+            )
+        if function is not None and (num_examples is not None or state_dict is not None):
+            raise typer.BadParameter(
+                "--function returns the weights and their number of examples: "
+                "omit --num-examples and --state-dict."
+            )
         if isnan(poll):
             raise typer.BadParameter("--poll must be a number of seconds, not nan.")
         if (origin := context.get_parameter_source("poll")) and origin.name == "DEFAULT":
             poll = JOIN_POLL_SECONDS
         if (identity is None) != (roster is None) or (share_metrics and identity is None):
             raise typer.BadParameter("Secure aggregation needs both --identity and --roster.")
-        if identity is not None and evaluator and not share_metrics:
+        if identity is not None and has_scorer and not share_metrics:
+            option = "--evaluate" if test is None else "--test"
             raise typer.BadParameter(
-                "--evaluate sends this site's scores unmasked. Add --share-metrics to allow that."
+                f"{option} sends this site's scores unmasked. Add --share-metrics to allow that."
             )
         store_options = StoreOptions(profile, endpoint, region, addressing_style)
         awaits_file = False
@@ -261,28 +299,27 @@ def join(
                     raise typer.BadParameter(f"{problem}. Choose a working directory with --dir.")
             folder = Path(client)
         options = JoinOptions(
-            trainer,
-            command,
-            num_examples,
-            not uniform,
-            retries,
-            wait_for_restart,
-            poll,
-            state_dict,
-            wait_for_rounds,
-            awaits_file,
-            tuple(evaluator),
+            choose_trainer(command, function, client),
+            choose_scorer(evaluate, test, client),
+            num_examples=num_examples,
+            weighted=not uniform,
+            retries=retries,
+            wait_for_restart=wait_for_restart,
+            poll_seconds=poll,
+            state_dict=state_dict,
+            wait_for_rounds=wait_for_rounds,
+            awaits_file=awaits_file,
             is_secure=identity is not None,
             parallel=parallel,
             keeps_local=keep_local,
         )
-        bars = StepBars()
+        display = SiteDisplay()
         with open_series(
             state_dir=folder / STATE,
             identity=identity,
             roster=roster,
             share_metrics=share_metrics,
-            step_progress=bars.report,
+            step_progress=display.bars.report,
         ) as federation:
             workspace = Workspace(folder, series, shard_size)
             preflight = Preflight(
@@ -294,7 +331,22 @@ def join(
                 state_dict=state_dict,
                 checks_sizes=not skip_size_checks,
                 keeps_local=keep_local,
+                on_event=display,
             )
             with workspace.claimed(federation.poll):
                 print_message(f"waiting for a round of {source}")
-                return JoinLoop(federation, workspace, options, preflight, bars).run()
+                return _run(JoinLoop(federation, workspace, options, display, preflight))
+
+
+def _run(loop: "JoinLoop") -> int:
+    from gradsharding.api.pointer import SeriesState
+    from gradsharding.cli.commands.client.site_display import show_cause
+    from gradsharding.joining.errors import TrainerFailed
+
+    try:
+        state = loop.run()
+    except TrainerFailed as error:
+        show_cause(error.__cause__)
+        print_error("error", str(error))
+        return FAILED
+    return DONE if state is SeriesState.FINISHED else FAILED

@@ -4,7 +4,7 @@ from math import floor
 from pathlib import Path
 
 from gradsharding.client import Assignment
-from gradsharding.joining.run_files import RunFiles
+from gradsharding.joining.command.run_files import RunFiles
 
 
 def trainer_environment(assignment: Assignment, files: RunFiles) -> dict[str, str]:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from gradsharding.client import Assignment
-from gradsharding.joining.trainer_output import SUFFIXES, TrainerOutput
+from gradsharding.joining.command.trainer_output import SUFFIXES, TrainerOutput
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.filesystem import intended_name, remove_path, replace_file, replacing
 

@@ -1,0 +1,60 @@
+"""Turn the options of ``join`` into its trainer and its scorer."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import typer
+
+from gradsharding.cli.commands.client.site_display import show_cause
+from gradsharding.cli.options import command_arguments
+from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
+from gradsharding.joining.errors import SetupError
+from gradsharding.joining.functions import FunctionScorer, FunctionTrainer
+from gradsharding.joining.loading import load_function
+from gradsharding.joining.trainer import Scorer, Trainer
+
+
+def choose_trainer(command: str | None, function: str | None, client: str) -> Trainer | None:
+    """Return the trainer of ``--exec`` or ``--function``, if any."""
+    if command is not None and function is not None:
+        raise typer.BadParameter("Specify only one of --exec and --function.")
+    if command is not None:
+        return CommandTrainer(command, command_arguments(command, "--exec", "training"))
+    if function is not None:
+        index, count = _position()
+        return FunctionTrainer(load_function(function, "--function"), client, index, count)
+    return None
+
+
+def choose_scorer(command: str | None, function: str | None, client: str) -> Scorer | None:
+    """Return the scorer of ``--evaluate`` or ``--test``, if any."""
+    if command is not None and function is not None:
+        raise typer.BadParameter("Specify only one of --evaluate and --test.")
+    if command is not None:
+        return CommandScorer(command_arguments(command, "--evaluate", "evaluation"))
+    if function is not None:
+        return FunctionScorer(load_function(function, "--test"), client)
+    return None
+
+
+@contextmanager
+def setup_errors() -> Iterator[None]:
+    """Report a SetupError as a bad parameter, after the traceback of a failed import."""
+    try:
+        yield
+    except SetupError as error:
+        show_cause(error.__cause__)
+        raise typer.BadParameter(str(error)) from None
+
+
+def _position() -> tuple[int, int]:
+    """Read the variables that tell a trial's commands which share of a data set is theirs."""
+    index = os.environ.get("GRADSHARDING_SITE_INDEX") or "0"
+    count = os.environ.get("GRADSHARDING_SITE_COUNT") or "1"
+    if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
+        raise typer.BadParameter(
+            f"GRADSHARDING_SITE_INDEX is {index!r} and GRADSHARDING_SITE_COUNT is {count!r}: "
+            "expected whole numbers, with the index below the count."
+        )
+    return int(index), int(count)

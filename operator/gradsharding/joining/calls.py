@@ -1,0 +1,62 @@
+"""Do one site's part in one round, for a worker that serves many sites.
+
+A call never waits for a round or for the store. Everything that a site keeps between rounds is in
+its working directory, so any process can make the next call, but only one at a time.
+"""
+
+from dataclasses import replace
+
+from gradsharding.api.pointer import Pointer
+from gradsharding.client.series.federation import Federation
+from gradsharding.joining.events import Notice, OnEvent, ignore
+from gradsharding.joining.options import JoinOptions
+from gradsharding.joining.site_round import Outcome, SiteRound
+from gradsharding.joining.workspace import Workspace
+
+
+def train_round(
+    federation: Federation, options: JoinOptions, workspace: Workspace, on_event: OnEvent = ignore
+) -> Outcome:
+    """Train and upload, if the open round needs an update of this site.
+
+    If the series asks this site for scores, the scorer runs first, and its failure only warns.
+
+    Raises:
+        TrainerFailed: The trainer crashed, or its result is invalid.
+        SetupError: The trainer cannot be started.
+        UpdateError: The round would reject the update.
+        StoreError: The store rejected a request or is unreachable.
+    """
+    current = _enter(federation, on_event)
+    if current is None or current.has_ended or federation.is_evaluator:
+        return Outcome.NOT_NEEDED
+    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
+    outcome = site.take_part(current)
+    workspace.remove_models()
+    return outcome
+
+
+def score_model(
+    federation: Federation, options: JoinOptions, workspace: Workspace, on_event: OnEvent = ignore
+) -> dict[str, float] | None:
+    """Score the model that is due, and return the stored metrics, or None if none were due.
+
+    Without a scorer, this only downloads the model. The final one stays in the working directory,
+    with the site's local tensors. Raises the same errors as ``train_round``.
+    """
+    current = _enter(federation, on_event)
+    if current is None or current.model is None:
+        return None
+    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
+    site.download(current)
+    metrics = site.scoring.score(current) if site.scoring.is_due(current) else None
+    if not current.has_ended:
+        workspace.remove_models()
+    return metrics
+
+
+def _enter(federation: Federation, on_event: OnEvent) -> Pointer | None:
+    try:
+        return federation.wait(timeout_seconds=0, tell=lambda text: on_event(Notice(text)))
+    except TimeoutError:
+        return None

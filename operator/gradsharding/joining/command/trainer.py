@@ -1,0 +1,101 @@
+"""Run a command as a site's trainer or scorer."""
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from gradsharding.abbreviation import format_bytes
+from gradsharding.api.pointer import Model
+from gradsharding.joining.command.environment import trainer_environment
+from gradsharding.joining.command.run_files import RunFiles, TrainingFiles
+from gradsharding.joining.command.trainer_output import read_evaluation, read_metrics
+from gradsharding.joining.errors import TrainerCrashed, TrainerFailed
+from gradsharding.joining.events import Problem
+from gradsharding.joining.finished_update import FinishedUpdate
+from gradsharding.joining.process import describe_status, run_trainer
+from gradsharding.joining.trainer import NoUpdate, Scores, Task
+
+
+@dataclass(frozen=True, slots=True)
+class CommandTrainer:
+    """The command of ``--exec``: as the user wrote it, and split into arguments."""
+
+    text: str
+    arguments: Sequence[str]
+
+    def __str__(self) -> str:
+        return self.text
+
+    def train(self, task: Task) -> FinishedUpdate | NoUpdate:
+        """Run the command until it exits or the round closes."""
+        files = TrainingFiles(task.workspace)
+        files.write_settings(task.assignment)
+        environment = trainer_environment(task.assignment, files)
+        status = run_trainer(self.arguments, environment, task.is_needed, task.poll_seconds)
+        if status is None:
+            return NoUpdate.STOPPED
+        if status:
+            outcome = describe_status(status)
+            hint = _lack_of_space(task.workspace.folder, task.pointer.model)
+            raise TrainerCrashed(
+                f"the trainer exited with {outcome} in round {task.pointer.round}{hint}"
+            )
+        return _collect(task, files)
+
+
+@dataclass(frozen=True, slots=True)
+class CommandScorer:
+    """The command of ``--evaluate``."""
+
+    arguments: Sequence[str]
+
+    def score(self, task: Task, timeout_seconds: float) -> Scores | None:
+        """Run the command until it exits or the timeout expires."""
+        files = RunFiles(task.workspace)
+        files.write_settings(task.assignment)
+        status = run_trainer(
+            self.arguments,
+            trainer_environment(task.assignment, files),
+            task.is_needed,
+            task.poll_seconds,
+            option="--evaluate",
+            timeout_seconds=timeout_seconds,
+        )
+        if status is None:
+            return None
+        if status:
+            raise TrainerCrashed(f"the evaluator exited with {describe_status(status)}")
+        file = files.collect_metrics()
+        metrics, count, problems = read_evaluation(file, task.pointer.best_metric)
+        for problem in problems:
+            task.on_event(Problem(problem))
+        return Scores(metrics, count)
+
+
+def _collect(task: Task, files: TrainingFiles) -> FinishedUpdate:
+    """Return what a successful trainer wrote. Raises TrainerFailed unless it is one update."""
+    written = files.collect_updates()
+    if not written:
+        raise TrainerFailed(
+            f"the trainer did not write GRADSHARDING_UPDATE or {task.workspace.update} "
+            f"in round {task.pointer.round}"
+        )
+    if len(written) > 1:
+        names = " and ".join(map(str, written))
+        raise TrainerFailed(f"the trainer wrote {names}: have it write only GRADSHARDING_UPDATE")
+    metrics, problems = read_metrics(files.collect_metrics(), task.pointer.best_metric)
+    for problem in problems:
+        task.on_event(Problem(problem))
+    return FinishedUpdate(written[0], metrics)
+
+
+def _lack_of_space(folder: Path, model: Model | None) -> str:
+    """Return a hint for a crashed trainer's message if an update may not fit on the disk."""
+    free = shutil.disk_usage(folder).free
+    if model is None or free >= model.bytes:
+        return ""
+    return (
+        f"; {folder} has only {format_bytes(free)} free, "
+        f"and an update of the whole model needs {format_bytes(model.bytes)}"
+    )
