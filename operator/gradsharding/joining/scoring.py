@@ -88,13 +88,15 @@ class Scoring:
         self._has_succeeded = True
         if not is_stored:
             return None
-        number = None
-        # An evaluator's download takes the next model if the pointer's is gone.
-        is_same = assignment.round == current.round
-        if self._federation.is_evaluator and is_same and current.evaluation is not None:
-            number = evaluated_model(current.evaluation)
-        self._on_event(events.ModelScored(scores.metrics, number))
+        self._on_event(events.ModelScored(scores.metrics, self._model_number()))
         return scores.metrics
+
+    def _model_number(self) -> int | None:
+        """Return the round that made an evaluator's model."""
+        downloaded = self._federation.downloaded
+        if not self._federation.is_evaluator or downloaded is None or downloaded.evaluation is None:
+            return None
+        return evaluated_model(downloaded.evaluation)
 
     def _evaluation_limit(self, current: Pointer) -> tuple[float, str]:
         """Return the seconds that the evaluator may take, and the advice if it takes longer."""
