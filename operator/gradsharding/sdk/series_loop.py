@@ -67,7 +67,7 @@ class SeriesRun:
 
     ``notify`` receives status messages, and ``on_round`` the result of each attempt. ``file``
     supplies edits of the spec. ``serve_sites`` is awaited before each attempt collects its updates,
-    and when the series waits for its sites outside a round.
+    when the series waits for its sites outside a round, and at the end.
     """
 
     def __init__(
@@ -155,6 +155,7 @@ class SeriesRun:
                 if position.ended is not None and not decision.is_housekeeping:
                     if await self._await_edit():  # the final pruning can take long
                         continue
+                    await self._serve(self._session.pointer.stored)
                     return
             pause = lost_writes.delay(0.0, progressed=position is not None or decision.delay > 0)
             match decision.command:

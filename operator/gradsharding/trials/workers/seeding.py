@@ -1,0 +1,50 @@
+"""Seed the global generators, so that a site draws the same numbers in whichever worker it runs."""
+
+import hashlib
+import random
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+
+import numpy as np
+
+
+def seed_generators(*identity: int | str) -> None:
+    """Seed ``random``, NumPy and PyTorch, even if PyTorch is only imported later."""
+    digest = hashlib.sha256(repr(identity).encode()).digest()
+    # NumPy and PyTorch use the same algorithm, so one seed would correlate their numbers.
+    np.random.seed(int.from_bytes(digest[:4]))
+    torch_seed = int.from_bytes(digest[4:8])
+    random.seed(digest)
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _TorchSeeder)]
+    if torch := sys.modules.get("torch"):
+        torch.manual_seed(torch_seed)
+    else:
+        sys.meta_path.insert(0, _TorchSeeder(torch_seed))
+
+
+class _TorchSeeder:
+    """Seeds PyTorch when it is imported. Importing it just in case would take seconds."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name == "torch" else None
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return None
+        spec.loader = _SeedingLoader(name, spec.loader.path, self._seed)
+        return spec
+
+
+class _SeedingLoader(SourceFileLoader):
+    def __init__(self, name: str, path: str, seed: int) -> None:
+        super().__init__(name, path)
+        self._seed = seed
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        module.manual_seed(self._seed)

@@ -1,0 +1,194 @@
+"""Act as one site for one round, in a worker. Between rounds, a site exists only as its folder."""
+
+import os
+import shlex
+import sys
+import traceback
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+from gradsharding.client.series.federation import Federation
+from gradsharding.documents.invitation import Invitation
+from gradsharding.errors import GradsShardingError, MemberRemoved, ModelWarning
+from gradsharding.joining.calls import score_model, train_round
+from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
+from gradsharding.joining.errors import SetupError, TrainerFailed
+from gradsharding.joining.events import Event, Notice, OnEvent, Problem, TrainingStarted
+from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, Score, Train
+from gradsharding.joining.loading import load_function
+from gradsharding.joining.options import JoinOptions
+from gradsharding.joining.site_round import Outcome
+from gradsharding.joining.trainer import Scorer, Trainer
+from gradsharding.joining.workspace import STATE, Workspace
+from gradsharding.trials.processes import read_tail
+from gradsharding.trials.workers.pool import TaskFailed
+from gradsharding.trials.workers.seeding import seed_generators
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """What all sites share. ``train`` and ``score`` may also be ``FILE.py:NAME``, or a command."""
+
+    train: Train | str | Sequence[str]
+    score: Score | str | Sequence[str] | None
+    count: int
+    seed: int = 0
+    num_examples: int | None = None
+    weighted: bool = True
+    keeps_local: bool = False
+
+    @property
+    def leaves_final_model(self) -> bool:
+        """Whether sites need their own copy: with their local tensors, or for a command."""
+        is_function = callable(self.train) or isinstance(self.train, str)
+        return self.keeps_local or not is_function
+
+
+@dataclass(frozen=True, slots=True)
+class TrialSite:
+    """A site's files and environment variables. An evaluator has no ``index``."""
+
+    name: str
+    index: int | None
+    folder: Path
+    invitation: Path
+    log: Path
+    variables: Mapping[str, str]
+
+    @property
+    def unfinished(self) -> Path:
+        """Exists from the start of training until the site has recorded its upload."""
+        return self.folder / ".gradsharding-unfinished"
+
+
+@dataclass(frozen=True, slots=True)
+class Task:
+    """A site's part in a round."""
+
+    site: TrialSite
+    round: int
+    scores: bool
+    """Whether to download the model first, and score it if the series asks this site to."""
+    trains: bool
+
+
+def run_task(work: Work, task: Task) -> list[str]:
+    """Carry out a task, and return its warnings. Raises TaskFailed."""
+    problems = []
+
+    def on_event(event: Event) -> None:
+        match event:
+            case Problem(message):
+                problems.append(message)
+                sys.stderr.write(f"warning: {message}\n")
+            case Notice(message):
+                sys.stderr.write(f"{message}\n")
+            case TrainingStarted(number, rounds, trainer):
+                sys.stderr.write(f"round {number} of {rounds}: {trainer}\n")
+
+    warnings.simplefilter("ignore", ModelWarning)  # They arrive as events too.
+    log_start = _redirect_output(task.site.log)
+    try:
+        _take_part(work, task, on_event)
+    except MemberRemoved:
+        pass  # by an edit of the series, which goes on without it
+    except GradsShardingError as error:
+        if isinstance(error, TrainerFailed | SetupError) and error.__cause__ is not None:
+            details = "".join(traceback.format_exception(error.__cause__))
+            sys.stderr.write(details)
+        else:
+            details = read_tail(task.site.log, log_start)
+        raise TaskFailed(f"{error}\n{details}".rstrip()) from None
+    return problems
+
+
+def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
+    site = task.site
+    # The user's files are imported first, or they would keep the variables of a worker's first site.
+    trainer = _trainer(work, task)
+    scorer = _scorer(work, task)
+    invitation = Invitation.from_json(site.invitation.read_bytes(), str(site.invitation))
+    workspace = Workspace(site.folder, invitation.pointer_path)
+    with (
+        _environment(site.variables),
+        Federation(urls=site.invitation, state_dir=site.folder / STATE) as federation,
+    ):
+        if task.scores:
+            score_model(federation, _options(work, None, scorer), workspace, on_event)
+        if task.trains:
+            site.unfinished.touch()
+            outcome = train_round(federation, _options(work, trainer, None), workspace, on_event)
+            site.unfinished.unlink()
+            if outcome is Outcome.NOT_NEEDED:
+                _require_closed(federation, task.round)
+
+
+def _require_closed(federation: Federation, number: int) -> None:
+    """Raise TaskFailed if a round would wait forever, since nothing repeats the site's task."""
+    pointer = federation.poll()
+    # With late updates, a site rests until its previous one has been used.
+    if pointer is not None and pointer.collects(number) and pointer.max_staleness is None:
+        raise TaskFailed("its invitation does not cover the round: run the trial again to renew it")
+
+
+def _options(work: Work, trainer: Trainer | None, scorer: Scorer | None) -> JoinOptions:
+    return JoinOptions(
+        trainer,
+        scorer,
+        num_examples=work.num_examples,
+        weighted=work.weighted,
+        keeps_local=work.keeps_local,
+    )
+
+
+def _trainer(work: Work, task: Task) -> Trainer:
+    train = load_function(work.train) if isinstance(work.train, str) else work.train
+    if not callable(train):
+        return CommandTrainer(shlex.join(train), train)
+    site = task.site
+    return FunctionTrainer(_seeded(train, work.seed, task), site.name, site.index or 0, work.count)
+
+
+def _scorer(work: Work, task: Task) -> Scorer | None:
+    score = load_function(work.score, "--test") if isinstance(work.score, str) else work.score
+    if score is None:
+        return None
+    if not callable(score):
+        return CommandScorer(score)
+    return FunctionScorer(_seeded(score, work.seed, task), task.site.name)
+
+
+def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[..., Any]:
+    """Seed at the last moment, because the client draws a number for each retry."""
+
+    @wraps(getattr(function, "func", function), updated=())  # Messages name a partial's function.
+    def seeded(*arguments: object) -> object:
+        seed_generators(seed, task.site.name, task.round)
+        return function(*arguments)
+
+    return seeded
+
+
+def _redirect_output(log: Path) -> int:
+    """Append all output to a log, even that of native code. Return the offset where it starts."""
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+        return file.tell()
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    replaced = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(replaced)
