@@ -2,10 +2,12 @@
 
 import pytest
 from simulation.features import ADAM, DEADLINE_SECONDS, members
+from simulation.ledger import model_key
 
 from gradsharding.documents.manifest import Manifest
 from gradsharding.reason import Reason
 from gradsharding.rounds.participation import client_outcomes
+from gradsharding.rounds.results import ended_manifest
 
 
 def contributors(world):
@@ -55,7 +57,8 @@ def test_round_without_a_quorum_fails_once_all_have_responded(start, empty, min_
     for name in empty:
         world.sites[name].empty_rounds = {1}
     assert world.settle() is Reason.ROUND_FAILED
-    assert f"minCount: {', '.join(empty)}" in world.status.message
+    failure = ended_manifest(world.bucket, model_key(1))
+    assert f"minCount: {', '.join(empty)}" in failure.message
 
 
 def test_each_retry_waits_for_a_new_response(start):

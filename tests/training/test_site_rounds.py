@@ -75,9 +75,29 @@ def test_site_that_sat_out_is_offered_the_retry(start_series, caplog):
             return [current.number for current in islice(site.rounds(), 2)]
 
     site = in_thread(take_part)
-    wait_for("the site", lambda: "sits it out" in caplog.text or site.done(), PATIENCE)
-    series.end_round()
     assert site.result(PATIENCE) == [1, 1]
+    assert "sits it out" in caplog.text
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_round_does_not_wait_for_a_site_without_examples(start_series, caplog, overlap):
+    series = start_series(Counter(), SITES, 2, updates={"minCount": 1})
+
+    def take_part(name, step, examples):
+        model = Counter()
+        (value,) = model.parameters()
+        with Site(model, overlap=overlap and not examples, **series.arguments(name)) as site:
+            for _ in site.rounds():
+                value.data += step
+                site.submit(num_examples=examples)
+        return value.mean().item()
+
+    north = in_thread(take_part, "north", 1, 5)
+    south = in_thread(take_part, "south", 100, 0)
+    assert north.result(PATIENCE) == 2
+    assert south.result(PATIENCE) == 2
+    assert "no examples" in caplog.text
+    assert "rejected" not in caplog.text
 
 
 def test_rerun_after_the_series_keeps_a_local_tensor(start_series):
