@@ -4,6 +4,7 @@ CI plays the same scenario with the operator, in tests/e2e/test_members.py.
 """
 
 import pytest
+from support import sampled_scenario
 from support.cli_runner import CliRunner
 from support.command_runs import Desk
 from support.member_scenario import MODEL, Scenario
@@ -26,6 +27,14 @@ def test_members_last_through_compressed_series_with_retention_on_aws(desk):
     play(desk, tolerance=0.1, compression="Int8", retention={"rounds": 2}, best=best)
     kept = [number for number in range(1, 8) if desk.bucket.stat(MODEL.format(round=number))]
     assert kept == [6, 7]
+
+
+def test_sampled_series_finishes_with_an_earlier_site(desk):
+    runner = CliRunner(desk, {})
+    try:
+        sampled_scenario.play(runner, desk.bucket, desk.folder)
+    finally:
+        runner.kill()
 
 
 def test_members_last_through_series_on_aws(desk):

@@ -10,6 +10,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from simulation.features import trainer_names
+from simulation.samples import within
 from simulation.scheduler import require
 
 DECISION = re.compile(r"(?P<number>\d+)/.+\.round/(?P<uid>.+)/1/(?P<name>plan|outcome)\.json")
@@ -22,6 +23,7 @@ class View:
     updates: dict = field(default_factory=dict)
     members: dict = field(default_factory=dict)
     sitting_out: dict = field(default_factory=dict)
+    sample: tuple | None = None
     outage_seconds: float = 0.0
     outage_end: float = 0.0
 
@@ -39,6 +41,9 @@ class Attendance:
     def record_opening(self, owned):
         self._opened.setdefault(owned.number, owned.opened)
 
+    def record_sample(self, sample):
+        self._views[self._scheduler.actor].sample = sample
+
     def record_request(self, runner, operation, key):
         if operation == "list" and (prefix := re.fullmatch(r"(\d+)/updates/", key)):
             number = int(prefix[1])
@@ -46,7 +51,7 @@ class Attendance:
             view.updates[number] = self._ledger.stored_updates(number)
             uploads = self._ledger.stored_uploads(number)
             view.sitting_out[number] = set(uploads) - set(view.updates[number])
-            view.members[number] = trainer_names(runner.spec)
+            view.members[number] = within(view.sample, trainer_names(runner.spec))
         elif operation == "put_new" and (decision := DECISION.fullmatch(key)):
             stored = self._ledger.objects[key]
             if self._decisions.get(key) is stored:

@@ -52,6 +52,11 @@ def change_evaluation(world, _random):
     world.edit(evaluation=None if "evaluation" in world.spec else {"deadlineSeconds": 8})
 
 
+def change_sampling(world, random):
+    sampling = {"count": random.choice([2, 3]), "seed": random.randint(0, 9)}
+    world.edit(sampling=random.choice([None, sampling, sampling]))
+
+
 def change_members(world, random):
     known = member_names(world.spec)
     names = random.choice([names for names in ("ab", "ac", "bc", "abc") if list(names) != known])
@@ -209,4 +214,7 @@ def possible_events(world):
         del weights[change_evaluation]
     if "evaluation" in world.spec and "sampling" not in world.spec:
         weights[change_roles] = 1
+    if "sampling" in world.ledger.specs[0]:
+        weights[change_sampling] = 1
+        del weights[change_best]  # it needs an evaluator
     return weights

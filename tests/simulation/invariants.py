@@ -47,6 +47,7 @@ def check_pointer(world, runner, old, new):
     if new.state is SeriesState.COLLECTING:
         require(new.round not in outset.dropped, f"the pointer opens dropped round {new.round}")
         require(new.round not in outset.counted, f"the pointer reopens round {new.round}")
+        world.samples.check_adopted(new.round, new.sample)
     if old is not None:
         _check_direction(world, runner, old, new)
 

@@ -6,6 +6,7 @@ show one. Here, each duty has a timer, which starts again after every fault.
 
 from simulation.features import member_names, trainer_names
 from simulation.ledger import round_of
+from simulation.samples import within
 from simulation.scheduler import require
 
 from gradsharding.api.pointer import SeriesState
@@ -60,7 +61,7 @@ class Promptness:
         pointer = world.pointer
         if pointer is None or pointer.round > world.spec["rounds"]:
             return
-        trainers = trainer_names(world.spec)
+        trainers = within(pointer.sample, trainer_names(world.spec))
         if pointer.state is SeriesState.COLLECTING and self._is_complete(pointer, trainers):
             yield f"closed the complete round {pointer.round}", PROMPT_SECONDS
         if pointer.round in world.ledger.counted and round_of(pointer.model.key) < pointer.round:

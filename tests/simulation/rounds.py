@@ -36,6 +36,7 @@ class RoundDriver:
         )
         self.round = Round(owned.spec, owned.uid, world.bucket, world.bucket, options)
         world.attendance.record_opening(owned)
+        world.samples.check_adopted(owned.number, owned.spec.sample)
         self.owned = owned
         self._world = world
         self._calls = Calls()
@@ -50,6 +51,7 @@ class RoundDriver:
         return max(0.0, min(self.round.peek_delay, self.due - self._world.scheduler.now))
 
     def reconcile(self, intent=Intent.RUN):
+        self._world.attendance.record_sample(self.owned.spec.sample)
         self.due = inf
         delay = 0.0
         try:

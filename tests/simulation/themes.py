@@ -51,4 +51,8 @@ THEMES = {
         (events.lose_site, events.slow_down_site),
         has_straggler=True,
     ),
+    "sampling": Theme(
+        {"members": members("abcd"), "sampling": {"count": 2}, "lateUpdates": None, "best": None},
+        (events.change_sampling, events.lose_site, events.start_second_runner),
+    ),
 }

@@ -26,6 +26,7 @@ from simulation.local_runner import LocalRunner
 from simulation.network import Network
 from simulation.oracle import MIN_QUANTIZED
 from simulation.promptness import Promptness
+from simulation.samples import Samples
 from simulation.scheduler import Scheduler, require
 from simulation.sites import Site
 from support.memory_store import MemoryStore
@@ -73,6 +74,7 @@ class World:
         self.ledger = Ledger(store.content(BUCKET).objects)
         self.ledger.specs.append(spec)
         self.attendance = Attendance(self.ledger, scheduler)
+        self.samples = Samples(self.ledger)
         self.cluster = Cluster(self)
         self.keys = StoreKeys(self)
         self.runners = {}
@@ -248,8 +250,10 @@ class World:
         if operation in WRITES:
             document = self.ledger.access.get(key)
             self.ledger.record_write(key)
+            self.samples.record_write(self._moving_runner, key)
             if self._moving_runner and self.ledger.access.get(key) != document:
                 invariants.check_access(self._moving_runner, document, self.ledger.access[key])
+                self.samples.check_access(self.ledger.access[key])
             if key == POINTER:
                 self._follow_pointer()
         if runner := self._moving_runner:
