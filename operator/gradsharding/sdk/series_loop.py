@@ -19,6 +19,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreUnreachable
 from gradsharding.execution.store_retries import Sleep, retry_until_reachable
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
@@ -252,7 +253,8 @@ class SeriesRun:
         if step.rejections is not None:
             known = () if round_.rejections is None else round_.rejections.updates
             for update in step.rejections:
-                if update not in known:
+                is_notice = rejection_code(update.cause) is RejectionCode.SAT_OUT
+                if update not in known and not is_notice:
                     self._notify(f"round {round_.number} rejects {update.key!r}: {update.cause}")
             round_ = replace(round_, rejections=RoundRejections(round_.number, step.rejections))
         reason, cause = step.blocker or (None, "")

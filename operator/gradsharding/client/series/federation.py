@@ -39,7 +39,6 @@ from gradsharding.client.transfer.options import ignore_step_progress, parse_sha
 from gradsharding.client.upload import Uploaded, upload
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats.metadata.metrics import ranking_first
-from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.update_key import update_key
 from gradsharding_reducer.document import canonical_json
 
@@ -508,11 +507,12 @@ class Federation:
                 config_folder=None if folder is None else Path(folder).absolute(),
             )
             self._assignment = self._transfer.describe(with_files)
+        last_ended = pointer.round if pointer.state is SeriesState.FINISHED else pointer.round - 1
         for key, reason in done.left_out.items():
             from gradsharding.formats.names import is_of  # loads numpy
 
             is_own = is_of(self._access.client, key, pointer.prefix)
-            if is_own and rejection_code(reason) is not RejectionCode.SAT_OUT:
+            if is_own and not is_about_notice(reason, last_ended, self.participation):
                 self._last_wait.report(not_included(key, reason), tell)
         return done
 
