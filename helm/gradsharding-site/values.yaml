@@ -15,7 +15,7 @@ image:
   python: python3
 
 join:
-  # The trainer that `gradsharding join` runs in each round, such as `python train.py`. Set either this or `command`.
+  # The trainer that `gradsharding join` runs in each round, such as `python train.py`. Set either this or `command`, unless `join.args` has `--function`, or an evaluator's `--evaluate` or `--test`.
   exec: ""
   # Further arguments of `join`, such as `[--num-examples=812, --retries=3]`.
   args: []

@@ -95,6 +95,12 @@ def test_created_secret_is_typed_and_empty(render):
     assert (secret["type"], "data" in secret) == ("gradsharding.dev/invitation", False)
 
 
+def test_evaluator_needs_no_trainer(render):
+    command = container(render(join={"exec": "", "args": ["--evaluate=score"]}))["command"]
+    assert command[-1] == "--evaluate=score"
+    assert not any(word.startswith("--exec") for word in command)
+
+
 def test_text_stays_text(render):
     texts = ["007", "no", "", 'a: "b" # c\n---\n', "{{ .Release.Name }}", "<ü>\\%s"]
     objects = render("123", join={"exec": ""}, command=[*texts, "$(HOME)"], labels={"on": "1.0"})

@@ -12,7 +12,9 @@
 {{- $launcher = append $launcher "--key=/etc/gradsharding/key/site.key" -}}
 {{- $join = concat $join (list "--identity=/state/site.key" (print "--roster=" .)) -}}
 {{- end -}}
-{{- $join = append $join (print "--exec=" .Values.join.exec) -}}
+{{- with .Values.join.exec -}}
+{{- $join = append $join (print "--exec=" .) -}}
+{{- end -}}
 {{- $join = concat $join (.Values.join.args | default list) -}}
 {{- range concat $launcher (list "--") (.Values.command | default $join) }}
 - {{ include "gradsharding-site.literal" . }}

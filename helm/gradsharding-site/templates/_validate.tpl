@@ -7,7 +7,13 @@
 {{- if regexMatch ":[^/]*$" $values.image.repository -}}
 {{- fail "image.repository ends with a tag: move that to image.tag" -}}
 {{- end -}}
-{{- if eq (empty $values.join.exec) (empty $values.command) -}}
+{{- $joins := not (empty $values.join.exec) -}}
+{{- range $values.join.args -}}
+{{- if and (not $values.command) (regexMatch "^--(function|evaluate|test)(=|$)" .) -}}
+{{- $joins = true -}}
+{{- end -}}
+{{- end -}}
+{{- if ne $joins (empty $values.command) -}}
 {{- fail "set either join.exec, for a trainer that runs once per round, or command, for a script with federate or Site" -}}
 {{- end -}}
 {{- if and $values.command $values.join.args -}}
