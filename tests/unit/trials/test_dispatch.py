@@ -14,7 +14,7 @@ from gradsharding.trials.workers.dispatch import Dispatcher
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.site_round import TrialSite, Work
 
-MODEL = Model(key="1.safetensors", etag="1", bytes=8, sha256=None)
+MODEL = Model("trial", "1.safetensors", etag="1", bytes=8)
 OPEN = Pointer("trial", SeriesState.COLLECTING, 2, 5, "trial", "2/", 1, 3, None, "Weights", MODEL)
 
 
