@@ -26,7 +26,7 @@ def grouped(*runs):
     return ["".join(run.name for run in group.runs) for group in group_by_seed(runs)]
 
 
-@pytest.mark.parametrize("setting", ["sampling.seed", "trainerSettings.seed"])
+@pytest.mark.parametrize("setting", ["seed", "sampling.seed", "trainerSettings.seed"])
 def test_only_the_seed_may_differ(setting):
     first = run("a", 0, setting=setting)
     other_rate = run("b", 1, lr=0.2, setting=setting)

@@ -16,6 +16,7 @@ from gradsharding.cli.ui.series_table import metric_names
 from gradsharding.sdk.inspection.report import SeriesReport, execute_report
 from gradsharding.sdk.inspection.settings import SettingsPeriod, read_settings
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.trials.folder import TrialFolder
 
 
 class Metric(NamedTuple):
@@ -119,7 +120,20 @@ def _read_run(path: Path, runtime: Runtime) -> Run:
             )
         report = execute_report(series, source.runtime)
         settings = read_settings(series, source.runtime, report.ancestry)
+    if source.trial is not None and series.sampling is None:
+        settings = _with_trial_seed(settings, TrialFolder(path))
     return Run(str(path), replace(report, trial=source.trial), settings)
+
+
+def _with_trial_seed(
+    settings: tuple[SettingsPeriod, ...], folder: TrialFolder
+) -> tuple[SettingsPeriod, ...]:
+    """Add the seed of a trial's trainers. Without sampling, the series does not record it."""
+    record = folder.read_record()
+    seed = None if record is None else record.options.get("--seed")
+    if seed is None:
+        return settings
+    return tuple(replace(period, values={**period.values, "seed": seed}) for period in settings)
 
 
 def _named_metrics(runs: Sequence[Run]) -> Iterator[Metric]:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from gradsharding.cli.comparing.runs import Metric, Run, differing_settings, metrics_of
 
-SEEDS = ("sampling.seed", "trainerSettings.seed")
+SEEDS = ("seed", "sampling.seed", "trainerSettings.seed")
 
 
 class Spread(NamedTuple):
