@@ -30,5 +30,5 @@ def test_warnings_are_relayed_and_progress_is_only_logged(tmp_path):
     finally:
         process.reap()
     expected = ["after a progress bar", "with a label", "of the client", "despite the level"]
-    assert process.new_warnings() == expected
+    assert process.log.new_warnings() == expected
     assert "gradsharding: progress" in log.read_text()

@@ -191,6 +191,7 @@ class SeriesTemplate:
     seed: int | None = None
     keep_rounds: int | None = None
     evaluators: tuple[str, ...] = ()
+    evaluation_seconds: int | None = None
 
     @property
     def initial_folder(self) -> str:
@@ -259,7 +260,7 @@ class SeriesTemplate:
             compression=""
             if self.compression is None
             else _COMPRESSION.format(_quoted(self.compression)),
-            evaluation=_EVALUATION if self.has_evaluation or self.evaluators else "",
+            evaluation=self._evaluation_lines(),
             initial_key=_quoted(self.model_key(0)),
             bucket=_quoted(self.bucket),
             pointer_key=_quoted(self.pointer_key),
@@ -316,6 +317,12 @@ class SeriesTemplate:
         if self.patience is not None:
             fields += f", patience: {self.patience}"
         return f"best: {{{fields}}}"
+
+    def _evaluation_lines(self) -> str:
+        if not (self.has_evaluation or self.evaluators):
+            return ""
+        seconds = self.evaluation_seconds
+        return _EVALUATION.format("{}" if seconds is None else f"{{deadlineSeconds: {seconds}}}")
 
     def _retention_line(self) -> str:
         if self.keep_rounds is None:

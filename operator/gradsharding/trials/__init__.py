@@ -1,4 +1,28 @@
-"""Run a whole federation on this machine. Start at ``trial.py``.
+"""Run a whole federation on this machine, with its own store and sites, all in one folder."""
 
-A *trial* is one series with its own store and sites, all in one folder.
-"""
+from typing import TYPE_CHECKING
+
+from gradsharding.trials.errors import TrialFailed
+
+if TYPE_CHECKING:
+    from gradsharding.joining.functions import Site
+    from gradsharding.trials.python.simulation import Trial, simulate
+
+__all__ = ["Site", "Trial", "TrialFailed", "simulate"]
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        """Load the coordinator on first use, because workers and other commands do not need it."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name == "Site":
+            from gradsharding.joining.functions import Site
+
+            return Site
+        from gradsharding.trials.python import simulation
+
+        return getattr(simulation, name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -12,7 +12,7 @@ from gradsharding.trials.events import (
     transfer_progress,
 )
 from gradsharding.trials.folder import SiteFiles, TrialFolder, TrialRecord
-from gradsharding.trials.job import BUCKET, Job
+from gradsharding.trials.job import BUCKET, NO_DEADLINE, Job
 
 
 def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event: OnEvent) -> None:
@@ -23,6 +23,9 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
     folder.series.unlink(missing_ok=True)
     folder.completed_series.unlink(missing_ok=True)
     wanted = job.series
+    if wanted.evaluators:
+        # The rounds' deadline would otherwise apply, and a slow test would leave gaps.
+        wanted = replace(wanted, evaluation_seconds=NO_DEADLINE)
     if job.is_secure:
         keys = tuple(_public_key(folder.site(name)) for name in job.sites)
         wanted = replace(wanted, public_keys=keys)

@@ -31,7 +31,7 @@ class TrialRecord:
 
 
 class SiteFiles:
-    """The files of one site. ``folder`` is also the working directory of its ``join``."""
+    """The files of one site. ``folder`` is its working directory, as ``join --dir``."""
 
     def __init__(self, trial: Path, name: str) -> None:
         # Absolute, because trainers such as Hydra's change their working directory.
@@ -58,10 +58,10 @@ class TrialFolder:
         self.model_folder = path / "model"
         self.logs = path / "logs"
         self.runner_log = path / "run.log"
+        self.workers_log = path / "workers.log"
         self.store = path / "store"
         self._own = path / ".simulate"
         """Marks the folder as a trial, whose files may be replaced."""
-        self.slots = self._own / "slots"
         self.completed_series = self._own / "completed.yaml"
         """The series file with which the runner and all sites last ran to their end."""
         self.best_marker = self._own / "wrote-best"
@@ -72,6 +72,10 @@ class TrialFolder:
         """Return the paths of a site."""
         return SiteFiles(self.path, name)
 
+    def group_lock(self, group: int) -> Path:
+        """Return the file by which a group of secure sites takes turns."""
+        return self._own.absolute() / f"group-{group}.lock"
+
     @contextmanager
     def claimed(self) -> Iterator[None]:
         """Create and lock the folder. Raises UsageError if it is in use or has other content."""
@@ -79,7 +83,7 @@ class TrialFolder:
             raise UsageError(
                 f"{self.path} is neither a trial nor an empty folder. Choose another with --dir."
             )
-        self.slots.mkdir(parents=True, exist_ok=True)
+        self._own.mkdir(parents=True, exist_ok=True)
         self.logs.mkdir(exist_ok=True)
         in_use = (
             f"another gradsharding simulate, report or verify is using {self.path}. Stop it, or "

@@ -1,4 +1,4 @@
-"""Describe what the user asked ``gradsharding simulate`` to run."""
+"""Describe what the user asked a trial to run."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -6,11 +6,15 @@ from pathlib import Path
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.joining.functions import Score, Train
+from gradsharding.parallel import usable_cores
 from gradsharding.trials.assignments import spell_assignments
 from gradsharding_reducer.methods import METHODS
 
 BUCKET = "simulation"
 PREFIX = "trial/"
+EVALUATOR = "evaluator"
+MAX_SITES = 1000
 NO_DEADLINE = 365 * 24 * 3600
 """The longest ``deadlineSeconds`` that a series accepts. A trial has it without ``--deadline``."""
 
@@ -19,22 +23,47 @@ OptionValue = str | int | bool | list[str] | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """The validated options. It has either ``trainer`` or ``script``, and commands are as typed.
+    """What to run. It has one of ``function``, ``trainer`` and ``script``.
 
     Attributes:
+        has_temporary_model: Whether the user gave arrays, and has never seen the path ``model``.
         series: The settings of a new series, without its keys and its store's address.
         sets_rounds: Whether ``series.rounds`` was given, and is not the default.
+        function: Trains one round. It may be a reference, such as ``train.py:train``.
+        test: The function with which the member ``EVALUATOR`` scores every model, likewise.
+        trainer: The command that trains one round, as typed.
+        evaluator: The command with which the sites themselves score every model.
     """
 
     model: Path
     series: SeriesTemplate
     sets_rounds: bool
-    is_secure: bool
-    trainer: str | None
-    script: str | None
-    evaluator: str | None
-    num_examples: int | None
-    max_trainers: int | None
+    has_temporary_model: bool = False
+    is_secure: bool = False
+    function: Train | str | None = None
+    test: Score | str | None = None
+    trainer: str | None = None
+    script: str | None = None
+    evaluator: str | None = None
+    num_examples: int | None = None
+    max_trainers: int | None = None
+
+    @property
+    def can_score(self) -> bool:
+        """Whether anything would answer the series' requests for evaluations."""
+        return any(given is not None for given in (self.script, self.test, self.evaluator))
+
+    @property
+    def uses_workers(self) -> bool:
+        """False if each site needs a process, for a script's state or a secure round's secrets."""
+        return self.script is None and not self.is_secure
+
+    @property
+    def trainers_at_once(self) -> int:
+        """The number of sites that may train at the same time."""
+        per_round = self.series.sample or len(self.sites)
+        default = per_round if self.function is None else usable_cores()
+        return min(per_round, self.max_trainers or default)
 
     @property
     def sites(self) -> tuple[str, ...]:
@@ -43,7 +72,7 @@ class Job:
 
     @property
     def series_options(self) -> dict[str, OptionValue]:
-        """The options of ``init`` that a command must repeat to resume, apart from its sites."""
+        """The options that a command must repeat to resume, apart from its sites."""
         series = self.series
         deadline = None if series.deadline_seconds == NO_DEADLINE else series.deadline_seconds
         return {
@@ -58,15 +87,26 @@ class Job:
             "--best-mode": series.best_mode,
             "--deadline": deadline,
             "--name": series.name,
+            "--sample": series.sample,
+            "--seed": series.seed or None,
+            "--keep-rounds": series.keep_rounds,
+            "--test": bool(series.evaluators) or None,
         }
 
     def site_variables(self, site: str) -> dict[str, str]:
         """Return the variables by which a site's programs choose their data."""
+        if site in self.series.evaluators:
+            return {"GRADSHARDING_SITE": site}
         return {
             "GRADSHARDING_SITE": site,
             "GRADSHARDING_SITE_INDEX": str(self.sites.index(site)),
             "GRADSHARDING_SITE_COUNT": str(len(self.sites)),
         }
+
+
+def numbered_sites(count: int) -> tuple[str, ...]:
+    """Name the sites of a trial that was given only their number."""
+    return tuple(f"site-{index}" for index in range(count))
 
 
 def assignments_in(series: SeriesSpec) -> dict[str, list[str]]:

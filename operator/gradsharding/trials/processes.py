@@ -1,7 +1,5 @@
 """Start the processes of a trial with their logs, and stop them together with all their workers."""
 
-import os
-import re
 import secrets
 import subprocess
 import sys
@@ -14,6 +12,7 @@ from gradsharding.joining.process import guarding
 from gradsharding.joining.process_tree import ProcessTree
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials import wrapper
+from gradsharding.trials.logs import Log
 
 GRADSHARDING = (sys.executable, "-P", "-m", "gradsharding")
 """With ``-P``, the user's files in the working directory cannot shadow our modules."""
@@ -25,10 +24,6 @@ It also makes ``Site`` prefer the trial's invitation to the one in its arguments
 """
 
 _GRACE_SECONDS = 3.0
-_TAIL_BYTES = 8 << 10
-_TAIL_LINES = 20
-_WARNING = re.compile(rb"^warning: |:\d+: ModelWarning: ")
-"""What precedes a warning of our commands, or one that Python prints for a training script."""
 
 
 class Launch(NamedTuple):
@@ -43,10 +38,8 @@ class LoggedProcess:
     """A process whose output is appended to a log. Raises UsageError if it cannot start."""
 
     def __init__(self, launch: Launch) -> None:
-        self.log = launch.log
-        with self.log.open("ab") as output:
-            self._start = output.tell()
-            """The offset of this process's output in the log."""
+        self.log = Log(launch.log)
+        with launch.log.open("ab") as output:
             try:
                 # In a new session, Ctrl-C reaches only simulate, which then stops things in order.
                 self._process = subprocess.Popen(  # noqa: S603
@@ -59,7 +52,6 @@ class LoggedProcess:
                 )
             except OSError as error:
                 raise UsageError(f"{launch.command[0]}: {error.strerror}") from None
-        self._scanned = self._start
 
     @property
     def status(self) -> int | None:
@@ -70,27 +62,6 @@ class LoggedProcess:
         """Kill it unless it has ended, and wait for it."""
         self._process.kill()
         self._process.wait()
-
-    def new_warnings(self) -> list[str]:
-        """Return the warnings that were logged since the last call."""
-        warnings = []
-        with self.log.open("rb") as file:
-            file.seek(self._scanned)
-            while (line := file.readline()).endswith(b"\n"):
-                self._scanned += len(line)
-                if label := _WARNING.search(line):
-                    warnings.append(line[label.end() :].decode(errors="replace").strip())
-        return warnings
-
-    def tail(self) -> str:
-        """Return the last lines that it has written."""
-        with self.log.open("rb") as file:
-            end = file.seek(0, os.SEEK_END)
-            file.seek(max(self._start, end - _TAIL_BYTES))
-            text = file.read().decode(errors="replace")
-        # A progress bar redraws its line after a carriage return. Only its last state matters.
-        lines = [line.rstrip().rpartition("\r")[2] for line in text.split("\n") if line.strip()]
-        return "\n".join(lines[-_TAIL_LINES:])
 
 
 Start = Callable[[Launch], LoggedProcess]
@@ -103,8 +74,8 @@ def _findable(command: Sequence[str]) -> Sequence[str]:
     They are found as the children of a Python process.
     """
     if sys.platform == "darwin" and command[0] != sys.executable:
-        no_slots_or_scores = ("", "0", "")
-        return (sys.executable, "-I", "-S", wrapper.__file__, *no_slots_or_scores, *command)
+        no_lock_or_scores = ("", "")
+        return (sys.executable, "-I", "-S", wrapper.__file__, *no_lock_or_scores, *command)
     return command
 
 

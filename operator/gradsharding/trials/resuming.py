@@ -74,8 +74,13 @@ def resume_series(job: Job, folder: TrialFolder, record: TrialRecord, runtime: R
     except StoreRefused as error:
         if error.code != "KeyExists":
             raise
+        given = (
+            "these arrays, such as one with other random values"
+            if job.has_temporary_model
+            else job.model
+        )
         raise UsageError(
-            f"{folder.path} was started from another model than {job.model}. Give that model, "
+            f"{folder.path} was started from another model than {given}. Give that model, "
             f"or {_START_ANOTHER}."
         ) from None
     if _changes_rounds(job, record):
@@ -162,7 +167,8 @@ def _check_file(job: Job, folder: TrialFolder, record: TrialRecord, series: Seri
         raise ResourceError(
             f"{folder.path} is paused: set spec.suspend to false in {folder.series} to continue"
         )
-    unknown = [member.name for member in series.members if member.name not in job.sites]
+    known = {*job.sites, *job.series.evaluators}
+    unknown = [member.name for member in series.members if member.name not in known]
     if unknown:
         raise ResourceError(
             f"{folder.series}: spec.members lists {abbreviate(unknown, 4)}, but a trial cannot gain "
@@ -176,10 +182,10 @@ def _check_evaluation(job: Job, folder: TrialFolder, series: SeriesSpec) -> None
             f"{folder.path} collects no evaluations. To score its models from now on, add "
             f"'evaluation: {{}}' to the spec in {folder.series}."
         )
-    if job.trainer is not None and job.evaluator is None and series.evaluation is not None:
+    if not job.can_score and series.evaluation is not None:
+        remedy = "Remove" if callable(job.function) else "Add --evaluate, or remove"
         raise UsageError(
-            "the series would wait for evaluations. Add --evaluate, or remove spec.evaluation "
-            f"from {folder.series}."
+            f"the series would wait for evaluations. {remedy} spec.evaluation from {folder.series}."
         )
 
 

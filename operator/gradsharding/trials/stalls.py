@@ -1,17 +1,16 @@
 """Decide whether a trial has stopped making progress. No I/O."""
 
-import re
-from collections.abc import Collection
+import time
 from itertools import takewhile
 
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
-from gradsharding.rounds.participation import ABSENT
+from gradsharding.rounds.participation import ABSENT, SITTING_OUT
 from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.trials.job import NO_DEADLINE
 from gradsharding.watching.watcher import Snapshot
 
 _MAX_FAILED_ROUNDS = 3
-_SITS_OUT = re.compile(r"(?:skipping|nothing was submitted for) round (\d+)")
-"""A site that sits out a plain round leaves no trace in the store, only one of these warnings."""
+_LONG_ROUND_SECONDS = 120
 
 
 def describe_failed_rounds(report: SeriesReport, since: int, has_ended: bool) -> str | None:
@@ -41,22 +40,37 @@ def lasting_rejection(snapshot: Snapshot, name: str) -> str | None:
     return None if cause == CHANGED_WHILE_READ else cause
 
 
-def round_sat_out(warning: str) -> int | None:
-    """Return the round for which a site's warning says that it sends no update, if any."""
-    match = _SITS_OUT.match(warning)
-    return None if match is None else int(match[1])
+def blocking_site(snapshot: Snapshot) -> str | None:
+    """Return a site whose notice has left a secure round with too few members to go on.
 
-
-def blocking_site(snapshot: Snapshot, sitting_out: Collection[str]) -> str | None:
-    """Return one of these sites if the open round would wait for it until its deadline."""
+    Such a round waits for its deadline. A plain one fails at once.
+    """
     current = snapshot.report.rounds[-1]
-    # A resumed secure site also skips a round that already has its update.
-    absent = [name for name in sorted(sitting_out) if current.clients.get(name) == ABSENT]
-    if not absent or current.state != "Open" or snapshot.pointer is None:
+    secure = current.secure
+    if secure is None or secure.phase != "Update" or snapshot.pointer is None:
         return None
-    if current.secure is not None:
-        # A secure site tells the round, which goes on if enough others remain.
-        needed = max(current.secure.threshold, snapshot.pointer.min_count)
-        if len(current.members) - len(absent) >= needed:
-            return None
-    return absent[0]
+    silent = [
+        name for name in current.members if current.clients.get(name) in (ABSENT, SITTING_OUT)
+    ]
+    left = [name for name in silent if name not in secure.awaited]
+    needed = max(secure.threshold, snapshot.pointer.min_count)
+    return left[0] if left and len(current.members) - len(left) < needed else None
+
+
+def waits_for_all(snapshot: Snapshot) -> bool:
+    """Recognize ``NO_DEADLINE`` by the pointer, because an edit of the file may not apply yet."""
+    deadline = None if snapshot.pointer is None else snapshot.pointer.deadline
+    return deadline is not None and deadline - time.time() > NO_DEADLINE / 2
+
+
+def may_await_deadline(snapshot: Snapshot) -> bool:
+    """Whether scripts may be training until a deadline that the trial does not have.
+
+    Nothing tells that from a long round, so it is only worth a warning.
+    """
+    current, *later = snapshot.report.rounds
+    deadline = None if snapshot.pointer is None else snapshot.pointer.deadline
+    if later or current.secure is not None or deadline is None or not waits_for_all(snapshot):
+        return False
+    opened = deadline - NO_DEADLINE
+    return time.time() - opened > _LONG_ROUND_SECONDS

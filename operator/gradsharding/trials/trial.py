@@ -3,17 +3,19 @@
 import os
 import time
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
-from gradsharding.sdk.invitations import execute_invite
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.trials.checks import check_job
 from gradsharding.trials.creating import create_series
 from gradsharding.trials.deadlines import restart_deadlines
 from gradsharding.trials.events import (
@@ -25,33 +27,40 @@ from gradsharding.trials.events import (
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.following import Follower
 from gradsharding.trials.job import Job
-from gradsharding.trials.processes import GRADSHARDING, Launch, supervising
 from gradsharding.trials.results import Results, remove_results, write_results
 from gradsharding.trials.resuming import (
     check_options,
     remove_rejected_updates,
     resume_series,
 )
-from gradsharding.trials.sites import site_launch
+from gradsharding.trials.runner import Runner
+from gradsharding.trials.sites.as_processes import process_sites
+from gradsharding.trials.sites.base import invite
+from gradsharding.trials.sites.on_workers import worker_sites
 from gradsharding.trials.trial_store import serving
 from gradsharding.watching.watcher import Snapshot, Watcher
 
-_INVITATION_HOURS = 168
+POLL_SECONDS = 0.5
 
 
 def run_trial(
-    job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEvent
+    job: Job,
+    folder: TrialFolder,
+    runtime: Runtime,
+    on_event: OnEvent,
+    poll_seconds: float = POLL_SECONDS,
 ) -> tuple[Results, bool]:
     """Start or resume a trial. Return its results, and whether this call has added a round.
 
     Raises:
         TrialFailed: The runner, a site or an evaluator has failed.
-        UsageError: The folder is in use, or the job does not fit its trial.
+        UsageError: The folder is in use, or the job is invalid or does not fit its trial.
         GradsShardingError: The model or the series file is invalid, or the store has failed.
     """
+    check_job(job, folder.path)
     user_environment = dict(os.environ)
     with folder.claimed(), warnings.catch_warnings():
-        # The series file is read many times. The runner warns about it, and the follower relays that.
+        # The series file is read many times, but its warnings are reported once.
         warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
         record = folder.read_record()
         if record is not None:
@@ -62,7 +71,7 @@ def run_trial(
                 create_series(job, folder, store, on_event)
             else:
                 resume_series(job, folder, record, runtime)
-            return _finish(job, folder, store, runtime, user_environment, on_event)
+            return _finish(job, folder, store, runtime, user_environment, on_event, poll_seconds)
 
 
 def _finish(
@@ -72,6 +81,7 @@ def _finish(
     runtime: Runtime,
     user_environment: Mapping[str, str],
     on_event: OnEvent,
+    poll_seconds: float,
 ) -> tuple[Results, bool]:
     """Run what is left of the series, and write its results."""
     content = folder.series.read_bytes()
@@ -87,17 +97,20 @@ def _finish(
     bucket, _ = runtime.buckets(series.round(series.first_round, None))
     restart_deadlines(bucket, series, first.report, time.time())
     remove_rejected_updates(bucket, folder, series, first)
-    sites = _invite_sites(job, folder, series, runtime, user_environment)
     remove_results(folder)
-    command = [*GRADSHARDING, "run", "--", str(folder.series)]
-    runner = Launch(command, dict(os.environ), folder.runner_log)
     on_event(Polled(first))
-    with supervising() as start:
-        follower = Follower(folder, store, watcher, start, on_event)
-        aggregation = series.round(series.first_round, None).aggregation
-        for warning in momentum_warnings(aggregation.method, aggregation.parameters):
-            follower.warn_early(warning.message)
-        last = follower.run(runner, sites, series.discarded_rounds)
+    follower = Follower(folder, store, watcher, on_event)
+    for warning in _early_warnings(folder):
+        follower.warn_early(warning)
+    runner = Runner(folder, series, runtime)
+    start_sites = worker_sites if job.uses_workers else partial(process_sites, runner=runner)
+    invite_site = partial(invite, folder, series, runtime)
+    with (
+        _compacting(store, series),
+        start_sites(job, folder, series, user_environment, invite_site) as sites,
+        runner.running(sites.serve),
+    ):
+        last = follower.run(runner, sites, first.report.rounds[-1].round, poll_seconds)
     # An edit during the run may have come too late for the runner.
     if _holds(folder.series, content):
         folder.completed_series.write_bytes(content)
@@ -114,22 +127,25 @@ def _ended_rounds(snapshot: Snapshot) -> int:
     return sum(summary.state in ("Succeeded", "Skipped") for summary in snapshot.report.rounds)
 
 
-def _invite_sites(
-    job: Job,
-    folder: TrialFolder,
-    series: SeriesSpec,
-    runtime: Runtime,
-    user_environment: Mapping[str, str],
-) -> dict[str, Launch]:
-    """Issue new invitations, because an invitation expires while no trial runs."""
-    fingerprint = None if series.roster is None else series.roster.fingerprint
-    launches = {}
-    for member in series.members or ():
-        site = folder.site(member.name)
-        site.folder.mkdir(parents=True, exist_ok=True)
-        site.evaluator_failure.unlink(missing_ok=True)
-        execute_invite(
-            series, member.name, runtime, site.invitation, _INVITATION_HOURS, replaces=False
-        )
-        launches[member.name] = site_launch(job, folder, member.name, fingerprint, user_environment)
-    return launches
+def _early_warnings(folder: TrialFolder) -> Iterator[str]:
+    """Yield what the user should know about the series file before any site trains."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", ModelWarning)
+        series = read_series(folder.series)
+    for record in caught:
+        if isinstance(record.message, ModelWarning):
+            yield record.message.message
+    aggregation = series.round(series.first_round, None).aggregation
+    for warning in momentum_warnings(aggregation.method, aggregation.parameters):
+        yield warning.message
+
+
+@contextmanager
+def _compacting(store: EmbeddedStore, series: SeriesSpec) -> Iterator[None]:
+    """Free the space of what retention deletes. After an error, stopping the store ends this."""
+    if series.retention is None:
+        yield
+        return
+    store.compaction.start()
+    yield
+    store.compaction.finish()

@@ -1,19 +1,23 @@
 """Run the store of a trial, and keep the user's AWS settings away from it."""
 
 import os
+import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from gradsharding.errors import StoreRefused
+from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.store.embedded import EmbeddedStore, without_aws_variables
 from gradsharding.trials.folder import TrialFolder
+
+_ENVIRONMENT_LOCK = threading.Lock()
 
 
 @contextmanager
 def serving(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
     """Run the store. Meanwhile, the environment of this process selects that store and no other.
 
-    Raises StoreError.
+    Raises StoreError, and UsageError if another thread runs a trial.
     """
     try:
         store = EmbeddedStore.start(folder.store, port)
@@ -32,6 +36,8 @@ def serving(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
 @contextmanager
 def _environment_for(store: EmbeddedStore) -> Iterator[None]:
     """Replace the AWS variables, from which the SDK and the runner take their settings."""
+    if not _ENVIRONMENT_LOCK.acquire(blocking=False):
+        raise UsageError("this process is already running a trial. Use one process for each.")
     original = dict(os.environ)
     own = {
         "AWS_ACCESS_KEY_ID": store.access_key,
@@ -41,11 +47,12 @@ def _environment_for(store: EmbeddedStore) -> Iterator[None]:
         "AWS_CONFIG_FILE": os.devnull,
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     }
-    _replace_environment(without_aws_variables(original) | own)
     try:
+        _replace_environment(without_aws_variables(original) | own)
         yield
     finally:
         _replace_environment(original)
+        _ENVIRONMENT_LOCK.release()
 
 
 def _replace_environment(environment: Mapping[str, str]) -> None:

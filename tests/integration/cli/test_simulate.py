@@ -79,6 +79,14 @@ with Federation(
         federation.upload({"w": (w + 8 * int(variable("SITE_INDEX"))) / 2}, num_examples=1)
 """
 
+FUNCTIONS = """
+def train(weights, site):
+    return {"w": (weights["w"] + 8 * site.index) / 2}, 1, {}
+
+def score(weights):
+    return {"loss": abs(float(weights["w"][0]) - 4)}
+"""
+
 DIVERGING_SCRIPT = """
 import os
 from gradsharding.client import Federation, load
@@ -102,6 +110,7 @@ def desk(tmp_path, monkeypatch):
     for name, text in (("train.py", TRAINER), ("score.py", EVALUATOR), ("script.py", SCRIPT)):
         (tmp_path / name).write_text(text)
     (tmp_path / "diverge.py").write_text(DIVERGING_SCRIPT)
+    (tmp_path / "functions.py").write_text(FUNCTIONS)
     with closing(Desk(tmp_path)) as desk:
         monkeypatch.chdir(tmp_path)
         monkeypatch.setenv("PATH", desk.environment["PATH"])
@@ -369,7 +378,7 @@ def test_trial_refuses_another_model_and_names_its_taken_port(desk):
 )
 def test_failing_evaluator_ends_the_trial(desk, program, cause):
     output = desk.simulate(*TWO, "--rounds", "1", "--evaluate", f"python -c '{program}'", status=3)
-    assert re.search(f"error: the evaluator of site-. .*{cause}", output)
+    assert re.search(f"error: site-. failed in round 1: .*{cause}", output)
 
     output = desk.simulate(*TWO, "--rounds", "1", "--evaluate", "python score.py")
     assert "evaluation of the model of round 1: loss mean 2" in output
@@ -400,10 +409,11 @@ def test_failed_series_shows_the_runners_log(desk):
         ("--exec", "python -c 'import runpy\nrunpy.run_path(\"train.py\")  # $HOME \\ `x`'"),
         (*EXEC, "--secure", "--evaluate", "python score.py", "--best", "loss"),
         (*EXEC, "--compression", "int8", "--method", "FedMedian"),
+        ("--function", "functions.py:train", "--test", "functions.py:score", "--sample", "3"),
         ("--script", "python script.py"),
         ("--script", "python script.py", "--secure"),
     ],
-    ids=["quoting", "secure", "median", "script", "secure-script"],
+    ids=["quoting", "secure", "median", "function", "script", "secure-script"],
 )
 def test_saved_commands_give_the_same_model_on_another_store(desk, seaweedfs, request, options):
     desk.simulate(MODEL, "--members", "a,b,c", "--rounds", "2", *options)
@@ -452,6 +462,14 @@ def run_saved_commands(desk, seaweedfs, prefix):
         ("--sites 2 --script python --max-trainers 1", "--max-trainers"),
         ("--sites 2 --script python --evaluate python", "--evaluate"),
         ("--sites 2 --script python --num-examples 1", "--num-examples"),
+        ("--sites 2 --function train.py", "FILE.py:FUNCTION"),
+        ("--sites 2 --function absent.py:train", "absent.py"),
+        ("--sites 2 --function train.py:train --exec python", "one of --function"),
+        ("--sites 2 --function train.py:train --num-examples 1", "--num-examples"),
+        ("--sites 3 --function train.py:train --secure", "--secure cannot"),
+        ("--sites 2 --script python --test train.py:score", "--test"),
+        ("--sites 2 --exec python --evaluate python --test train.py:score", "--test"),
+        ("--sites 3 --exec python --sample 2 --secure", "--sample"),
         ("--sites 2 --exec train.py", "train.py"),
         ("--sites 2 --exec 'A=1 python'", "gradsharding simulate itself"),
         ("--sites 2 --exec python --evaluate ''", "--evaluate"),
@@ -501,6 +519,9 @@ def earlier_trial(desk):
         ("--sites 3", "site-0, site-1"),
         ("--sites 2 --method FedAdam", "--method FedAvg"),
         ("--sites 2 --compression Int8", "without --compression"),
+        ("--sites 2 --sample 1", "without --sample"),
+        ("--sites 2 --seed 1", "without --seed"),
+        ("--sites 2 --test train.py:score", "without --test"),
         ("--sites 2 --rounds 2", "--rounds 2"),
         ("--sites 2 --setting lr=1e-3", "--setting lr=0.001"),
         ("--sites 2 --parameter beta=0.1", "without --parameter"),

@@ -88,11 +88,20 @@ def test_diverged_trial_stops_without_a_final_model(desk):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("option", ["--compression=Int8", "--secure"])
-def test_trial_without_a_deadline_stops_for_a_site_that_sits_out(desk, option):
+def test_trial_without_a_deadline_goes_on_without_a_site_that_sits_out(desk):
     write_trainer(desk, "if index == 2: w *= numpy.nan")
 
-    output = desk.simulate(*TRIAL, "--rounds", "1", option, status=3)
+    output = desk.simulate(*TRIAL, "--rounds", "1", "--compression=Int8")
+
+    assert "site-2: skipping round 1" in output
+    assert final(desk) == pytest.approx(1.5, abs=0.02)
+
+
+@pytest.mark.soak
+def test_secure_trial_stops_if_too_few_sites_remain(desk):
+    write_trainer(desk, "if index == 2: w *= numpy.nan")
+
+    output = desk.simulate(*TRIAL, "--rounds", "1", "--secure", "--max-trainers", "2", status=3)
 
     assert "site-2 sends no update for round 1" in output
     assert "deadlineSeconds: 31536000" in (desk.folder / "trial/series.yaml").read_text()

@@ -18,4 +18,4 @@ warnings.warn(ModelWarning("BuffersLeftOut", "of a script"))
 def test_model_warnings_of_a_script_are_relayed(tmp_path):
     process = LoggedProcess(Launch([sys.executable, "-c", SCRIPT], {}, tmp_path / "site.log"))
     wait_for("the end of the script", lambda: process.status is not None, 60)
-    assert process.new_warnings() == ["of a command", "of a script"]
+    assert process.log.new_warnings() == ["of a command", "of a script"]

@@ -1,5 +1,6 @@
 """What a trial concludes and prints from the state of its series."""
 
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -8,8 +9,10 @@ from gradsharding.cli.ui.live import showing_series
 from gradsharding.cli.ui.series_table import incomplete_rows
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.participation import ABSENT, Participation
-from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.sdk.inspection.report import RoundSummary, SecureSummary, SeriesReport
 from gradsharding.trials import stalls
+from gradsharding.trials.job import NO_DEADLINE
+from gradsharding.trials.sites.as_processes import ProcessSites
 from gradsharding.watching.watcher import Snapshot
 
 
@@ -46,12 +49,50 @@ def test_update_that_is_being_replaced_does_not_end_a_trial():
     assert stalls.lasting_rejection(snapshot, "south") == "wrong shape"
 
 
-def test_site_that_skips_a_round_blocks_it_only_without_an_update():
+@pytest.mark.parametrize(
+    ("phase", "awaited", "threshold", "blocking"),
+    [
+        ("Update", [], 2, "south"),
+        ("Update", ["south"], 2, None),
+        ("Update", [], 1, None),
+        ("Keys", [], 2, None),
+    ],
+)
+def test_secure_round_is_blocked_only_if_too_few_sites_remain(phase, awaited, threshold, blocking):
     clients = {"north": Participation("Waiting"), "south": ABSENT}
-    current = RoundSummary(1, "Open", "", clients=clients, members=tuple(clients))
+    secure = SecureSummary("", threshold, phase=phase, awaited=awaited)
+    current = RoundSummary(1, "Open", "", clients=clients, members=tuple(clients), secure=secure)
     snapshot = Snapshot(report_of(current), SimpleNamespace(min_count=1), False)
-    assert stalls.blocking_site(snapshot, {"north"}) is None
-    assert stalls.blocking_site(snapshot, {"north", "south"}) == "south"
+    assert stalls.blocking_site(snapshot) == blocking
+
+
+@pytest.mark.parametrize(
+    ("rounds", "seconds_left", "warns"),
+    [
+        (1, NO_DEADLINE - 600, True),
+        (2, NO_DEADLINE - 600, False),
+        (1, NO_DEADLINE, False),
+        (1, 60, False),
+    ],
+)
+def test_only_a_long_first_round_without_a_deadline_is_suspicious(rounds, seconds_left, warns):
+    report = report_of(*[RoundSummary(number + 1, "Open", "") for number in range(rounds)])
+    pointer = SimpleNamespace(deadline=time.time() + seconds_left)
+    assert stalls.may_await_deadline(Snapshot(report, pointer, False)) == warns
+
+
+def test_sites_start_only_after_the_runner_has_replaced_an_old_deadline():
+    started = []
+    runner = SimpleNamespace(has_opened_round=False, has_ended=False)
+    sites = ProcessSites(None, runner, started.append, {"north": "its launch"}, ())
+    snapshot = Snapshot(report_of(), SimpleNamespace(has_ended=False, deadline=1), False)
+
+    sites.follow(snapshot)
+    assert started == []
+
+    runner.has_opened_round = True
+    sites.follow(snapshot)
+    assert started == ["its launch"]
 
 
 def round_of(number, state, **statuses):

@@ -9,7 +9,7 @@ import typer
 
 from gradsharding.cli import series_options
 from gradsharding.cli.assignments import misread_settings, parse_assignments
-from gradsharding.cli.exits import DONE, FAILED, INVALID, STORE
+from gradsharding.cli.exits import DONE, FAILED
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import command_arguments, parse_num_examples
 from gradsharding.cli.simulating.installation import require_store
@@ -30,6 +30,8 @@ A trainer also gets the variables that gradsharding join --help lists.
 [bold]Examples[/bold]
 
   gradsharding simulate model/ --sites 4 --rounds 3 --exec "python train.py"
+
+  gradsharding simulate model/ --sites 100 --sample 10 --function train.py:train --test train.py:score
 
   gradsharding simulate model/ --sites 20 --max-trainers 2 --exec "python train.py" --evaluate "python score.py"
 
@@ -65,6 +67,20 @@ def simulate(
             help="Training command, run once per site and round without a shell, as by join.",
         ),
     ] = None,
+    function: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE:NAME",
+            help="Instead of --exec, a Python function train(weights, site), run by lasting workers.",
+        ),
+    ] = None,
+    test: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE:NAME",
+            help="Python function score(weights), with which one evaluator scores every model.",
+        ),
+    ] = None,
     script: Annotated[
         str | None,
         typer.Option(
@@ -92,7 +108,8 @@ def simulate(
         typer.Option(
             min=1,
             metavar="N",
-            help="Number of trainers and evaluators that may run at once. Default: one per site.",
+            help="Number of trainers and evaluators that may run at once. "
+            "Default: one per sampled site, or with --function one per core.",
         ),
     ] = None,
     directory: Annotated[
@@ -102,6 +119,21 @@ def simulate(
         ),
     ] = Path("trial"),
     rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
+    sample: series_options.Sample = None,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0, metavar="S", help="Seed of the samples, and of the functions' random generators."
+        ),
+    ] = 0,
+    keep_rounds: Annotated[
+        int | None,
+        typer.Option(
+            min=2,
+            metavar="N",
+            help="Keep the updates and models of only the last N rounds. Default: all.",
+        ),
+    ] = None,
     secure: Annotated[
         bool, typer.Option("--secure", help="Use secure aggregation, with a new key for each site.")
     ] = False,
@@ -130,7 +162,7 @@ def simulate(
     with handle_interrupts(_RESUME):
         require_store("simulate")
         from gradsharding.api.series_template import SeriesTemplate
-        from gradsharding.trials.job import BUCKET, NO_DEADLINE, PREFIX, Job
+        from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
 
         series = SeriesTemplate(
             bucket=BUCKET,
@@ -149,12 +181,18 @@ def simulate(
             patience=patience,
             deadline_seconds=deadline if _is_given(context, "deadline") else NO_DEADLINE,
             name=name,
+            sample=sample,
+            seed=seed,
+            keep_rounds=keep_rounds,
+            evaluators=() if test is None else (EVALUATOR,),
         )
         job = Job(
             model=model,
             series=series,
             sets_rounds=_is_given(context, "rounds"),
             is_secure=secure,
+            function=function,
+            test=test,
             trainer=trainer,
             script=script,
             evaluator=evaluate,
@@ -162,11 +200,7 @@ def simulate(
             max_trainers=max_trainers,
         )
         _check_commands(job)
-        _check_sites(job)
-        if model.is_dir() and directory.resolve().is_relative_to(model.resolve()):
-            raise typer.BadParameter(
-                f"{directory} is inside the model's folder {model}. Choose another with --dir."
-            )
+        _check_functions(job)
         for warning in misread_settings(trainer_settings):
             print_error("warning", warning.message)
         return _run(context, job, directory)
@@ -192,35 +226,37 @@ def _run(context: typer.Context, job: "Job", directory: Path) -> int:
     except TrialFailed as failure:
         print_error("error", str(failure))
         print_message(f"fix the cause, then {_RESUME}")
-        status = failure.runner_status or FAILED
-        return status if status in (INVALID, STORE) else FAILED
+        return FAILED
     typer.echo()
     print_table(ending_rows(folder, results, has_trained))
     return DONE
 
 
 def _site_names(count: int | None, members: str | None) -> tuple[str, ...]:
+    from gradsharding.trials.job import numbered_sites
+
     if count is not None and members is None:
-        return tuple(f"site-{index}" for index in range(count))
+        return numbered_sites(count)
     if count is None and members is not None:
         return tuple(name.strip() for name in members.split(","))
     raise typer.BadParameter("Specify either --sites with a number, or --members with names.")
 
 
 def _check_commands(job: "Job") -> None:
-    if (job.trainer is None) == (job.script is None):
+    if sum(given is not None for given in (job.function, job.trainer, job.script)) != 1:
         raise typer.BadParameter(
-            "Specify either --exec with a command that trains one round, or --script with a "
-            "program that uses Site or federate."
+            "Specify one of --function or --exec with a function or command that trains one round, "
+            "or --script with a program that uses Site or federate."
         )
     for option, value, why in (
         ("--max-trainers", job.max_trainers, "every site's script runs until the series ends"),
         ("--num-examples", job.num_examples, "a script reports its own number of examples"),
         ("--evaluate", job.evaluator, "a script scores models itself if you pass --evaluation"),
+        ("--test", job.test, "a script scores models itself if you pass --evaluation"),
     ):
         if job.script is not None and value is not None:
             raise typer.BadParameter(f"{option} cannot be used with --script, because {why}.")
-    if job.trainer is not None and job.evaluator is None and job.series.has_evaluation:
+    if not job.can_score and job.series.has_evaluation:
         raise typer.BadParameter(
             "--evaluation needs --evaluate with a command that scores a model."
         )
@@ -239,21 +275,17 @@ def _check_commands(job: "Job") -> None:
             )
 
 
-def _check_sites(job: "Job") -> None:
-    """Check what ``init`` would blame on --members, and the names before they become paths."""
-    from gradsharding.api.fields import Fields
-    from gradsharding.api.members import read_members
-    from gradsharding.errors import ResourceError
-    from gradsharding.secure.roster import MAX_MEMBERS, MIN_MEMBERS
+def _check_functions(job: "Job") -> None:
+    from gradsharding.joining.loading import split_reference
 
-    count = len(job.sites)
-    if job.is_secure and not MIN_MEMBERS <= count <= MAX_MEMBERS:
+    if job.test is not None and job.evaluator is not None:
         raise typer.BadParameter(
-            f"--secure needs {MIN_MEMBERS} to {MAX_MEMBERS} sites, not {count}."
+            "Specify either --test for one evaluator, or --evaluate for scores from the sites."
         )
-    if (needed := job.series.min_clients) is not None and needed > count:
-        raise typer.BadParameter(f"--min-clients is {needed}, but the number of sites is {count}.")
-    try:
-        read_members(Fields({"members": [{"name": name} for name in job.sites]}, "", None))
-    except ResourceError as error:
-        raise typer.BadParameter(f"{error}. Change --members.") from None
+    if job.function is not None and job.num_examples is not None:
+        raise typer.BadParameter(
+            "--num-examples cannot be used with --function, which returns its own number."
+        )
+    for option, reference in (("--function", job.function), ("--test", job.test)):
+        if isinstance(reference, str):
+            split_reference(reference, option)  # Only the workers import the user's code.

@@ -15,6 +15,7 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job, OptionValue, assignments_in, option_arguments
 
 _FILE = Path("series.yaml")
+_NOT_OF_INIT = ("--test", "--keep-rounds")
 _DEFAULTS = {
     "--method": series_options.DEFAULT_METHOD,
     "--deadline": series_options.DEFAULT_DEADLINE_SECONDS,
@@ -25,7 +26,7 @@ def real_bucket_commands(
     job: Job, folder: TrialFolder, series: SeriesSpec, report: SeriesReport
 ) -> Iterator[str]:
     """Yield comments and commands. ``series`` is the trial's, with the user's edits."""
-    sites = tuple(member.name for member in series.members or ())
+    sites = tuple(member.name for member in series.trainers or ())
     best = series.best
     lost = sum(summary.discarded or summary.state == "Abandoned" for summary in report.rounds)
     real = replace(
@@ -38,6 +39,9 @@ def real_bucket_commands(
         best_mode=None if best is None else best.mode,
         patience=None if best is None else best.patience,
         members=sites,
+        evaluators=tuple(series.evaluators),
+        sample=None if series.sampling is None else series.sampling.count,
+        seed=None if series.sampling is None else series.sampling.seed,
         public_keys=("KEY",) * len(sites) if job.is_secure else None,
         model_name=PurePosixPath(series.initial_model or "").name,
         has_evaluation=series.evaluation is not None,
@@ -50,13 +54,15 @@ def real_bucket_commands(
     yield f"# Set up the series, with the latest values of {printable(folder.series)}:"
     yield _line(["gradsharding", "init", *_init_arguments(job, real, series)])
     yield "# In the new file, repeat any edits that these options lack, except discardedRounds."
+    if series.retention is not None:
+        yield f"# Also set retention.rounds to {series.retention.rounds} there."
     steps = next_commands.SECURE_STEPS if job.is_secure else next_commands.MEMBER_STEPS
     commands = next_commands.series_commands(real, _FILE, None)
     commands["invite"] = next_commands.invite_all_arguments(_FILE, None)
     for step, comment in steps.items():
         if step == "join":
             yield "# Meanwhile, each site joins with its file:"
-            yield from (_site_line(job, real, site) for site in sites)
+            yield from (_site_line(job, real, site) for site in (*sites, *real.evaluators))
             continue
         yield f"# {comment}"
         yield _line(["gradsharding", step, *commands[step]])
@@ -71,7 +77,7 @@ def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[
     chosen = {
         option: value
         for option, value in replace(job, series=real).series_options.items()
-        if value != _DEFAULTS.get(option)
+        if value != _DEFAULTS.get(option) and option not in _NOT_OF_INIT
     }
     options: dict[str, OptionValue] = {
         "--members": ",".join(site + suffix for site in real.members or ()),
@@ -80,6 +86,7 @@ def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[
         **assignments_in(series),
         "--patience": real.patience,
         "--evaluation": real.has_evaluation,
+        "--evaluators": ",".join(real.evaluators) or None,
     }
     target = f"s3://{real.bucket}/{real.prefix}"
     return [next_commands.path_argument(job.model), target, *option_arguments(options)]
@@ -96,12 +103,15 @@ def _site_line(job: Job, real: SeriesTemplate, site: str) -> str:
     ranks_by_metrics = real.best_metric is not None and not real.has_evaluation
     programs = option_arguments(
         {
+            "--function": None if job.function is None else str(job.function),
             "--exec": job.trainer,
             "--evaluate": job.evaluator,
             "--num-examples": job.num_examples,
             "--share-metrics": job.is_secure and ranks_by_metrics,
         }
     )
+    if site in real.evaluators:
+        programs = ["--test", str(job.test)]
     join = next_commands.member_commands(real, site, _FILE, None, programs)["join"]
     return _line(["gradsharding", "join", *join], variables)
 

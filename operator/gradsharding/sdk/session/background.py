@@ -65,8 +65,8 @@ class BackgroundLoop:
 
     def _run_callbacks(self) -> None:
         # Under asyncio.run, Ctrl-C cancels the calling task instead of raising KeyboardInterrupt.
-        cancellations = _cancellations()
-        while _cancellations() <= cancellations:
+        cancellations = pending_cancellations()
+        while pending_cancellations() <= cancellations:
             try:
                 callback = self._callbacks.get(timeout=_POLL_SECONDS)
             except Empty:
@@ -77,7 +77,7 @@ class BackgroundLoop:
         raise asyncio.CancelledError
 
 
-def _cancellations() -> int:
+def pending_cancellations() -> int:
     """Count the pending cancellation requests of the calling task, if there is one."""
     try:
         task = asyncio.current_task()

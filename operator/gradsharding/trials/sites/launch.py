@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from gradsharding.parallel import usable_cores
 from gradsharding.trials import wrapper
-from gradsharding.trials.folder import SiteFiles, TrialFolder
+from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job, option_arguments
 from gradsharding.trials.processes import GRADSHARDING, Launch
 
@@ -24,16 +24,9 @@ def site_launch(
     with which a trainer may read its data.
     """
     site = folder.site(name)
-    environment = {
-        "OMP_NUM_THREADS": str(_threads_per_trainer(job)),
-        "PYTHONUNBUFFERED": "1",  # or the end of a log would be missing or out of order
-        **user_environment,
-        **job.site_variables(name),
-        # A pin in the user's own folder would outlast the trial, and could block a later one.
-        "XDG_STATE_HOME": str(site.state),
-    }
+    environment = shared_environment(job, user_environment) | own_variables(job, folder, name)
     if job.script is None:
-        return Launch(_join_command(job, folder, site, fingerprint), environment, site.log)
+        return Launch(_join_command(job, folder, name, fingerprint), environment, site.log)
     # The empty values hide any that the user has set for a real federation.
     environment |= {
         "GRADSHARDING_INVITATION": str(site.invitation),
@@ -44,21 +37,30 @@ def site_launch(
     return Launch(shlex.split(job.script), environment, site.log)
 
 
-def _threads_per_trainer(job: Job) -> int:
-    """Share the cores, because each PyTorch process would otherwise use all of them."""
-    at_once = min(len(job.sites), job.max_trainers or len(job.sites))
-    return max(1, usable_cores() // at_once)
+def shared_environment(job: Job, user_environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that all sites have."""
+    defaults = {"PYTHONUNBUFFERED": "1"}  # or the end of a log would be missing or out of order
+    if job.function is None:
+        # Each PyTorch process would otherwise use all cores. The workers limit a function's.
+        defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
+    return {**defaults, **user_environment}
 
 
-def _join_command(
-    job: Job, folder: TrialFolder, site: SiteFiles, fingerprint: str | None
-) -> list[str]:
+def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:
+    """Return the variables that differ between the sites."""
+    # A pin in the user's own folder would outlast the trial, and could block a later one.
+    return job.site_variables(name) | {"XDG_STATE_HOME": str(folder.site(name).state)}
+
+
+def _join_command(job: Job, folder: TrialFolder, name: str, fingerprint: str | None) -> list[str]:
+    site = folder.site(name)
+    lock = _shared_lock(job, folder, name)
     trainer = job.trainer
-    if trainer is not None and job.max_trainers is not None:
-        trainer = _wrapped(trainer, job, folder, failure="")
+    if trainer is not None and lock:
+        trainer = _wrapped(trainer, lock, failure="")
     evaluator = job.evaluator
     if evaluator is not None:
-        evaluator = _wrapped(evaluator, job, folder, failure=str(site.evaluator_failure))
+        evaluator = _wrapped(evaluator, lock, failure=str(site.evaluator_failure))
     options = option_arguments(
         {
             "--urls": str(site.invitation),
@@ -76,6 +78,12 @@ def _join_command(
     return [*GRADSHARDING, "join", *options]
 
 
-def _wrapped(command: str, job: Job, folder: TrialFolder, failure: str) -> str:
-    arguments = [str(folder.slots.absolute()), str(job.max_trainers or 0), failure]
-    return f"{shlex.join([sys.executable, '-I', '-S', wrapper.__file__, *arguments])} {command}"
+def _shared_lock(job: Job, folder: TrialFolder, name: str) -> str:
+    """Limit secure trainers, which cannot use the workers, by groups whose sites take turns."""
+    if job.max_trainers is None:
+        return ""
+    return str(folder.group_lock(job.sites.index(name) % job.max_trainers))
+
+
+def _wrapped(command: str, lock: str, failure: str) -> str:
+    return f"{shlex.join([sys.executable, '-I', '-S', wrapper.__file__, lock, failure])} {command}"

@@ -1,0 +1,1 @@
+"""The Python interface of trials: ``simulate()``, its arguments and its result."""

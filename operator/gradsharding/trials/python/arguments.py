@@ -1,0 +1,136 @@
+"""Validate the arguments of ``simulate()``, and name them in errors."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from numbers import Integral
+from types import UnionType
+from typing import Any, cast
+
+import numpy as np
+
+from gradsharding.api.fields import shown
+from gradsharding.errors import GradsShardingError
+from gradsharding.joining.errors import SetupError
+from gradsharding.joining.functions import Score, Train
+from gradsharding.joining.loading import check_parameters
+from gradsharding.sdk.session.arguments import UsageError, check_callback, check_range
+from gradsharding.trials.assignments import parse_value
+from gradsharding.trials.job import MAX_SITES, numbered_sites
+
+_ARGUMENTS = {
+    "--sites or --members": "sites",
+    "--members": "sites",
+    "--dir": "directory",
+    "--parameter": "parameters",
+    "--setting": "settings",
+    "--evaluators": "test",
+    "--test": "test",
+    "--sample": "sample",
+    "--seed": "seed",
+    "--rounds": "rounds",
+    "--method": "method",
+    "--compression": "compression",
+    "--exclude": "exclude",
+    "--best": "best",
+    "--best-mode": "best_mode",
+    "--patience": "patience",
+    "--min-clients": "min_clients",
+    "--deadline": "deadline",
+    "--keep-rounds": "keep_rounds",
+}
+"""The argument for each flag. The checks that ``init`` and both kinds of trial share name flags."""
+_FLAG = re.compile(rf"(?<!\S)({'|'.join(_ARGUMENTS)})(?![\w-])")
+
+
+def without_flags(message: str) -> str:
+    """Replace the flags in a message with the arguments of ``simulate()``."""
+    # Later lines quote a log or the user's traceback.
+    summary, newline, quoted = message.partition("\n")
+    return _FLAG.sub(lambda flag: f"`{_ARGUMENTS[flag[0]]}`", summary) + newline + quoted
+
+
+@contextmanager
+def naming_arguments() -> Iterator[None]:
+    """Reword the errors of a block for a caller who has typed no flags."""
+    try:
+        yield
+    except GradsShardingError as error:
+        error.args = tuple(
+            without_flags(part) if type(part) is str else part for part in error.args
+        )
+        raise
+
+
+def check_required(**values: object) -> None:
+    """Raise UsageError if a value is None."""
+    for name, value in values.items():
+        if value is None:
+            raise UsageError(f"{name} must not be None.")
+
+
+def check_functions(**values: object) -> None:
+    """Raise UsageError unless each value is None or callable."""
+    for name, value in values.items():
+        check_callback(name, value)
+
+
+def check_signatures(train: Train, test: Score | None) -> None:
+    """Raise UsageError if a function does not take what it will be called with."""
+    try:
+        check_parameters(train, ("weights", "site"), "train")
+        if test is not None:
+            check_parameters(test, ("weights",), "test")
+    except SetupError as error:
+        raise UsageError(f"{error}.") from None
+
+
+def check_kind(kind: type | UnionType, description: str, **values: object) -> None:
+    """Raise UsageError unless each value is None or of this type."""
+    for name, value in values.items():
+        if value is not None and not isinstance(value, kind):
+            raise UsageError(f"{name} must be {description}, not {shown(value)}.")
+
+
+def integer(name: str, value: object, minimum: int = 1) -> int | None:
+    """Convert a Python or NumPy integer, and keep None. Raises UsageError."""
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < minimum:
+        raise UsageError(f"{name} must be an integer of at least {minimum}, not {shown(value)}.")
+    return int(value)
+
+
+def strings(name: str, value: object) -> tuple[str, ...]:
+    """Convert a list of strings. Raises UsageError, also for a single string."""
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        items = tuple(value)
+        if all(isinstance(item, str) for item in items):
+            return tuple(map(str, items))
+    raise UsageError(f"{name} must be a list of strings, not {shown(value)}.")
+
+
+def site_names(sites: object) -> tuple[str, ...]:
+    """Return the names for a number or a list. Raises UsageError."""
+    if isinstance(sites, Iterable):
+        return strings("sites", sites)
+    count = integer("sites", sites)
+    check_range("sites", count, 1, MAX_SITES)
+    assert count is not None
+    return numbered_sites(count)
+
+
+def json_values(name: str, values: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Convert values to what the series file will hold, so that a resumed call compares equal."""
+    try:
+        text = json.dumps(dict(values or {}), default=_from_numpy, allow_nan=False)
+    except (TypeError, ValueError) as error:
+        raise UsageError(f"{name} must have only JSON values: {error}.") from None
+    return cast("dict[str, Any]", parse_value(text))
+
+
+def _from_numpy(value: object) -> object:
+    if isinstance(value, np.generic | np.ndarray):
+        return value.tolist()
+    raise TypeError(f"it has a {type(value).__name__}")

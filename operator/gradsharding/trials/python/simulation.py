@@ -1,0 +1,206 @@
+"""Run a trial from Python."""
+
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.joining.functions import Score, Train
+from gradsharding.joining.weights import as_arrays
+from gradsharding.numpy import save_update
+from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.sdk.session.arguments import UsageError, require_posix
+from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.trials.events import Event, Polled, Warned
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
+from gradsharding.trials.python import arguments
+from gradsharding.trials.python.history import Row, history_rows
+from gradsharding.trials.trial import POLL_SECONDS, run_trial
+
+_log = logging.getLogger("gradsharding.trials")
+
+_DEFAULT_ROUNDS = 10
+_UNWATCHED_POLL_SECONDS = 5.0
+"""Without ``progress``, the store is read only to notice a stalled round."""
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """A finished trial.
+
+    Attributes:
+        directory: Its folder, which `gradsharding report` and `verify` accept.
+        model: The path of the final model.
+        best_model: The path of the best model, or None without `best`.
+        history: One flat dict per round: `round`, `state`, `sites` (the number of updates used),
+            `train_NAME` for the weighted mean of each training metric, and `test_NAME` for each
+            score of the round's model. With `test`, it starts with the initial model as round 0.
+        report: Everything that `report_series` returns.
+    """
+
+    directory: Path
+    model: Path
+    best_model: Path | None
+    history: list[Row] = field(repr=False)
+    report: SeriesReport = field(repr=False)
+
+
+def simulate(
+    initial: str | os.PathLike[str] | Mapping[str, Any],
+    *,
+    train: Train,
+    sites: int | Sequence[str],
+    test: Score | None = None,
+    sample: int | None = None,
+    seed: int = 0,
+    rounds: int | None = None,
+    method: str = "FedAvg",
+    parameters: Mapping[str, Any] | None = None,
+    settings: Mapping[str, Any] | None = None,
+    compression: str | None = None,
+    exclude: Sequence[str] = (),
+    best: str | None = None,
+    best_mode: str | None = None,
+    patience: int | None = None,
+    min_clients: int | None = None,
+    deadline: int | None = None,
+    keep_rounds: int | None = None,
+    workers: int | None = None,
+    directory: str | os.PathLike[str] = "trial",
+    progress: Callable[[list[Row]], object] | None = None,
+) -> Trial:
+    """Run a federation on this machine, or resume the one in `directory`.
+
+    KeyboardInterrupt stops every process and is re-raised. Warnings go to the logger
+    `gradsharding.trials`. During the call, this process's AWS variables select the trial's store,
+    so a process runs one trial at a time. `train` and `test` see the original variables.
+
+    Args:
+        initial: The initial model: a path, a mapping of names to arrays, or a PyTorch state dict.
+        train: Called in a worker process as `train(weights, site)`. Returns the new weights, the
+            number of examples and a dict of metrics.
+        sites: The number of sites, or their names.
+        test: Called as `test(weights)` for every model. Returns a dict of metrics.
+        sample: The number of sites that train in each round. Defaults to all.
+        seed: Seeds the sample, and the random generators of `train` and `test`.
+        rounds: The number of rounds, 10 for a new trial. Raise it to continue a finished one.
+        method: The aggregation method.
+        parameters: The method's parameters, such as `{"serverMomentum": 0.9}`.
+        settings: JSON values that `train` gets as `site.settings`.
+        compression: `Int8` or `Int4`, to quantize uploads and downloads.
+        exclude: Patterns of the tensors that each site keeps to itself.
+        best: The metric by which to track the best model.
+        best_mode: `Min` or `Max`. Defaults to what the metric's name suggests.
+        patience: Finish once this many models in a row have not improved on `best`.
+        min_clients: The number of updates that a round needs. Defaults to a majority.
+        deadline: The seconds that a round waits. By default, it waits for every site.
+        keep_rounds: Keep the updates and models of only this many rounds. Defaults to all.
+        workers: The number of worker processes. Defaults to the number of cores.
+        directory: The folder for the store, the logs and the results.
+        progress: Called on the calling thread with the history so far, when that has changed.
+
+    Returns:
+        The final model and the history.
+
+    Raises:
+        TrialFailed: A function has raised an exception, or the rounds keep failing.
+        UsageError: An argument is invalid, or differs from that of the trial in `directory`.
+        ResourceError: The arguments or the edited `series.yaml` do not make a valid series.
+        UpdateError: The initial model is invalid.
+        StoreError: The embedded store cannot run.
+    """
+    require_posix("simulate")
+    arguments.check_required(train=train, directory=directory, method=method)
+    arguments.check_functions(train=train, test=test, progress=progress)
+    arguments.check_signatures(train, test)
+    arguments.check_kind(Mapping, "a dict", parameters=parameters, settings=settings)
+    arguments.check_kind(str | os.PathLike, "a path", directory=directory)
+    arguments.check_kind(
+        str, "a string", method=method, compression=compression, best=best, best_mode=best_mode
+    )
+    series = SeriesTemplate(
+        bucket=BUCKET,
+        prefix=PREFIX,
+        members=arguments.site_names(sites),
+        evaluators=() if test is None else (EVALUATOR,),
+        sample=arguments.integer("sample", sample),
+        seed=arguments.integer("seed", seed, minimum=0),
+        rounds=arguments.integer("rounds", rounds) or _DEFAULT_ROUNDS,
+        method=method,
+        parameters=arguments.json_values("parameters", parameters),
+        trainer_settings=arguments.json_values("settings", settings),
+        compression=compression and compression.capitalize(),
+        exclude=arguments.strings("exclude", exclude),
+        best_metric=best,
+        best_mode=best_mode and best_mode.capitalize(),
+        patience=arguments.integer("patience", patience),
+        min_clients=arguments.integer("min_clients", min_clients),
+        deadline_seconds=arguments.integer("deadline", deadline) or NO_DEADLINE,
+        keep_rounds=arguments.integer("keep_rounds", keep_rounds),
+    )
+    folder = TrialFolder(Path(directory))
+    poll_seconds = _UNWATCHED_POLL_SECONDS if progress is None else POLL_SECONDS
+    with _model_path(initial) as model, arguments.naming_arguments():
+        job = Job(
+            model=model,
+            has_temporary_model=isinstance(initial, Mapping),
+            series=series,
+            sets_rounds=rounds is not None,
+            function=train,
+            test=test,
+            max_trainers=arguments.integer("workers", workers),
+        )
+        results, has_trained = run_trial(
+            job, folder, Runtime(), _Listener(progress).receive, poll_seconds
+        )
+    if not has_trained:
+        _log.warning(
+            "nothing was trained, because %s has no round left. Raise %s to continue, or choose "
+            "another directory to start again",
+            folder.path,
+            "patience" if results.report.early_finish else "rounds",
+        )
+    history = history_rows(results.report)
+    return Trial(folder.path, results.final_model, results.best_model, history, results.report)
+
+
+@contextmanager
+def _model_path(initial: object) -> Iterator[Path]:
+    """Yield the user's own path, or that of a temporary file with the arrays."""
+    if isinstance(initial, str | os.PathLike):
+        if not Path(initial).exists():
+            raise UsageError(f"initial must be an existing file or folder, not {initial}.")
+        yield Path(initial)
+    elif isinstance(initial, Mapping):
+        with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
+            path = Path(temporary, "initial.safetensors")
+            yield save_update(as_arrays(initial, "initial"), path, num_examples=None)
+    else:
+        raise UsageError(
+            "initial must be a path, or a mapping of names to arrays such as model.state_dict(), "
+            f"not a {type(initial).__name__}."
+        )
+
+
+class _Listener:
+    """Turns events into log records and calls of ``progress``."""
+
+    def __init__(self, progress: Callable[[list[Row]], object] | None) -> None:
+        self._progress = progress
+        self._history: list[Row] = []
+
+    def receive(self, event: Event) -> None:
+        match event:
+            case Warned(message):
+                _log.warning(arguments.without_flags(message))
+            case Polled(snapshot) if self._progress is not None:
+                history = [row for row in history_rows(snapshot.report) if row["state"] != "Open"]
+                if history != self._history:
+                    self._history = history
+                    self._progress(history)

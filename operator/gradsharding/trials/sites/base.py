@@ -1,0 +1,39 @@
+"""What the two ways to run sites have in common."""
+
+from collections.abc import Iterator
+from typing import Protocol
+
+from gradsharding.api.series import SeriesSpec
+from gradsharding.sdk.invitations import execute_invite
+from gradsharding.sdk.series_loop import ServeSites
+from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.trials.errors import TrialFailed
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.watching.watcher import Snapshot
+
+_INVITATION_HOURS = 168
+
+
+class Sites(Protocol):
+    """The running sites of a trial. ``serve`` is None if they follow the pointer by themselves."""
+
+    serve: ServeSites | None
+
+    def poll(self) -> bool:
+        """Note which sites have exited, and return whether the trial needs to wait for none."""
+
+    def follow(self, snapshot: Snapshot) -> None:
+        """Act on a snapshot that was read after ``poll``. Raises TrialFailed."""
+
+    def new_warnings(self) -> Iterator[tuple[str, str]]:
+        """Yield the name of a site and its warning, for those since the last call."""
+
+    def failure(self, name: str, what: str) -> TrialFailed:
+        """Return an error that leads the user to a site's log."""
+
+
+def invite(folder: TrialFolder, series: SeriesSpec, runtime: Runtime, name: str) -> None:
+    """Issue a new invitation, because an invitation expires while no trial runs."""
+    site = folder.site(name)
+    site.folder.mkdir(parents=True, exist_ok=True)
+    execute_invite(series, name, runtime, site.invitation, _INVITATION_HOURS, replaces=False)

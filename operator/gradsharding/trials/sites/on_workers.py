@@ -1,0 +1,93 @@
+"""Serve the sites of a trial from a few workers."""
+
+import shlex
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache
+
+from gradsharding.api.series import SeriesSpec
+from gradsharding.sdk.series_loop import ServeSites
+from gradsharding.trials.errors import TrialFailed
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job
+from gradsharding.trials.sites.launch import own_variables, shared_environment
+from gradsharding.trials.workers.dispatch import dispatching
+from gradsharding.trials.workers.site_round import TrialSite, Work
+from gradsharding.watching.watcher import Snapshot
+
+
+@dataclass(slots=True)
+class WorkerSites:
+    """``Sites`` for which the runner itself waits."""
+
+    serve: ServeSites | None
+    _folder: TrialFolder
+    _warnings: deque[tuple[str, str]]
+
+    def poll(self) -> bool:
+        """Return True, because the runner ends only after its sites."""
+        return True
+
+    def follow(self, snapshot: Snapshot) -> None:
+        """Do nothing, because the failure of a site ends the runner."""
+
+    def new_warnings(self) -> Iterator[tuple[str, str]]:
+        """Yield the warnings that the workers have sent."""
+        while self._warnings:
+            yield self._warnings.popleft()
+
+    def failure(self, name: str, what: str) -> TrialFailed:
+        """Name the site's log."""
+        return TrialFailed(f"{what}. The output of {name} is in {self._folder.site(name).log}.")
+
+
+@contextmanager
+def worker_sites(
+    job: Job,
+    folder: TrialFolder,
+    series: SeriesSpec,
+    user_environment: Mapping[str, str],
+    invite: Callable[[str], None],
+) -> Iterator[WorkerSites]:
+    """Run the workers during the block. Raises UsageError if a function cannot be sent to them."""
+    sites = [_site(job, folder, member.name) for member in series.members or ()]
+    warnings: deque[tuple[str, str]] = deque()
+    invite_once = cache(invite)
+    with dispatching(
+        _work(job),
+        sites,
+        workers=job.trainers_at_once,
+        environment=shared_environment(job, user_environment),
+        log=folder.workers_log,
+        invite=invite_once,
+        warn=lambda name, message: warnings.append((name, message)),
+    ) as serve:
+        for site in sites:
+            # Most sites are invited once they are sampled. But an evaluator needs the first model,
+            # and a round would not start for sites whose earlier invitations have expired.
+            if site.name in series.evaluators or site.invitation.exists():
+                invite_once(site.name)
+        yield WorkerSites(serve, folder, warnings)
+
+
+def _work(job: Job) -> Work:
+    train = job.function if job.trainer is None else shlex.split(job.trainer)
+    assert train is not None
+    return Work(
+        train=train,
+        score=job.test if job.evaluator is None else shlex.split(job.evaluator),
+        count=len(job.sites),
+        seed=job.series.seed or 0,
+        num_examples=job.num_examples,
+        weighted=job.series.is_weighted,
+        keeps_local=bool(job.series.exclude),
+    )
+
+
+def _site(job: Job, folder: TrialFolder, name: str) -> TrialSite:
+    files = folder.site(name)
+    index = None if name in job.series.evaluators else job.sites.index(name)
+    variables = own_variables(job, folder, name)
+    return TrialSite(name, index, files.folder, files.invitation, files.log, variables)

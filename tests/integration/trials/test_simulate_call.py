@@ -1,0 +1,79 @@
+"""``simulate()``, with its real store, runner and workers. Three sites add 1, 2 and 9."""
+
+import asyncio
+import os
+import time
+
+import numpy as np
+import pytest
+
+from gradsharding.client import load
+from gradsharding.sdk import UsageError
+from gradsharding.trials import TrialFailed, simulate
+
+pytestmark = pytest.mark.server
+
+
+def run(directory, failing_round=None, **options):
+    def train(weights, site):
+        if (site.round, site.index) == (failing_round, 2):
+            raise KeyError("no data")
+        weights["w"] += site.settings["steps"][site.index % 3]
+        return weights, 1, {"loss": site.round}
+
+    defaults = {
+        "initial": {"w": np.zeros(4, "f4")},
+        "test": lambda weights: {"value": float(weights["w"][0])},
+        "sites": 3,
+        "rounds": 2,
+        "workers": 1,
+    }
+    return simulate(
+        train=train, settings={"steps": (1, 2, 9)}, directory=directory, **defaults | options
+    )
+
+
+def test_failed_trial_resumes_inside_an_event_loop(tmp_path):
+    environment = dict(os.environ)
+    with pytest.raises(TrialFailed, match=r"(?s)site-2 .*round 2.*in train.*no data"):
+        run(tmp_path, failing_round=2)
+    with pytest.raises(UsageError, match=r"`seed` 1.*`directory`"):
+        run(tmp_path, seed=1)
+    histories = []
+
+    async def cell():
+        return run(tmp_path, progress=histories.append)
+
+    trial = asyncio.run(cell())
+
+    assert load(trial.model)["w"].tolist() == [8] * 4
+    assert trial.history == [
+        {"round": 0, "state": "Initial", "sites": 0, "test_value": 0},
+        {"round": 1, "state": "Succeeded", "sites": 3, "train_loss": 1, "test_value": 4},
+        {"round": 2, "state": "Succeeded", "sites": 3, "train_loss": 2, "test_value": 8},
+    ]
+    assert histories[-1] == trial.history
+    assert dict(os.environ) == environment
+
+
+@pytest.mark.soak
+def test_only_the_sampled_of_a_thousand_sites_get_a_folder(tmp_path):
+    trial = run(tmp_path, sites=1000, sample=2, rounds=4, keep_rounds=2)
+
+    sampled = {name for summary in trial.report.rounds for name in summary.members}
+    assert {path.name for path in (tmp_path / "sites").iterdir()} == sampled | {"evaluator"}
+    assert [row["sites"] for row in trial.history] == [0, 2, 2, 2, 2]
+    assert all("test_value" in row for row in trial.history)
+    assert trial.report.rounds[0].files == "Pruned"
+
+
+@pytest.mark.soak
+def test_last_model_is_scored_although_that_outlasts_the_deadline(tmp_path):
+    def slow(weights):
+        if weights["w"][0]:
+            time.sleep(50)
+        return {"value": float(weights["w"][0])}
+
+    trial = run(tmp_path, test=slow, rounds=1, deadline=40)
+
+    assert [row["test_value"] for row in trial.history] == [0, 4]

@@ -1,0 +1,55 @@
+"""``simulate()`` rejects a mistake by its argument's name, before it creates anything."""
+
+import numpy as np
+import pytest
+
+from gradsharding.sdk import UsageError
+from gradsharding.trials import simulate
+from gradsharding.trials.python.arguments import json_values, without_flags
+
+
+@pytest.mark.parametrize(
+    ("mistake", "named"),
+    [
+        ({"initial": "absent.safetensors"}, "absent.safetensors"),
+        ({"initial": [np.zeros(2)]}, "initial"),
+        ({"train": None}, "train"),
+        ({"train": "train.py:train"}, "train"),
+        ({"train": lambda weights: weights}, "train must take"),
+        ({"test": dict}, "test must take"),
+        ({"sites": 1001}, "sites"),
+        ({"sites": "north"}, "sites"),
+        ({"sites": []}, "sites"),
+        ({"sites": ["a", "../b"]}, "sites"),
+        ({"sites": ["evaluator"], "test": len}, "evaluator"),
+        ({"sample": 0.1}, "sample"),
+        ({"sample": 4}, "sample"),
+        ({"sample": 2, "best": "loss"}, "test"),
+        ({"min_clients": 4}, "min_clients"),
+        ({"rounds": 0}, "rounds"),
+        ({"workers": True}, "workers"),
+        ({"exclude": "head.*"}, "exclude"),
+        ({"settings": {"optimizer": object()}}, "settings"),
+        ({"compression": 8}, "compression"),
+    ],
+)
+def test_invalid_argument_is_named(tmp_path, mistake, named):
+    valid = {
+        "initial": {"w": np.zeros(2, "f4")},
+        "train": lambda weights, _site: (weights, 1, {}),
+        "sites": 3,
+    }
+    with pytest.raises(UsageError, match=named) as caught:
+        simulate(**valid | mistake, directory=tmp_path / "trial")
+    assert "--" not in str(caught.value)
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_paths_and_quoted_output_keep_their_dashes():
+    message = "a--dir needs --best-mode.\nusage: train.py --seed"
+    assert without_flags(message) == "a--dir needs `best_mode`.\nusage: train.py --seed"
+
+
+def test_settings_of_a_numpy_sweep_become_json():
+    values = json_values("settings", {"lr": np.float32(0.5), "betas": (0.9, 1.0)})
+    assert repr(values) == "{'lr': 0.5, 'betas': [0.9, 1]}"
