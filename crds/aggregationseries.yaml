@@ -390,11 +390,11 @@ spec:
                     the deadline with minCount. It can be changed at any time, and applies to a round that is still
                     collecting. The operator invites each member that has a secretName, and keeps the invitation in
                     that Secret. Unset means that any update counts.
-                  maxItems: 1000
+                  maxItems: 1024
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [name]
                   x-kubernetes-validations:
-                    # Only a roster's 100 entries are checked. All pairs of 1000 would exceed the cost limit of CEL.
+                    # Only a roster's 100 entries are checked. All pairs of 1024 would exceed the cost limit of CEL.
                     - rule: >-
                         [0, 10, 20, 30, 40, 50, 60, 70, 80, 90].all(i, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9].all(j,
                         i + j >= size(self) || size(self) > 100 || !has(self[i + j].publicKey)
@@ -1520,7 +1520,7 @@ spec:
                 awaited:
                   type: array
                   description: awaited names the members whose updates or, after the last round, evaluations are awaited.
-                  maxItems: 1000
+                  maxItems: 1024
                   items:
                     type: string
                     description: awaited[] is the name of a member.
@@ -1534,7 +1534,7 @@ spec:
                 expired:
                   type: array
                   description: expired names the members whose access expired before it was renewed. The warning InvitationExpired has the remedy.
-                  maxItems: 1000
+                  maxItems: 1024
                   items:
                     type: string
                     description: expired[] is the name of a member.

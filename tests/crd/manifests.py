@@ -229,10 +229,10 @@ def many_members(count: int) -> dict[str, Any]:
 MEMBERS_ACCEPTED = [
     Good("members-fewer-than-min-count", members("north", "South_2", "007", "no")),
     Good("members-empty", members()),
-    Good("members-1000", many_members(1000)),
+    Good("members-1024", many_members(1024)),
 ]
 MEMBERS_REJECTED = [
-    Bad("members-1001", many_members(1001), MEMBERS),
+    Bad("members-1025", many_members(1025), MEMBERS),
     Bad("members-text", {MEMBERS: "north,south"}, MEMBERS),
     Bad("member-text", {MEMBERS: ["north"]}, ENTRY),
     Bad("member-unnamed", {MEMBERS: [{}]}, f"{ENTRY}.name", MISSING),

@@ -1229,7 +1229,7 @@ spec:
                     members lists the sites whose updates count. A round closes when all of them have delivered, or at
                     the deadline with minCount. It can be changed at any time, and applies to a round that is still
                     collecting. Unset means that any update counts.
-                  maxItems: 1000
+                  maxItems: 1024
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [name]
                   items:
@@ -1346,7 +1346,7 @@ spec:
                     awaited:
                       type: array
                       description: awaited names the members that have not delivered yet, while the round collects.
-                      maxItems: 1000
+                      maxItems: 1024
                       items:
                         type: string
                         description: awaited[] is the name of a member.

@@ -10,7 +10,7 @@ from gradsharding.api.fields import Fields, shown
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
 
-MAX_MEMBERS = 1000
+MAX_MEMBERS = 1024
 MAX_SAMPLE = 256
 """The pointer names the sample, and this many of the longest names take a quarter of it."""
 
