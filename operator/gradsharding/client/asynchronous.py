@@ -122,9 +122,9 @@ class AsyncFederation:
         return self._federation.is_evaluator
 
     @property
-    def downloaded(self) -> Pointer | None:
-        """The pointer of the last downloaded model, as ``Federation.downloaded``."""
-        return self._federation.downloaded
+    def downloaded_pointer(self) -> Pointer | None:
+        """The pointer of the last downloaded model, as ``Federation.downloaded_pointer``."""
+        return self._federation.downloaded_pointer
 
     @property
     def membership(self) -> tuple[str, ...]:

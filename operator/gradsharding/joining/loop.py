@@ -91,7 +91,7 @@ class JoinLoop:
                 self._sleep_idle(changed)
             elif self._is_evaluator:
                 self._site.download(current)  # takes the next model if this one is gone
-                self._site.scoring.score_if_due(self._federation.downloaded or current)
+                self._site.scoring.score_if_due(self._federation.downloaded_pointer or current)
             else:
                 if current.roster and (previous is None or previous.roster != current.roster):
                     self._on_event(Reached(Step.ROSTER_ACCEPTED, current))

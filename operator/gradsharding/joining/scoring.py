@@ -93,7 +93,7 @@ class Scoring:
 
     def _model_number(self) -> int | None:
         """Return the round that made an evaluator's model."""
-        downloaded = self._federation.downloaded
+        downloaded = self._federation.downloaded_pointer
         if not self._federation.is_evaluator or downloaded is None or downloaded.evaluation is None:
             return None
         return evaluated_model(downloaded.evaluation)

@@ -113,7 +113,7 @@ class Participant:
                 self._files = SiteFiles(self._federation.state_folder)
             if self._download(pointer, self._files):
                 if self._federation.is_evaluator:  # it gets the next model if this one is gone
-                    pointer = self._federation.downloaded or pointer
+                    pointer = self._federation.downloaded_pointer or pointer
                 self._current = pointer
                 self.is_round_over = False
                 return self._offer(pointer, self._files)

@@ -231,7 +231,7 @@ class Federation:
         return self._latest is not None and self._access.is_evaluator(self._latest)
 
     @property
-    def downloaded(self) -> Pointer | None:
+    def downloaded_pointer(self) -> Pointer | None:
         """The pointer of the model that ``submit_evaluation`` reports on, after a ``download``."""
         return self._downloaded
 
