@@ -99,6 +99,16 @@ def test_init_writes_series_without_credentials(init, bucket, prefix, seaweedfs)
         assert secret not in Path("series.yaml").read_text() + out
 
 
+def test_init_samples_members(init_with):
+    options = ("--members=a,b,c,d,e,f", "--sample=3", "--seed=7", "--compression=Int8")
+    status, _, err = init_with(*options)
+    assert status == 0
+    assert "with sampling and Int8" in err
+    series = read_series()
+    assert (series.sampling.count, series.sampling.seed) == (3, 7)
+    assert series.round(1, None).updates.min_count == 2
+
+
 def test_commented_settings_are_valid(init):
     init("first.safetensors")
     text = re.sub("# (best|retention):", r"\1:", Path("series.yaml").read_text())
@@ -290,6 +300,11 @@ def test_init_sets_best_metric(init_with, options, mode):
         ("--members a,", r"members\[1\].*--members"),
         ("--members ../a", r"\.\./a.*--members"),
         ("--members a,b --min-clients 3", "--min-clients is 3"),
+        ("--clients 2 --sample 1", "needs --members"),
+        ("--members a,b --seed 1", "needs --sample"),
+        ("--members a,b --sample 3", "--sample is 3"),
+        ("--members a,b --sample 1 --min-clients 2", "minCount is 2.*--min-clients"),
+        ("--members a,b --sample 1 --seed 2147483648", "2147483648.*--seed"),
         ("--members a --best score", "score.*--best-mode"),
         ("--members a --best loss --best-mode up", "Up.*--best-mode"),
         ("--members a --best-mode Min", "needs --best"),
