@@ -35,7 +35,7 @@ DOCUMENTED = (
     "gradsharding", "gradsharding.api.pointer", "gradsharding.client", "gradsharding.errors",
     "gradsharding.flower", "gradsharding.formats.serialize", "gradsharding.jax",
     "gradsharding.numpy", "gradsharding.nvflare", "gradsharding.privacy", "gradsharding.sdk",
-    "gradsharding.torch",
+    "gradsharding.torch", "gradsharding.trials",
 )  # fmt: skip
 # Public in addition to the names of those.
 PUBLIC = {

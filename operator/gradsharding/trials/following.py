@@ -32,6 +32,7 @@ class Follower:
         self._on_event = on_event
         self._warnings: set[str] = set()
         self._early_warnings: tuple[str, ...] = ()
+        self._cancellations = pending_cancellations()
 
     def warn_early(self, message: str) -> None:
         """Report a warning now, and not again when the runner reports it after a round."""
@@ -58,7 +59,14 @@ class Follower:
                 sites.follow(snapshot)
             if has_runner_ended and have_sites_ended:
                 return snapshot
-            _wait(runner, poll_seconds)
+            self._wait(runner, poll_seconds)
+
+    def _wait(self, runner: Runner, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end and not runner.has_news.wait(_INTERRUPT_SECONDS):
+            # Under asyncio.run, Ctrl-C only cancels the calling task.
+            if pending_cancellations() > self._cancellations:
+                raise asyncio.CancelledError
 
     def _poll(self) -> Snapshot:
         while self._store.running:
@@ -87,14 +95,6 @@ def _check_rejections(snapshot: Snapshot, sites: Sites) -> None:
                     what += f". It also rejects the update of {other}: {reason}"
                     break
             raise sites.failure(name, what)
-
-
-def _wait(runner: Runner, seconds: float) -> None:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end and not runner.has_news.wait(_INTERRUPT_SECONDS):
-        # Under asyncio.run, Ctrl-C cancels the calling task instead of raising KeyboardInterrupt.
-        if pending_cancellations():
-            raise asyncio.CancelledError
 
 
 def _for_display(snapshot: Snapshot) -> Snapshot:

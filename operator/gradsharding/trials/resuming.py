@@ -74,13 +74,10 @@ def resume_series(job: Job, folder: TrialFolder, record: TrialRecord, runtime: R
     except StoreRefused as error:
         if error.code != "KeyExists":
             raise
-        given = (
-            "these arrays, such as one with other random values"
-            if job.has_temporary_model
-            else job.model
-        )
+        given = "these arrays" if job.has_temporary_model else job.model
+        hint = " (seed its initialization)" if job.has_temporary_model else ""
         raise UsageError(
-            f"{folder.path} was started from another model than {given}. Give that model, "
+            f"{folder.path} was started from another model than {given}. Give that model{hint}, "
             f"or {_START_ANOTHER}."
         ) from None
     if _changes_rounds(job, record):

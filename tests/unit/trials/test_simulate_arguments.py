@@ -16,7 +16,7 @@ from gradsharding.trials.python.arguments import json_values, without_flags
         ({"train": None}, "train"),
         ({"train": "train.py:train"}, "train"),
         ({"train": lambda weights: weights}, "train must take"),
-        ({"test": dict}, "test must take"),
+        ({"test": lambda _weights, _site: {}}, "test must take"),
         ({"sites": 1001}, "sites"),
         ({"sites": "north"}, "sites"),
         ({"sites": []}, "sites"),

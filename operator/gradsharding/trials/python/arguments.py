@@ -114,7 +114,9 @@ def strings(name: str, value: object) -> tuple[str, ...]:
 def site_names(sites: object) -> tuple[str, ...]:
     """Return the names for a number or a list. Raises UsageError."""
     if isinstance(sites, Iterable):
-        return strings("sites", sites)
+        names = strings("sites", sites)
+        check_range("the number of sites", len(names), 1, MAX_SITES)
+        return names
     count = integer("sites", sites)
     check_range("sites", count, 1, MAX_SITES)
     assert count is not None

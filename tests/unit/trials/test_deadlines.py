@@ -1,0 +1,31 @@
+"""A resumed trial gives its open evaluations their full time again."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+from support.memory_store import MemoryStore
+
+from gradsharding.documents.evaluation import ModelEvaluations, ModelId, read_record, record_key
+from gradsharding.sdk.inspection.evaluations import EvaluationSummary
+from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.trials.deadlines import restart_deadlines
+
+POINTER = "trial/latest.json"
+
+
+def test_only_open_evaluations_start_again():
+    bucket = MemoryStore().bucket("simulation")
+    frozen = ModelEvaluations(0, ModelId("trial/0/model", "a"), 10, ("north",), frozen=20)
+    interrupted = ModelEvaluations(1, ModelId("trial/1/model", "b"), 30, ("north",))
+    summaries = []
+    for record in (frozen, interrupted):
+        bucket.put(record_key(POINTER, record.number), record.to_json())
+        summaries.append(EvaluationSummary(record.number, record.model.key, record.frozen))
+    rounds = (RoundSummary(1, "Succeeded", "trial/1/model"),)
+    report = SeriesReport("trial", "Finished", bucket.name, 1, 1, rounds, evaluations=summaries)
+    series = SimpleNamespace(pointer=SimpleNamespace(key=POINTER))
+
+    restart_deadlines(bucket, series, report, now=5000)
+
+    assert read_record(bucket, POINTER, 0) == frozen
+    assert read_record(bucket, POINTER, 1) == replace(interrupted, opened=5000)
