@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreRefused
@@ -46,16 +47,25 @@ def context_from_file(ca_file: str) -> ssl.SSLContext:
     Raises:
         StoreRefused: The file cannot be read as PEM.
     """
-    import ssl
-
-    context = ssl.create_default_context()
+    path = Path(ca_file)
     try:
-        context.load_verify_locations(ca_file)
+        # A pipe can be read only once, so its context is never shared.
+        version = path.read_bytes() if path.is_file() else object()
+        return _shared_context(ca_file, version)
     except (OSError, ValueError):
         raise StoreRefused(
             f"The CA file {ca_file} cannot be read as PEM: fix it, or unset AWS_CA_BUNDLE.",
             "CaBundle",
         ) from None
+
+
+@lru_cache(maxsize=4)
+def _shared_context(ca_file: str, _version: object) -> ssl.SSLContext:
+    """Parse each version of a file once, which takes longer than a small model's whole round."""
+    import ssl
+
+    context = ssl.create_default_context()
+    context.load_verify_locations(ca_file)
     return context
 
 
