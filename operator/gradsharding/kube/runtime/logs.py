@@ -33,5 +33,7 @@ def configure(*, as_json: bool) -> None:
     for handler in logging.getLogger().handlers:
         handler.addFilter(_KopfNoiseFilter())
     logging.getLogger("gradsharding").setLevel(logging.INFO)
+    # The command line prints outages as bare text, which would repeat them and break a JSON log.
+    logging.getLogger("gradsharding.store.outages").handlers.clear()
     for chatty in ("kopf.activities", "kopf._core", "kopf.objects", "asyncio", "aiohttp"):
         logging.getLogger(chatty).setLevel(logging.WARNING)

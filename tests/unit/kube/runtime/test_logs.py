@@ -4,6 +4,7 @@ import logging
 
 import pytest
 
+from gradsharding.cli.ui.outages import showing_outages
 from gradsharding.kube.runtime.logs import NextPass, configure
 
 
@@ -59,3 +60,11 @@ def test_lines_carry_round_and_shard(logged):
     (line,) = logged()
     assert line["message"] == "shard 3: Done"
     assert {key: line[key] for key in extra} == extra
+
+
+def test_store_outage_is_logged_only_as_json(request, capsys):
+    with showing_outages():  # as around every command, before the operator configures logging
+        logged = request.getfixturevalue("logged")
+        logging.getLogger("gradsharding.store.outages").warning("The store is unreachable")
+    assert [line["message"] for line in logged()] == ["The store is unreachable"]
+    assert capsys.readouterr().err == ""
