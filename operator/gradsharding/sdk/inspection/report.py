@@ -155,7 +155,7 @@ class SeriesReport:
         best: The best `value` of that metric, the `round` that reported it, and the key of the
             `model` that it describes. None if no round has reported it.
         warnings: Limitations of this report, such as updates that could not be listed.
-        members: The names in `spec.members`, without the evaluators. Each round has its own list.
+        members: The names in `spec.members`. Each round has its own list.
         evaluations: The sites' evaluations of each model, in order. Empty without `spec.evaluation`.
         ancestry: The rounds that `model` descends from, and each member's share of them.
         method: The aggregation method that made `model` or, without one, that of the resource.
@@ -395,7 +395,7 @@ class SeriesReader:
             best_metric=None if series.best is None else series.best.metric,
             best=best,
             warnings=tuple(warnings.values()),
-            members=self._series.trainer_names,
+            members=self._members,
             evaluations=self._evaluations.summaries,
             ancestry=ancestry,
             method=self._method,
