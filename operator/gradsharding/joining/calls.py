@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.series.federation import Federation
-from gradsharding.joining.events import Notice, OnEvent, ignore
+from gradsharding.joining.events import OnEvent, ignore
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome, SiteRound
 from gradsharding.joining.workspace import Workspace
@@ -19,6 +19,7 @@ def train_round(
 ) -> Outcome:
     """Train and upload, if the open round needs an update of this site.
 
+    An invited site cannot read its stored update, so the caller must know who has delivered.
     If the series asks this site for scores, the scorer runs first, and its failure only warns.
 
     Raises:
@@ -27,10 +28,10 @@ def train_round(
         UpdateError: The round would reject the update.
         StoreError: The store rejected a request or is unreachable.
     """
-    current = _enter(federation, on_event)
+    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
+    current = _enter(federation, site)
     if current is None or current.has_ended or federation.is_evaluator:
         return Outcome.NOT_NEEDED
-    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
     outcome = site.take_part(current)
     workspace.remove_models()
     return outcome
@@ -44,10 +45,10 @@ def score_model(
     Without a scorer, this only downloads the model. The final one stays in the working directory,
     with the site's local tensors. Raises the same errors as ``train_round``.
     """
-    current = _enter(federation, on_event)
+    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
+    current = _enter(federation, site)
     if current is None or current.model is None:
         return None
-    site = SiteRound(federation, workspace, replace(options, awaits_store=False), on_event)
     site.download(current)
     metrics = site.scoring.score(current) if site.scoring.is_due(current) else None
     if not current.has_ended:
@@ -55,8 +56,8 @@ def score_model(
     return metrics
 
 
-def _enter(federation: Federation, on_event: OnEvent) -> Pointer | None:
+def _enter(federation: Federation, site: SiteRound) -> Pointer | None:
     try:
-        return federation.wait(timeout_seconds=0, tell=lambda text: on_event(Notice(text)))
+        return federation.wait(timeout_seconds=0, tell=site.connection.tell)
     except TimeoutError:
         return None

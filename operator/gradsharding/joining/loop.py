@@ -8,7 +8,6 @@ from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client.connection.waiting import idle_pause
 from gradsharding.client.series.federation import Federation
 from gradsharding.joining import events
-from gradsharding.joining.connection import Connection
 from gradsharding.joining.errors import SetupError, TrainerCrashed
 from gradsharding.joining.events import OnEvent, Problem, Reached, Step
 from gradsharding.joining.options import JoinOptions
@@ -41,7 +40,6 @@ class JoinLoop:
         self._federation = federation
         self._options = options
         self._on_event = on_event
-        self._connection = Connection(federation, options, on_event)
         self._site = SiteRound(federation, workspace, options, on_event, preflight)
         self._crashes = (0, 0)
         """The last round in which the trainer crashed, and how often it did."""
@@ -64,7 +62,7 @@ class JoinLoop:
 
     def _follow(self) -> SeriesState:
         options = self._options
-        connection = self._connection
+        connection = self._site.connection
         previous = None
         changed = time.monotonic()
         wait = partial(
@@ -136,7 +134,7 @@ class JoinLoop:
             return
         if outcome is Outcome.SKIPPED:
             skipped = time.monotonic()
-            while self._connection.retry(self._federation.poll) == current:
+            while self._site.connection.retry(self._federation.poll) == current:
                 self._sleep_idle(skipped)
 
     def _check_scorer(self, current: Pointer) -> None:

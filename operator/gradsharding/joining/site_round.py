@@ -61,7 +61,8 @@ class SiteRound:
         self._workspace = workspace
         self._options = options
         self._on_event = on_event
-        self._connection = Connection(federation, options, on_event)
+        self.connection = Connection(federation, options, on_event)
+        """Pass its ``tell`` to ``wait``, because the client repeats a message to another callback."""
         self._preflight = preflight
         self._record = UpdateRecord(workspace)
         self._local = LocalTensors(
@@ -129,11 +130,11 @@ class SiteRound:
         download = partial(
             self._federation.download,
             files.model,
-            tell=self._connection.tell,
+            tell=self.connection.tell,
             config_folder=files.model_folder,
             shard_size=files.shard_size,
         )
-        done = self._connection.transfer(download, "downloading")
+        done = self.connection.transfer(download, "downloading")
         files.assemble(self._local.insert(current, done), is_secure=self._options.is_secure)
         self.bytes_received += done.bytes_received
         self._on_event(events.ModelDownloaded(done.bytes_received, done.bytes))
@@ -150,7 +151,7 @@ class SiteRound:
         # The download follows the pointer if the model is gone, and may outlast the round.
         is_same = self.download(current)
         has_scored = is_same and self.scoring.score_if_due(current)
-        if is_same and self._connection.is_open(current):
+        if is_same and self.connection.is_open(current):
             return True
         step = Step.CLOSED_DURING_EVALUATION if has_scored else Step.CLOSED_DURING_DOWNLOAD
         self._on_event(Reached(step, current))
@@ -171,7 +172,7 @@ class SiteRound:
         self._record.forget()
         self._local.forget_update()
         self._on_event(events.TrainingStarted(current.round, current.rounds, str(trainer)))
-        is_open = partial(self._connection.is_open, current, is_training=True)
+        is_open = partial(self.connection.is_open, current, is_training=True)
         poll_seconds = self._options.poll_seconds
         task = Task(
             self._assignment, current, self._workspace, is_open, poll_seconds, self._on_event
@@ -188,7 +189,7 @@ class SiteRound:
 
     def _sit_out(self, current: Pointer) -> Outcome:
         try:
-            self._connection.retry(self._federation.sit_out)
+            self.connection.retry(self._federation.sit_out)
         except TooLate as error:
             self._on_event(Notice(str(error)))
             return Outcome.MISSED
@@ -208,7 +209,7 @@ class SiteRound:
         if current.roster is not None:
             self._on_event(Reached(Step.MASKING, current))
         try:
-            sent = self._connection.transfer(upload, "uploading")
+            sent = self.connection.transfer(upload, "uploading")
         except TooLate as error:
             self._on_event(Notice(str(error)))
             return Outcome.MISSED
@@ -217,7 +218,7 @@ class SiteRound:
             # each time, so the client stays.
             self._record.forget()
             with suppress(TooLate):
-                self._connection.retry(self._federation.sit_out)
+                self.connection.retry(self._federation.sit_out)
             self._on_event(Problem(f"skipping round {current.round}: {error}"))
             if isinstance(error, NonFiniteDelta) and self._options.is_secure:
                 self._count_divergence()

@@ -24,6 +24,7 @@ from support.pointer_schema import check_pointer
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.cli import main
 from gradsharding.client import Downloaded, Federation, UrlSet, load
+from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ObjectGone
 from gradsharding.joining.command.trainer_output import read_evaluation, read_metrics
@@ -56,7 +57,7 @@ class Series:
         self.issue()
         self.publish(1)
 
-    def issue(self, rounds=(1, 2, 3), expires=1 << 40, reads_updates=True):
+    def issue(self, rounds=(1, 2, 3), expires=1 << 40, reads_updates=True, evaluation_key=None):
         bucket, name = self.bucket, self.bucket.name
         models = [f"{n}/model.safetensors{end}" for n in range(4) for end in ("", ".manifest.json")]
         keys = [POINTER, *models, *map(update_key, rounds if reads_updates else ())]
@@ -65,6 +66,9 @@ class Series:
             UpdateUrls(n, name, update_key(n), bucket.presign_put(update_key(n), HOUR), None)
             for n in rounds
         )
+        if evaluation_key is not None:
+            url = bucket.presign_put(evaluation_key, HOUR)
+            updates += (UpdateUrls(1, name, evaluation_key, url, None),)
         config = (ConfigUrl(CONFIG, bucket.presign_get(f"0/{CONFIG}", None, HOUR)),)
         urls = UrlSet("a", expires, ObjectLocation(name, POINTER), None, reads, updates, config)
         self.file.write_text(json.dumps(urls.to_document()))
@@ -742,3 +746,82 @@ def test_trainer_may_change_its_directory(series, monkeypatch):
     trainer = shlex.join(["sh", "-ec", script])
     assert main(["join", "--urls", "a.json", "--poll", "0.02", "--exec", trainer]) == 0
     assert b"0.25" in series.bucket.get(update_key(1))
+
+
+FUNCTIONS = """
+def train(weights, site):
+    mark = site.directory / "crashed"
+    if not mark.exists():
+        mark.touch()
+        raise KeyError("lr")
+    weights["w"] += 5 + site.index
+    return weights, 7
+
+def score(weights):
+    return {"mean": weights["w"].mean()}
+"""
+
+
+@pytest.fixture
+def join_with_functions(series, monkeypatch):
+    monkeypatch.chdir(series.folder)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    Path("own.py").write_text(FUNCTIONS)
+    yield lambda *options: main(["join", "--urls", "a.json", "--poll", "0.02", *options])
+    sys.modules.pop("own", None)
+
+
+def test_function_fails_with_its_traceback_and_then_trains(series, join_with_functions, capsys):
+    series.on_poll((series.has_update(1), lambda: series.commit(1, is_last=True)))
+    assert join_with_functions("--function", "own.py:train") == 3
+    err = capsys.readouterr().err
+    assert 'own.py", line 6' in err
+    assert "functions.py" not in err
+    assert join_with_functions("--function", "own.py:train") == 0
+    update = series.bucket.get(update_key(1))
+    assert safetensors.numpy.load(update)["w"].tolist() == [5, 5, 5]
+    assert b'"num_examples":"7"' in update
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("", "--exec or --function"),
+        ("--exec true --function own.py:train", "only one"),
+        ("--evaluate true --test own.py:score", "only one"),
+        ("--function own.py:train --num-examples 3", "--num-examples"),
+        ("--function own.py:fit", "'fit'"),
+        ("--test own.py:score", "not an evaluator"),
+        ("--test own.py:score --identity a.key --roster f", "--share-metrics"),
+    ],
+)
+def test_wrong_function_options_are_explained(join_with_functions, capsys, options, named):
+    assert join_with_functions(*options.split()) == 2
+    assert named in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("failing_model", "status"), [(0, 3), (1, 0)])
+def test_evaluator_exits_only_if_its_scorer_never_worked(
+    series, join_with_functions, capsys, failing_model, status
+):
+    bucket = series.bucket
+    key = f"{evaluation_prefix(POINTER, 0)}a.json"
+    series.issue(evaluation_key=key)
+
+    def publish(model, state):
+        series.publish(1, state, evaluators=("a",), evaluation=evaluation_prefix(POINTER, model))
+
+    def finish():
+        series.commit(1, listed_as=None)
+        publish(1, SeriesState.FINISHED)
+
+    publish(0, SeriesState.COLLECTING)
+    series.on_poll((lambda: bucket.stat(key), finish))
+    code = f"def score(weights): return {{'loss': 2 / int({failing_model} - weights['w'][0])}}"
+    Path("own.py").write_text(code)
+    assert join_with_functions("--exec", "true") == 2
+    assert join_with_functions("--test", "own.py:score") == status
+    err = capsys.readouterr().err
+    assert "ZeroDivisionError" in err
+    assert ("initial model: loss 2" in err) == (status == 0)
+    assert bucket.stat(update_key(1)) is None
