@@ -91,7 +91,7 @@ def test_only_rounds_of_membership_count(bucket):
 def test_warning_about_all_members_fits_into_status(bucket):
     history = History(bucket, [f"{i:063}" for i in range(MAX_MEMBERS)])
     *_, warning = (history.end((), failed=True) for _ in range(3))
-    assert "992 more" in warning
+    assert f"{MAX_MEMBERS - 8} more" in warning
     assert len(warning) <= MAX_CHARACTERS
 
 

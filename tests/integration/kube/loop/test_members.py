@@ -46,6 +46,17 @@ def test_changed_members_reach_collecting_round(world, training):
     assert len(training.events("TooFewMembers")) == 1
 
 
+def test_edits_reach_a_collecting_round_only_within_its_sample(world, training):
+    training.send(1)
+    apply(training, "12345", rounds=1, sampling={"count": 3, "seed": 4})
+    world.operator()
+    until_awaited(training, ["3"])
+    assert world.get("digits-1")["spec"]["members"] == members("123")
+    training.patch(members=members("12456"))
+    training.until("Finished")
+    assert training.get()["status"]["delivered"] == "2/2"
+
+
 def test_rejection_reaches_its_member_and_outlasts_the_operator(world, training):
     key = "digits/1/updates/slow.safetensors"
     training.send(1)
