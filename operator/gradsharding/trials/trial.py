@@ -11,6 +11,7 @@ from pathlib import Path
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
+from gradsharding.sdk.session.inviter import Inviter
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
@@ -104,7 +105,7 @@ def _finish(
         follower.warn_early(warning)
     runner = Runner(folder, series, runtime)
     start_sites = worker_sites if job.uses_workers else partial(process_sites, runner=runner)
-    invite_site = partial(invite, folder, series, runtime)
+    invite_site = partial(invite, folder, Inviter(series, bucket))
     with (
         _compacting(store, series),
         start_sites(job, folder, series, user_environment, invite_site) as sites,

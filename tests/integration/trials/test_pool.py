@@ -68,6 +68,12 @@ def test_killed_worker_is_reported_although_its_child_lives(pool):
             submit(None).result(PATIENCE)
 
 
+def test_worker_that_cannot_start_shows_its_output(pool):
+    broken = pool(print, environment={"PYTHONHASHSEED": "none"})
+    with broken as submit, pytest.raises(TaskFailed, match="PYTHONHASHSEED"):
+        submit(None).result()
+
+
 def test_function_that_cannot_be_sent_is_rejected(pool):
     lock = threading.Lock()
     with pytest.raises(UsageError, match=r"_thread\.lock"), pool(lambda _task: lock.locked()):

@@ -1,17 +1,14 @@
 """What the two ways to run sites have in common."""
 
+import json
 from collections.abc import Iterator
 from typing import Protocol
 
-from gradsharding.api.series import SeriesSpec
-from gradsharding.sdk.invitations import execute_invite
 from gradsharding.sdk.series_loop import ServeSites
-from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.sdk.session.inviter import Inviter
 from gradsharding.trials.errors import TrialFailed
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.watching.watcher import Snapshot
-
-_INVITATION_HOURS = 168
 
 
 class Sites(Protocol):
@@ -32,8 +29,10 @@ class Sites(Protocol):
         """Return an error that leads the user to a site's log."""
 
 
-def invite(folder: TrialFolder, series: SeriesSpec, runtime: Runtime, name: str) -> None:
+def invite(folder: TrialFolder, inviter: Inviter, name: str) -> None:
     """Issue a new invitation, because an invitation expires while no trial runs."""
     site = folder.site(name)
     site.folder.mkdir(parents=True, exist_ok=True)
-    execute_invite(series, name, runtime, site.invitation, _INVITATION_HOURS, replaces=False)
+    document = inviter.invite(name).to_document()
+    site.invitation.touch(mode=0o600)
+    site.invitation.write_text(json.dumps(document))

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from multiprocessing import Pipe
 from pathlib import Path
 from queue import SimpleQueue
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 
 from gradsharding.joining.process import describe_status, guarding
 from gradsharding.joining.process_tree import ProcessTree
+from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.packing import pack
 
 Task = TypeVar("Task")
@@ -87,6 +89,7 @@ class _Worker:
     def __init__(self, environment: Mapping[str, str], log: Path) -> None:
         self.connection, other_end = Pipe()
         with other_end, log.open("ab") as output:
+            self._startup_output = partial(read_tail, log, output.tell())
             # In a new session, Ctrl-C reaches only the parent, which then stops things in order.
             self._process = subprocess.Popen(  # noqa: S603
                 [*_COMMAND, str(other_end.fileno())],
@@ -109,7 +112,8 @@ class _Worker:
             response = self.connection.recv()
         except (EOFError, OSError):
             status = describe_status(self._process.wait())
-            raise TaskFailed(f"its worker exited with {status}") from None
+            message = f"its worker exited with {status}\n{self._startup_output()}"
+            raise TaskFailed(message.rstrip()) from None
         if isinstance(response, TaskFailed):
             raise response
         return response

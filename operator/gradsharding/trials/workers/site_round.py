@@ -18,14 +18,21 @@ from gradsharding.errors import GradsShardingError, MemberRemoved, ModelWarning
 from gradsharding.joining.calls import score_model, train_round
 from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
 from gradsharding.joining.errors import SetupError, TrainerFailed
-from gradsharding.joining.events import Event, Notice, OnEvent, Problem, TrainingStarted
+from gradsharding.joining.events import (
+    Event,
+    Notice,
+    OnEvent,
+    Problem,
+    TrainingStarted,
+    UpdateUploaded,
+)
 from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, Score, Train
 from gradsharding.joining.loading import load_function
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
 from gradsharding.joining.trainer import Scorer, Trainer
 from gradsharding.joining.workspace import STATE, Workspace
-from gradsharding.trials.processes import read_tail
+from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators
 
@@ -88,6 +95,9 @@ def run_task(work: Work, task: Task) -> list[str]:
                 sys.stderr.write(f"warning: {message}\n")
             case Notice(message):
                 sys.stderr.write(f"{message}\n")
+            case UpdateUploaded():
+                # Before the site deletes its update, without which it would have to train again.
+                task.site.unfinished.unlink()
             case TrainingStarted(number, rounds, trainer):
                 sys.stderr.write(f"round {number} of {rounds}: {trainer}\n")
 
@@ -123,7 +133,7 @@ def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
         if task.trains:
             site.unfinished.touch()
             outcome = train_round(federation, _options(work, trainer, None), workspace, on_event)
-            site.unfinished.unlink()
+            site.unfinished.unlink(missing_ok=True)
             if outcome is Outcome.NOT_NEEDED:
                 _require_closed(federation, task.round)
 
