@@ -389,7 +389,7 @@ spec:
                     members lists the sites whose updates count. A round closes when all of them have delivered, or at
                     the deadline with minCount. It can be changed at any time, and applies to a round that is still
                     collecting. The operator invites each member that has a secretName, and keeps the invitation in
-                    that Secret. Unset means that any update counts.
+                    that Secret. A member with the role Evaluator only scores models. Unset means that any update counts.
                   maxItems: 1024
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [name]
