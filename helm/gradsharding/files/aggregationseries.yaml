@@ -360,6 +360,13 @@ spec:
                 - rule: "!has(self.sampling) || self.sampling.count >= self.template.updates.minCount"
                   message: must be at least template.updates.minCount, or no round could succeed
                   fieldPath: .sampling.count
+                - rule: >-
+                    !has(self.sampling) || !has(self.best) || !has(self.members)
+                    || self.members.exists(m, has(m.role) && m.role == 'Evaluator')
+                  message: >-
+                    requires a member with the role Evaluator if spec.sampling is set, because the scores of different
+                    samples cannot be compared
+                  fieldPath: .best
                 - rule: "!has(self.members) || !has(self.template.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
                   fieldPath: .template.updates.maxCount
@@ -382,7 +389,7 @@ spec:
                     members lists the sites whose updates count. A round closes when all of them have delivered, or at
                     the deadline with minCount. It can be changed at any time, and applies to a round that is still
                     collecting. The operator invites each member that has a secretName, and keeps the invitation in
-                    that Secret. Unset means that any update counts.
+                    that Secret. A member with the role Evaluator only scores models. Unset means that any update counts.
                   maxItems: 1024
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [name]
