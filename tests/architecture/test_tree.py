@@ -65,7 +65,7 @@ def test_modules_have_docstrings(trees):
 
 def test_no_dynamic_imports(trees):
     """The import contracts cannot see them. Only the loader of a user's function needs them."""
-    importers = ("import_module", "__import__", "exec_module")
+    importers = ("import_module", "__import__", "spec_from_file_location")
     assert_none(
         f"{file}:{node.lineno}"
         for file, tree in trees.items()
