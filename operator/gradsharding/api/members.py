@@ -7,7 +7,8 @@ from functools import lru_cache
 
 from gradsharding.api import validation as names
 from gradsharding.api.fields import Fields, shown
-from gradsharding.errors import ResourceError
+from gradsharding.errors import ModelWarning, ResourceError
+from gradsharding.reason import WarningCode
 from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
 
 MAX_MEMBERS = 1024
@@ -171,6 +172,18 @@ def read_sampling(spec: Fields) -> Sampling | None:
     if spec.given("lateUpdates"):
         raise ResourceError(f"spec.sampling {NOT_LATE}")
     return Sampling(at.integer("count", range(1, MAX_SAMPLE + 1)), at.integer("seed", _SEEDS, 0))
+
+
+def sampling_warnings(compression: str | None) -> tuple[ModelWarning, ...]:
+    """Return the warnings for a series whose sites wait for several rounds between updates."""
+    if compression is None:
+        return ()
+    message = (
+        f"with sampling and {compression} compression, a site that has waited for many rounds "
+        "downloads the whole model, and loses the rounding error that its next update would have "
+        "corrected. Compare the accuracy with that of an uncompressed trial"
+    )
+    return (ModelWarning(WarningCode.SAMPLED_COMPRESSION, message),)
 
 
 def check_quorum(sampling: Sampling, min_count: int) -> None:

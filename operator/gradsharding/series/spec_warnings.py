@@ -1,5 +1,6 @@
 """Warn about a series' spec that is valid, but probably not what its author meant. No I/O."""
 
+from gradsharding.api.members import sampling_warnings
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.trainer_settings import settings_warnings
 from gradsharding.errors import ModelWarning
@@ -15,18 +16,6 @@ def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
     if series.sampling is not None and series.sampling.count < len(series.trainer_names):
         warnings += sampling_warnings(series.compression)
     return warnings
-
-
-def sampling_warnings(compression: str | None) -> tuple[ModelWarning, ...]:
-    """Return the warnings for a series whose sites wait for several rounds between updates."""
-    if compression is None:
-        return ()
-    message = (
-        f"with sampling and {compression} compression, a site that has waited for many rounds "
-        "downloads the whole model, and loses the rounding error that its next update would have "
-        "corrected. Compare the accuracy with that of an uncompressed trial"
-    )
-    return (ModelWarning(WarningCode.SAMPLED_COMPRESSION, message),)
 
 
 def _misplaced_fields(series: SeriesSpec) -> tuple[ModelWarning, ...]:

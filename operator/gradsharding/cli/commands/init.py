@@ -103,10 +103,10 @@ def init(
     """Set up a series: upload the initial model, write series.yaml and print the next commands."""
     with handle_interrupts("run the same command again to resume"):
         from gradsharding.api.aggregation import momentum_warnings
+        from gradsharding.api.members import sampling_warnings
         from gradsharding.api.series_template import SeriesTemplate
         from gradsharding.api.trainer_settings import settings_warnings
         from gradsharding.sdk.new_series import init_series
-        from gradsharding.series.spec_warnings import sampling_warnings
 
         try:
             bucket, prefix = bucket_and_key(target)
