@@ -55,7 +55,7 @@ class Finished:
 
 
 Event = Started | Transferred | Polled | Edited | Warned | Finished
-OnEvent = Callable[[Event], object]
+OnEvent = Callable[[Event], None]
 
 
 def transfer_progress(path: Path, on_event: OnEvent) -> Callable[[int, int], object]:

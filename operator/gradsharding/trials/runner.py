@@ -14,6 +14,7 @@ from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver
 from gradsharding.sdk.session.results import RoundResult
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
+from gradsharding.trials.errors import TrialFailed
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.logs import Log
 
@@ -69,6 +70,9 @@ class Runner:
                 )
             if not result.succeeded:
                 self.error = self.log.failure(f"the series failed: {result.message.rstrip('.')}")
+        except TrialFailed as failure:
+            # The runner's frames would bury the user's traceback, which is in the message.
+            self.error = failure.with_traceback(None)
         except BaseException as error:  # noqa: BLE001 - raised in the trial's own thread
             self.error = error
         finally:

@@ -378,7 +378,7 @@ def test_trial_refuses_another_model_and_names_its_taken_port(desk):
 )
 def test_failing_evaluator_ends_the_trial(desk, program, cause):
     output = desk.simulate(*TWO, "--rounds", "1", "--evaluate", f"python -c '{program}'", status=3)
-    assert re.search(f"error: site-. failed in round 1: .*{cause}", output)
+    assert re.search(f"(?s)error: site-. failed in round 1: .*{cause}", output)
 
     output = desk.simulate(*TWO, "--rounds", "1", "--evaluate", "python score.py")
     assert "evaluation of the model of round 1: loss mean 2" in output

@@ -24,6 +24,18 @@ w = load_file(os.environ["GRADSHARDING_MODEL"])["w"] + (1, 2, 9)[index]
 {fault}
 save_file(dict(w=w), os.environ["GRADSHARDING_UPDATE"], dict(num_examples="1"))
 """
+SCRIPT = """
+import os, time
+import numpy
+from gradsharding.client import Federation
+
+index = int(os.environ["GRADSHARDING_SITE_INDEX"])
+with Federation(urls=os.environ["GRADSHARDING_INVITATION"]) as federation:
+    while not federation.wait().has_ended:
+        if index == 2 and os.path.exists("slow"):
+            time.sleep(600)
+        federation.upload({"w": numpy.full(4, (1, 2, 9)[index], "f4")}, num_examples=1)
+"""
 TRIAL = ("initial.safetensors", "--sites", "3", "--exec", "python train.py")
 
 
@@ -44,8 +56,10 @@ def final(desk):
 
 
 def test_trial_resumed_after_its_deadline_waits_for_the_interrupted_site(desk):
-    arguments = (*TRIAL, "--rounds", "1", "--deadline", "600")
-    write_trainer(desk, "if index == 2: time.sleep(600)")
+    # Scripts, because a round stores no deadline while it waits for the workers.
+    arguments = (*TRIAL[:3], "--script", "python script.py", "--rounds", "1", "--deadline", "600")
+    (desk.folder / "script.py").write_text(SCRIPT)
+    (desk.folder / "slow").touch()
     process = desk.start(*arguments)
     desk.wait_until(lambda: desk.output.count(": delivered") == 2)
     process.send_signal(signal.SIGINT)
@@ -55,7 +69,7 @@ def test_trial_resumed_after_its_deadline_waits_for_the_interrupted_site(desk):
         (key,) = [info.key for info in bucket.list("trial/1/") if "deadline" in info.key]
         bucket.put(key, b'{"version": 1, "started": 1, "outage_seconds": 0}')
 
-    write_trainer(desk)
+    (desk.folder / "slow").unlink()
     desk.simulate(*arguments)
 
     assert final(desk) == 4

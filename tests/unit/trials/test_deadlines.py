@@ -1,8 +1,10 @@
 """A resumed trial gives its open evaluations their full time again."""
 
+from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
+import pytest
 from support.memory_store import MemoryStore
 
 from gradsharding.documents.evaluation import ModelEvaluations, ModelId, read_record, record_key
@@ -13,8 +15,13 @@ from gradsharding.trials.deadlines import restart_deadlines
 POINTER = "trial/latest.json"
 
 
-def test_only_open_evaluations_start_again():
-    bucket = MemoryStore().bucket("simulation")
+@pytest.fixture
+def bucket():
+    with closing(MemoryStore()) as store:
+        yield store.bucket("simulation")
+
+
+def test_only_open_evaluations_start_again(bucket):
     frozen = ModelEvaluations(0, ModelId("trial/0/model", "a"), 10, ("north",), frozen=20)
     interrupted = ModelEvaluations(1, ModelId("trial/1/model", "b"), 30, ("north",))
     summaries = []

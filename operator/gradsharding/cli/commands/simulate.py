@@ -276,6 +276,7 @@ def _check_commands(job: "Job") -> None:
 
 
 def _check_functions(job: "Job") -> None:
+    from gradsharding.joining.errors import SetupError
     from gradsharding.joining.loading import split_reference
 
     if job.test is not None and job.evaluator is not None:
@@ -288,4 +289,7 @@ def _check_functions(job: "Job") -> None:
         )
     for option, reference in (("--function", job.function), ("--test", job.test)):
         if isinstance(reference, str):
-            split_reference(reference, option)  # Only the workers import the user's code.
+            try:
+                split_reference(reference, option)  # Only the workers import the user's code.
+            except SetupError as error:
+                raise typer.BadParameter(str(error)) from None

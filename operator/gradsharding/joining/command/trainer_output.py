@@ -99,7 +99,7 @@ def read_evaluation(
             for name in _count_names(metrics)
         ]
     if not metrics and not problems:
-        problems.append(f"the evaluator wrote no metrics to {path}")
+        problems.append(f"the evaluator wrote no metrics to {path} (GRADSHARDING_METRICS)")
     return metrics, count, problems
 
 
