@@ -19,6 +19,7 @@ from support.stepped_series import (
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
+from gradsharding.documents.sit_out import is_notice
 
 
 @pytest.fixture
@@ -82,4 +83,5 @@ def test_join_skips_a_round_in_which_training_diverged(series, tmp_path, capsys)
     options = ["--dir", str(tmp_path / "a"), "--num-examples", "1", "--poll", "0.05"]
     assert main(["join", "--urls", str(urls), "--exec", trainer, *options]) == 0
     assert "skipping round 1" in capsys.readouterr().err
-    assert (runs.read_text(), series.bucket.stat(update_key(1))) == ("\n", None)
+    assert runs.read_text() == "\n"
+    assert is_notice(series.bucket.get(update_key(1)))
