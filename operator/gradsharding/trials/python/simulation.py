@@ -81,6 +81,12 @@ def simulate(
     `gradsharding.trials`. During the call, this process's AWS variables select the trial's store,
     so a process runs one trial at a time. `train` and `test` see the original variables.
 
+    Each worker gets one copy of the functions and the data that they capture. It computes with one
+    thread, unless you set `OMP_NUM_THREADS`, and seeds `random`, NumPy and PyTorch before each
+    call. Without a `deadline`, the result therefore does not depend on `workers` or on resuming,
+    provided that the functions keep no state in global variables. An interrupted call is repeated,
+    so name the files in `site.directory` by round.
+
     Args:
         initial: The initial model: a path, a mapping of names to arrays, or a PyTorch state dict.
         train: Called in a worker process as `train(weights, site)`. Returns the new weights, the
