@@ -60,6 +60,10 @@ class Delivery:
         """Count an upload from before a restart as the last one."""
         self._last = sent
 
+    def adopt_header(self, model: Model, header: UpdateHeader) -> None:
+        """Check updates against the header of a verified download, instead of requesting it."""
+        self._model = (model, header)
+
     def has_sent(self, pointer: Pointer) -> bool:
         """Check whether the round has a usable update of this site, even from before a restart.
 

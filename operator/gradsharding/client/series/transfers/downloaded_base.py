@@ -14,7 +14,7 @@ from gradsharding.client.sources.digests import Fingerprint
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.formats.selection import TensorPatterns
-from gradsharding.model_files.locating import locate
+from gradsharding.model_files.locating import locate, read_header
 from gradsharding.model_files.reading import stored_tensors
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from gradsharding.api.pointer import Pointer
     from gradsharding.client.download import Downloaded
+    from gradsharding.formats import UpdateHeader
     from gradsharding.model_files.reading import StoredTensor
 
 
@@ -48,9 +49,13 @@ class DownloadedBase:
         self._model = pointer.model
         self._tensors: dict[str, StoredTensor] = {}
         self._fingerprint: bytes | None = None
+        self.header: UpdateHeader | None = None
+        """The stored model's header, if it was downloaded as one file."""
         selection = selection_of(pointer)
         with suppress(OSError, UpdateError):
             self._tensors = aggregated_tensors(self._path, pointer)
+            if done.path.is_file():
+                self.header = read_header(done.path, safetensors)
             # A site may write its local tensors into the files, as ``join --keep-local`` does.
             if selection.include or selection.exclude:
                 self._fingerprint = _fingerprint(self._tensors)

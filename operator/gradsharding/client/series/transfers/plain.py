@@ -77,6 +77,8 @@ class PlainTransfer(Transfer):
         options = {"config": pointer.config, **options}
         done = download(store, model.key, path, pointed=model, **options)
         self._downloaded = DownloadedBase(pointer, done)
+        if self._downloaded.header is not None:
+            self._delivery.adopt_header(model, self._downloaded.header)
         return done
 
     def download_best(
