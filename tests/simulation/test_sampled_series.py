@@ -79,3 +79,12 @@ def test_absence_counts_only_the_rounds_that_sampled_a_member(start):
     assert world.settle() is Reason.FINISHED
     (warning,) = world.status.summary.warnings
     assert "no update of a (absent)." in warning.message
+
+
+def test_open_round_replaces_a_removed_member_that_its_quorum_needs(start):
+    world = start(**SAMPLED, rounds=1)
+    world.sites[order(1)[0]].stop()
+    world.run_until(lambda: world.ledger.stored_uploads(1))
+    world.edit(members=members(order(1)[1:]))
+    assert world.settle() is Reason.FINISHED
+    assert used(world, 1) == set(order(1)[1:3])

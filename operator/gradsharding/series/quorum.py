@@ -1,4 +1,4 @@
-"""Decide whether a round must wait, because too many invitations have expired. No I/O.
+"""Decide whether expired invitations or removed members leave a round without a quorum. No I/O.
 
 A waiting series publishes the round as collecting, without a deadline, but does not run it. A site
 that is marked as expired may still hold a URL that works, and it can show that only by delivering.
@@ -10,6 +10,15 @@ from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.members.expiry import remedy_for
 from gradsharding.rounds.collection.membership import describe_members
+
+
+def needs_larger_sample(series: SeriesSpec, spec: RoundSpec) -> bool:
+    """Return whether a round's sample is too small to succeed, while other members could join it."""
+    if spec.sample is None:
+        return False
+    names = set(series.trainer_names)
+    remaining = names.intersection(spec.sample)
+    return len(remaining) < spec.updates.min_count and remaining != names
 
 
 def describe_shortage(

@@ -48,6 +48,7 @@ from gradsharding.series.actions import (
 )
 from gradsharding.series.going_back import obsolete_updates
 from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.quorum import needs_larger_sample
 from gradsharding.series.records import read_record
 from gradsharding.series.session import PointerChanged, SeriesBlocked, SeriesSession
 from gradsharding.series.stepping import position as positions
@@ -295,19 +296,20 @@ class SeriesStepper:
         ):
             running = replace(running, is_collecting=False)  # another runner noticed it first
         if self._has_lost_quorum(running):
-            # It keeps its updates, and starts again once enough members have access.
+            # It keeps its updates, and starts again once enough members are sampled and have access.
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         return self._announce(running)
 
     def _has_lost_quorum(self, running: OwnedRound) -> bool:
-        """Return whether too many members have expired during a round, as with the store's keys."""
+        """Return whether too many members have expired, or have left the sample, during a round."""
         session = self.session
         stored = session.pointer.stored
         if not running.is_collecting or running.spec is None or session.series.suspend:
             return False
         if stored is None or not stored.collects(running.number):
             return False  # its uploads have not been reviewed yet
-        if session.shortage(running.number, running.spec) is None:
+        has_access = session.shortage(running.number, running.spec) is None
+        if has_access and not needs_larger_sample(session.series, running.spec):
             return False
         return not has_closed(session.output, self._keys(running))
 
