@@ -41,6 +41,7 @@ from gradsharding.formats.metadata.masked import reject_masked
 from gradsharding.formats.metadata.metrics import marked_metrics
 from gradsharding.formats.metadata.num_examples import read_num_examples
 from gradsharding.formats.model_config import encoded, marked_meaning
+from gradsharding.formats.names import member_of
 from gradsharding.formats.selection import check_selected
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, passthrough
 from gradsharding.planning.inputs.participant import UpdateObject
@@ -292,6 +293,7 @@ class Collector:
         )
         inspected = [*(cached.found for cached in self._cache.values()), *changed, *misnamed]
         inspected.sort(key=lambda found: found.key)  # code points sort as their UTF-8 bytes do
+        inspected = self._without_superseded_notices(inspected)
         if membership is not None:
             inspected = membership.one_each(membership.newest(inspected))
         if self._last is None or self._last[:2] != (inspected, layout):
@@ -352,6 +354,29 @@ class Collector:
                 del self._cache[key]
                 changed.append(Rejection(key, etag, NO_ROOM, code=RejectionCode.NO_ROOM))
         return changed
+
+    def _without_superseded_notices(
+        self, inspected: list[Update | Rejection]
+    ) -> list[Update | Rejection]:
+        """Drop the notices of sites that have delivered after all.
+
+        A folder or a .npy file does not overwrite the notice, so a retry would await it in vain.
+        """
+        prefix = self._prefix
+        notices = [
+            found.key
+            for found in inspected
+            if isinstance(found, Rejection) and found.code is RejectionCode.SAT_OUT
+        ]
+        if not notices:
+            return inspected
+        delivered = {
+            member_of(found.key, prefix)
+            for found in inspected
+            if isinstance(found, Update) and found.key.startswith(prefix)
+        }
+        superseded = {key for key in notices if member_of(key, prefix) in delivered}
+        return [found for found in inspected if found.key not in superseded]
 
     def _is_notice(self, candidate: Candidate) -> bool:
         """Check for the notice of a plain round. Those of a secure round are signed messages."""

@@ -21,6 +21,7 @@ from support.round_kit import (
 
 from gradsharding.api.members import Member
 from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.runner import Runner
 from gradsharding.reason import Reason
@@ -213,3 +214,13 @@ def test_preview_names_who_the_round_would_wait_for(bucket):
     assert (shown["updates"]["accepted"], shown["updates"]["absent"]) == (2, ["west"])
     complete = preview(spec_of("north", "south"), bucket, bucket, tuning=SMALL)
     assert "would start immediately" in complete["message"]
+
+
+@pytest.mark.parametrize("members", [None, listed(*THREE)], ids=["anyone", "members"])
+def test_folder_supersedes_the_notice_of_its_site(bucket, members):
+    for name in ("north", "south"):
+        bucket.put(f"{PREFIX}{name}.safetensors", notice_for(name))
+    upload_checkpoint(bucket, "north", tensors(5))
+    collected = Collector.of(bucket, spec()).collect(members=members)
+    assert len(collected.accepted) == 1
+    assert [notice.key for notice in collected.notices] == [f"{PREFIX}south.safetensors"]
