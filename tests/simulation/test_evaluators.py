@@ -95,3 +95,16 @@ def test_evaluator_cannot_upload_and_trainer_is_not_asked_to_score(start):
         pytest.raises(UpdateError, match="role Evaluator"),
     ):
         evaluator.upload(world.ledger.models[0], num_examples=1)
+
+
+def test_evaluator_with_credentials_scores_the_newest_model(start):
+    world = start(sampling={"count": 1})
+    evaluator = world.sites["e"]
+    evaluator.stop()
+    evaluator.invitation.unlink()
+    world.sites["a"].training_seconds = 4.0
+    world.sites["b"].training_seconds = 4.0
+    world.reach(2)
+    evaluator.start()
+    assert world.settle() is Reason.FINISHED
+    assert scorers(world, range(4)) == ["", "e", "e", "e"]

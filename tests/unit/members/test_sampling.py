@@ -11,6 +11,8 @@ from gradsharding.api.members import MAX_SAMPLE, Sampling
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Federation
 from gradsharding.kube.series.owned_rounds import members_due, round_body
+from gradsharding.sdk.inspection.report import SeriesReader
+from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.access import MemberServices
 from gradsharding.series.records import read_record
 from gradsharding.series.spec_warnings import spec_warnings
@@ -81,6 +83,15 @@ def test_round_object_follows_edits_within_its_recorded_sample(world):
     assert members_due({"spec": {"members": list(rows.values())}}, body) is None
     rows[first]["role"] = "Evaluator"
     assert members_due({"spec": {"members": list(rows.values())}}, body) == [{"name": second}]
+
+
+@pytest.mark.parametrize("edited", [sampled(count=4, seed=1), series(NAMES)], ids=["seed", "all"])
+def test_report_of_an_open_round_has_its_recorded_sample(world, edited):
+    session = world.session(sampled())
+    world.open(session)
+    runtime = Runtime(open_buckets=lambda *_: (world.bucket, world.bucket))
+    (current,) = SeriesReader(edited, runtime).read().rounds
+    assert set(current.members) == set(current.clients) == set(session.pointer.stored.sample)
 
 
 def test_waiting_site_says_so_once(world, tmp_path):

@@ -560,10 +560,13 @@ class SeriesReader:
         """Return the members that a round waits for, or will once it has opened."""
         series = self._series
         names = series.trainer_names
-        if series.sampling is None:
+        if not names:
             return names
+        # The round keeps its sample even if sampling has been turned off since.
         record = read_record(self._output, series.output_key(number))
-        sample = series.sampling.draw(names, number) if record is None else record.sample
+        sample = None if record is None else record.sample
+        if record is None and series.sampling is not None:
+            sample = list(series.sampling.draw(names, number))
         return tuple(name for name in names if sample is None or name in sample)
 
     def _open_phase(self, number: int) -> SecureSummary | None:
