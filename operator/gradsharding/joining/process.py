@@ -1,4 +1,4 @@
-"""Run a trainer or evaluator, and stop it together with its workers."""
+"""Run a trainer or evaluation command, and stop it together with its workers."""
 
 import os
 import secrets

@@ -79,9 +79,9 @@ class Scoring:
         seconds, advice = self._evaluation_limit(current)
         scores = options.scorer.score(task, seconds)
         if scores is None:
-            raise TrainerFailed(f"stopped the evaluator after {seconds:.0f} s{advice}")
+            raise TrainerFailed(f"stopped the evaluation after {seconds:.0f} s{advice}")
         if not scores.metrics:
-            raise TrainerFailed("the evaluator reported no valid metric")
+            raise TrainerFailed("the evaluation reported no valid metric")
         count = options.num_examples if scores.num_examples is None else scores.num_examples
         submit = partial(self._federation.submit_evaluation, scores.metrics, count)
         is_stored = self._connection.retry(submit)
@@ -99,7 +99,7 @@ class Scoring:
         return evaluated_model(downloaded.evaluation)
 
     def _evaluation_limit(self, current: Pointer) -> tuple[float, str]:
-        """Return the seconds that the evaluator may take, and the advice if it takes longer."""
+        """Return the seconds that the evaluation may take, and the advice if it takes longer."""
         # The runner's wait began before the download, so this never stops a result that would count.
         counts_for = current.evaluation_seconds or inf
         half_of_round = self._seconds_left(current) / 2

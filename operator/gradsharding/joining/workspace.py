@@ -55,8 +55,8 @@ class Workspace:
         model: The downloaded model: a file, or a folder if it has several files or shards.
         model_folder: The same weights under the name that their library expects, with the config.
         update: Where the trainer's update ends up. A trainer may also write it there itself.
-        metrics: The same for the metrics of the trainer or evaluator.
-        settings: The round's settings for the trainer and the evaluator.
+        metrics: The same for the metrics of the trainer or evaluation command.
+        settings: The round's settings for the trainer and the evaluation command.
     """
 
     def __init__(self, folder: Path, series: str, shard_size: int | None = None) -> None:

@@ -43,7 +43,7 @@ It leaves the final and best models, report.html, report.json, series.yaml and e
 Run the same command to resume, or raise --rounds or --patience to continue. Your edits of DIR/series.yaml \
 apply as they do for run.
 
-[bold]Exit status[/bold]  0 series finished · 2 invalid model or option · 3 series, trainer or evaluator failed · \
+[bold]Exit status[/bold]  0 series finished · 2 invalid model or option · 3 series, trainer or evaluation failed · \
 4 the store cannot run · 130 interrupted"""
 
 _RESUME = "run the same command again to resume"
@@ -108,7 +108,7 @@ def simulate(
         typer.Option(
             min=1,
             metavar="N",
-            help="Number of trainers and evaluators that may run at once. "
+            help="Number of trainers and evaluations that may run at once. "
             "Default: one per sampled site, or with --function one per core.",
         ),
     ] = None,

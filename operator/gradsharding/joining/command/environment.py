@@ -1,4 +1,4 @@
-"""Build the environment of a trainer or an evaluator."""
+"""Build the environment of a trainer or an evaluation command."""
 
 from math import floor
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Give each run of a trainer or evaluator its own file names, and collect what it wrote.
+"""Give each run of a trainer or evaluation command its own file names, and collect what it wrote.
 
 ``join`` cannot stop every worker of an earlier run, for example one in a container or on another
 machine. Such a worker writes to the names of its own run, which nothing reads any more.

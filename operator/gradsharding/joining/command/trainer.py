@@ -65,7 +65,7 @@ class CommandScorer:
         if status is None:
             return None
         if status:
-            raise TrainerCrashed(f"the evaluator exited with {describe_status(status)}")
+            raise TrainerCrashed(f"the evaluation command exited with {describe_status(status)}")
         file = files.collect_metrics()
         metrics, count, problems = read_evaluation(file, task.pointer.best_metric)
         for problem in problems:

@@ -1,4 +1,4 @@
-"""Find the update and metrics that the trainer or evaluator of ``gradsharding join`` wrote."""
+"""Find the update and metrics that the trainer or evaluation command wrote."""
 
 import json
 import re
@@ -87,7 +87,7 @@ def read_metrics(path: Path, best_metric: str | None = None) -> tuple[dict[str, 
 def read_evaluation(
     path: Path, best_metric: str | None = None
 ) -> tuple[dict[str, float], Any, list[str]]:
-    """Return an evaluator's valid metrics, its unchecked ``num_examples``, and any problems."""
+    """Return an evaluation command's valid metrics, unchecked ``num_examples`` and problems."""
     document, problems = _read_object(path) if path.exists() else ({}, [])
     scores, count = split_num_examples(document)
     metrics, found = validated(scores, "evaluation", best_metric)
@@ -99,7 +99,7 @@ def read_evaluation(
             for name in _count_names(metrics)
         ]
     if not metrics and not problems:
-        problems.append(f"the evaluator wrote no metrics to {path} (GRADSHARDING_METRICS)")
+        problems.append(f"the evaluation wrote no metrics to {path} (GRADSHARDING_METRICS)")
     return metrics, count, problems
 
 

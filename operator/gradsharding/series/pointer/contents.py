@@ -49,7 +49,7 @@ class ContentsReader:
         """
         if before is None and not self._config:
             self._config = initial_config(self._series, self._output)
-        # The evaluators of a final model get the settings of the round that wrote it.
+        # Sites that score a final model get the settings of the round that wrote it.
         has_ended = announcement.state in (SeriesState.FINISHED, SeriesState.FAILED)
         return Contents(
             model=self._model(before, stored),

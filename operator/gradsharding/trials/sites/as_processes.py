@@ -86,7 +86,7 @@ class ProcessSites:
     def _check_site(self, name: str, status: int | None, snapshot: Snapshot) -> None:
         failure = self._folder.site(name).evaluator_failure
         if failure.exists() and (cause := failure.read_text()):
-            raise self.failure(name, f"the evaluator of {name} {cause}")
+            raise self.failure(name, f"the evaluation command of {name} {cause}")
         if status is None or not self._is_member(name):
             return
         if status != 0:

@@ -293,12 +293,12 @@ def test_hung_evaluator_is_stopped_once_its_result_cannot_count(series, capsys):
     series.publish(evaluation_seconds=1)
     step = (lambda: series.bucket.stat(update_key(1)), finish)
     assert join(series, "", "sleep 600", step) == 0
-    assert capsys.readouterr().err.count("stopped the evaluator") == 2
+    assert capsys.readouterr().err.count("stopped the evaluation") == 2
 
 
 @posix_only
 def test_hung_evaluator_leaves_half_of_the_round_for_training(series, capsys):
-    # The site's own deadline is at least 2 s earlier, so the evaluator gets under a second.
+    # The site's own deadline is at least 2 s earlier, so the evaluation gets under a second.
     series.publish(evaluation_seconds=30, deadline=time.time() + 4)
     evaluator = "if [ $GRADSHARDING_ROUND = 1 ] && mkdir first; then sleep 600; fi"
     step = (lambda: series.bucket.stat(update_key(1)), series.finish)

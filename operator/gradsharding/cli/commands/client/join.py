@@ -51,7 +51,7 @@ EPILOG = """[bold]Environment of the trainer[/bold]
   GRADSHARDING_RESET_STATE  1 if the trainer must discard its state, such as its optimizer's, as
                             after the series has gone back; otherwise empty
 
-The evaluator has the same environment. It writes GRADSHARDING_METRICS, which may include num_examples.
+The --evaluate command has the same environment. It writes GRADSHARDING_METRICS, which may include num_examples.
 
 [bold]Examples[/bold]
 
