@@ -34,6 +34,7 @@ class Offer:
         needs_every_tensor: Whether the model is subtracted from an update, which must match it.
         is_evaluator: Whether the site only scores models.
         model_number: For an evaluator, the number of the model to score, if there is one.
+        has_sample: Whether only some members train in the round.
     """
 
     round: int
@@ -52,6 +53,7 @@ class Offer:
     needs_every_tensor: bool = False
     is_evaluator: bool = False
     model_number: int | None = None
+    has_sample: bool = False
 
     @property
     def settings(self) -> dict[str, Any]:

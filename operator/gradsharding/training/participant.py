@@ -167,6 +167,7 @@ class Participant:
             needs_every_tensor=has_base or pointer.takes_marked_deltas or pointer.content == DELTAS,
             is_evaluator=is_evaluator,
             model_number=None if scores is None else evaluated_model(scores),
+            has_sample=pointer.sample is not None,
         )
 
     def watch(self) -> None:

@@ -55,6 +55,10 @@ _OVERLAP_CANNOT_EVALUATE = (
     "overlap=True cannot be used with evaluation, because the live model is never the global one: "
     "remove overlap, or ask the series' owner to remove spec.evaluation"
 )
+_OVERLAP_NEEDS_EVERY_ROUND = (
+    "overlap=True cannot be used with sampling, because the site would train ahead for a round that "
+    "may not sample it: remove overlap, or ask the series' owner to remove spec.sampling"
+)
 _EVALUATOR_CANNOT_TRAIN = (
     "this member has the role Evaluator, so no round takes its update: loop over Site.models(), "
     "or ask the series' owner to change the role"
@@ -272,8 +276,8 @@ class Site:
             MemberRemoved: The invitation was revoked.
             RankFailed: Another rank has failed or was killed.
             UpdateError: The global model does not match this one.
-            SettingsError: The series asks a site with overlap for evaluations, or the member is an
-                evaluator.
+            SettingsError: The site uses overlap in a series with evaluations or sampling, or the
+                member is an evaluator.
             ResourceError: The roster is not the pinned one, or the pointer is invalid.
             StoreError: The store rejected a request, or has never responded.
             OSError: Rank 0's disk is too small.
@@ -496,6 +500,8 @@ class Site:
         self._is_exchanging = False
         if self._overlaps and offer.wants_evaluation and not offer.is_final:
             raise SettingsError(_OVERLAP_CANNOT_EVALUATE)
+        if self._overlaps and offer.has_sample:
+            raise SettingsError(_OVERLAP_NEEDS_EVERY_ROUND)
         self._offer = offer
         return offer
 
