@@ -20,6 +20,8 @@ import numpy as np
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    Examples = tuple[NDArray[np.uint8], NDArray[np.int64]]
+
 DEBIAN_FOLDER = Path("/usr/share/datasets/fashion-mnist")
 AUTHORS_URL = "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion"
 
@@ -30,13 +32,12 @@ SHA256 = {
     "train-images-idx3-ubyte.gz": "c59f468a2f672dc815687fe0f83887768d799fd8a3f3276145d20f83aa44d888",
     "train-labels-idx1-ubyte.gz": "bad3541b69d912435c50bb6ba87bec294ff4f6a2e1246121d8633921760443d9",
 }
+SPLITS = ("iid", "two-class")
 MIN_EXAMPLES = 10
 MAX_DRAWS = 1000
 
 
-def load(
-    part: Literal["train", "test"], folder: Path = DEBIAN_FOLDER
-) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+def load(part: Literal["train", "test"], folder: Path = DEBIAN_FOLDER) -> Examples:
     """Return the images, each of 28 x 28 bytes, and their labels from 0 to 9."""
     prefix = {"train": "train", "test": "t10k"}[part]
     pixels = _read(folder / f"{prefix}-images-idx3-ubyte.gz")
@@ -45,6 +46,24 @@ def load(
     images = np.frombuffer(pixels, np.uint8, offset=16).reshape(-1, 28, 28)
     labels = np.frombuffer(classes, np.uint8, offset=8).astype(np.int64)
     return images, labels
+
+
+def equal_shares(examples: Examples, sites: int, split: str, seed: int) -> list[Examples]:
+    """Cut the examples into equal pieces, and give each site two at random.
+
+    The ``two-class`` split sorts them by class first. With 100 sites, each piece then has one class.
+    """
+    images, labels = examples
+    random = np.random.default_rng(seed)
+    order = random.permutation(len(labels))
+    if split == "two-class":
+        order = order[np.argsort(labels[order], kind="stable")]
+    pieces = np.array_split(order, 2 * sites)
+    shares = []
+    for first, second in random.permutation(2 * sites).reshape(sites, 2):
+        own = np.concatenate([pieces[first], pieces[second]])
+        shares.append((images[own], labels[own]))
+    return shares
 
 
 def dirichlet_split(

@@ -20,9 +20,8 @@ from gradsharding.torch import save_update
 from gradsharding.training import Site
 
 if TYPE_CHECKING:
+    from fashion_data import Examples
     from numpy.typing import NDArray
-
-    Examples = tuple[NDArray[np.uint8], NDArray[np.int64]]
 
 HIDDEN = 32
 STEPS = 50

@@ -41,6 +41,17 @@ def test_split_gives_each_example_to_one_site(alpha):
     assert sorted(np.concatenate(split(alpha))) == list(range(len(LABELS)))
 
 
+@pytest.mark.parametrize(("name", "classes"), [("iid", 10), ("two-class", 2)])
+def test_equal_shares_divide_all_examples(name, classes):
+    numbers = np.arange(len(LABELS))
+    shares = fashion_data.equal_shares((numbers, LABELS), 100, name, seed=0)
+    assert sorted(np.concatenate([own for own, _ in shares])) == list(numbers)
+    assert max(len(set(labels)) for _, labels in shares) == classes
+    for own, labels in shares:
+        assert len(own) == 60
+        assert list(LABELS[own]) == list(labels)
+
+
 def test_split_follows_its_seed():
     assert split(0.5, seed=1) == split(0.5, seed=1) != split(0.5, seed=2)
 

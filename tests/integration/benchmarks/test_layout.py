@@ -51,7 +51,7 @@ def test_packages_import_only_lower_layers():
 
 def test_readme_lists_every_launcher():
     readme = (BENCHMARKS / "README.md").read_text()
-    assert len(LAUNCHERS) == 32
+    assert len(LAUNCHERS) == 33
     assert [name for name in LAUNCHERS if f"`{name}.py" not in readme] == []
 
 

@@ -15,33 +15,47 @@ from gradsharding.client import load
 pytestmark = pytest.mark.server
 
 
-def test_readme_series(tmp_path):
-    output = run_page("README.md", tmp_path)
-    assert "[7. 7. 7. 7.]" in output
-    assert "same weights" not in output
-    assert load(tmp_path / "try/trial/model.safetensors")["w"].tolist() == [7.0] * 4
+def run_with_python(text, folder):
+    """Run a page's Python blocks as one script, and then its shell blocks."""
+    blocks = re.findall(r"^```python\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    (folder / "blocks.py").write_text("".join(blocks))
+    (folder / "page.md").write_text(f"```sh\npython blocks.py\n```\n{text}")
+    return run_page(folder / "page.md", folder)
+
+
+def promised_output(text):
+    return re.search(r"^print\(.*  # (.*)", text, re.MULTILINE)[1]
+
+
+def test_readme_trial(tmp_path):
+    text, _ = (ROOT / "README.md").read_text().split("A [Hugging Face Trainer script]")
+    output = run_with_python(text, tmp_path)
+    assert promised_output(text) in output
+    assert "warning" not in output.lower()
+    assert load(tmp_path / "trial/model.safetensors")["w"] == pytest.approx([7], abs=0.1)
 
 
 @pytest.mark.soak
 def test_simulation_continues_with_more_rounds(tmp_path):
-    assert "[7.]" in run_page("docs/guides/simulate.md", tmp_path)
-    assert "FedYogi" in (tmp_path / "simulated/methods.html").read_text()
+    text = (ROOT / "docs/guides/simulate.md").read_text()
+    output = run_with_python(text, tmp_path)
+    assert promised_output(text) in output
+    assert "[7.]" in output
+    assert "FedMedian-*" in (tmp_path / "methods.html").read_text()
 
 
-def test_shell_loop_compares_methods(tmp_path):
-    """The test above runs the whole page. This one shrinks its loop, which takes a minute."""
-    sections = (ROOT / "docs/guides/simulate.md").read_text().split("\n## ")
-    wanted = ("Write a trainer", "Compare methods")
-    text = "".join(section for section in sections if section.startswith(wanted))
-    text = text.replace("--sites 2 --rounds 2", "--sites 1 --rounds 1").replace(" FedYogi", "")
-    (tmp_path / "page.md").write_text(text)
+def test_loop_over_seeds_is_drawn_as_one_curve(tmp_path):
+    """The test above runs the whole page. This one shrinks its loop."""
+    text, _ = (ROOT / "docs/guides/simulate.md").read_text().split("## Use the command line")
+    text = text.replace('("FedAvg", "FedMedian")', '("FedMedian",)')
+    text = text.replace("(0, 1, 2)", "(0, 1)").replace("rounds=5", "rounds=1")
+    # Without a sample, only the trial's own record has the seed.
+    text = text.replace("sites=100, sample=10", "sites=3")
 
-    run_page(tmp_path / "page.md", tmp_path)
+    run_with_python(text, tmp_path)
 
-    folder = tmp_path / "simulated"
-    for method in ("FedAvg", "FedAdam"):
-        assert method in (folder / "methods.html").read_text()
-        assert json.loads((folder / method / "report.json").read_text())["method"] == method
+    assert "FedMedian-*" in (tmp_path / "methods.html").read_text()
+    assert json.loads((tmp_path / "FedMedian-1/report.json").read_text())["method"] == "FedMedian"
 
 
 def test_quickstart_improves_accuracy(tmp_path):

@@ -1,0 +1,1 @@
+"""Sampled trials beside a plain PyTorch loop. Start at ``main.py``."""
