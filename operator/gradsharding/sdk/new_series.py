@@ -13,7 +13,7 @@ from gradsharding.api.secure import SecureAggregation
 from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
 from gradsharding.client.connection.access import Access
-from gradsharding.client.connection.store import open_store
+from gradsharding.client.connection.store import Store, open_store
 from gradsharding.client.initial_model import (
     InitialModel,
     StoredModel,
@@ -61,11 +61,13 @@ def init_series(
     parallel: int,
     profile: str | None,
     progress: Callable[[int, int], object],
+    store: Store | None = None,
 ) -> NewSeries:
     """Upload ``model`` under the prefix of ``wanted``, then write the series to ``file``.
 
     The call is idempotent. It validates its arguments before it sends or writes anything, and never
-    overwrites different content. The arguments are those of ``gradsharding init``.
+    overwrites different content. The arguments are those of ``gradsharding init``. ``store`` is the
+    bucket, if the caller has already opened it.
 
     Raises:
         UsageError: The options conflict, ``file`` has different content, its directory does not
@@ -81,7 +83,8 @@ def init_series(
     best_mode = _best_mode(wanted)
     try:
         found = find_initial_model(model, CONFIGS, MAX_BYTES)
-        store = open_store(wanted.bucket, wanted.endpoint, wanted.region, profile, style)
+        if store is None:
+            store = open_store(wanted.bucket, wanted.endpoint, wanted.region, profile, style)
         settings = replace(
             wanted,
             name=default_name(prefix) if wanted.name is None else wanted.name,

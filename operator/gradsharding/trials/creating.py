@@ -13,6 +13,7 @@ from gradsharding.trials.events import (
 )
 from gradsharding.trials.folder import SiteFiles, TrialFolder, TrialRecord
 from gradsharding.trials.job import BUCKET, NO_DEADLINE, Job
+from gradsharding.trials.trial_store import client_for
 
 
 def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event: OnEvent) -> None:
@@ -31,7 +32,13 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
         wanted = replace(wanted, public_keys=keys)
     progress = transfer_progress(job.model, on_event)
     created = init_series(
-        job.model, folder.series, wanted, parallel=4, profile=None, progress=progress
+        job.model,
+        folder.series,
+        wanted,
+        parallel=4,
+        profile=None,
+        progress=progress,
+        store=client_for(store),
     )
     for warning in created.warnings:
         on_event(Warned(warning.message))

@@ -9,7 +9,7 @@ from pathlib import Path
 from gradsharding.api.pointer import Model
 from gradsharding.api.series import SeriesSpec
 from gradsharding.client import Downloaded, download
-from gradsharding.client.connection.store import open_store
+from gradsharding.client.connection.store import Store
 from gradsharding.errors import ModelWarning, ObjectGone
 from gradsharding.model_files.filesystem import remove_path, replacing
 from gradsharding.sdk.inspection.report import SeriesReport
@@ -46,7 +46,7 @@ def remove_results(folder: TrialFolder) -> None:
 
 
 def write_results(
-    folder: TrialFolder, series: SeriesSpec, last: Snapshot, on_event: OnEvent
+    folder: TrialFolder, store: Store, series: SeriesSpec, last: Snapshot, on_event: OnEvent
 ) -> Results:
     """Write the models and the report. Raises StoreError."""
     report = replace(last.report, trial=str(folder.path))
@@ -56,9 +56,9 @@ def write_results(
     assert model is not None  # a trial has an initial model
     has_config = "configFrom" in series.template["output"]
     final_path = folder.model_folder if has_config else folder.model_file
-    final = _download(model.bucket, model.key, final_path, pointer.config, on_event, model)
+    final = _download(store, model.key, final_path, pointer.config, on_event, model)
     best_path = folder.best_folder if has_config else folder.best_file
-    has_best = _download_best(folder, report, best_path, final.config, on_event)
+    has_best = _download_best(folder, store, report, best_path, final.config, on_event)
     on_event(Finished(series, report))
     # Last, so that a script can take this file as the sign of complete results.
     _write_text(folder.report_json, json.dumps(report.to_dict()))
@@ -66,7 +66,12 @@ def write_results(
 
 
 def _download_best(
-    folder: TrialFolder, report: SeriesReport, path: Path, config: Sequence[str], on_event: OnEvent
+    folder: TrialFolder,
+    store: Store,
+    report: SeriesReport,
+    path: Path,
+    config: Sequence[str],
+    on_event: OnEvent,
 ) -> bool:
     """Return whether it was written. ``config`` serves the initial model, which has no manifest."""
     if report.best is None:
@@ -80,7 +85,7 @@ def _download_best(
         return False
     _write_text(folder.best_marker, path.name)
     try:
-        _download(report.bucket, report.best.model, path, config, on_event)
+        _download(store, report.best.model, path, config, on_event)
     except ObjectGone as error:  # retention may have deleted it before spec.best was edited
         on_event(Warned(f"the best model is not saved: {error}"))
         return False
@@ -93,14 +98,13 @@ def _wrote_best(folder: TrialFolder, path: Path) -> bool:
 
 
 def _download(
-    bucket: str,
+    store: Store,
     key: str,
     path: Path,
     config: Sequence[str],
     on_event: OnEvent,
     pointed: Model | None = None,
 ) -> Downloaded:
-    store = open_store(bucket, endpoint=None, region=None, profile=None)
     destination = str(path) if path.suffix else f"{path}/"
     progress = transfer_progress(path, on_event)
     with warnings.catch_warnings():

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import SeriesSpec, load_series
-from gradsharding.client.connection.store import open_store
+from gradsharding.client.connection.store import Store
 from gradsharding.client.secure.ledger import Ledger
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats.names import member_of
@@ -27,7 +27,6 @@ from gradsharding.trials.events import (
 )
 from gradsharding.trials.folder import TrialFolder, TrialRecord
 from gradsharding.trials.job import (
-    BUCKET,
     Job,
     OptionValue,
     assignments_in,
@@ -66,9 +65,10 @@ def check_options(job: Job, folder: TrialFolder, record: TrialRecord, on_event: 
     folder.check_store()
 
 
-def resume_series(job: Job, folder: TrialFolder, record: TrialRecord, runtime: Runtime) -> None:
+def resume_series(
+    job: Job, folder: TrialFolder, record: TrialRecord, store: Store, runtime: Runtime
+) -> None:
     """Check the model, apply ``--rounds`` and ``--patience``, and reopen an interrupted secure round."""
-    store = open_store(BUCKET, endpoint=None, region=None, profile=None)
     try:
         check_initial_model(job.model, store, job.series.initial_folder)
     except StoreRefused as error:

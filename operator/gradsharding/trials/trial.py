@@ -1,9 +1,8 @@
 """Run a trial from its folder to its final model: the store, the series, the runner and the sites."""
 
-import os
 import time
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -38,7 +37,7 @@ from gradsharding.trials.runner import Runner
 from gradsharding.trials.sites.as_processes import process_sites
 from gradsharding.trials.sites.base import invite
 from gradsharding.trials.sites.on_workers import worker_sites
-from gradsharding.trials.trial_store import serving
+from gradsharding.trials.trial_store import client_for, runtime_for, start_store
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 POLL_SECONDS = 0.5
@@ -59,7 +58,6 @@ def run_trial(
         GradsShardingError: The model or the series file is invalid, or the store has failed.
     """
     check_job(job, folder.path)
-    user_environment = dict(os.environ)
     with folder.claimed(), warnings.catch_warnings():
         # The series file is read many times, but its warnings are reported once.
         warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
@@ -67,12 +65,13 @@ def run_trial(
         if record is not None:
             check_options(job, folder, record, on_event)
         on_event(Started(resumes=record is not None))
-        with serving(folder, None if record is None else record.port) as store:
+        with start_store(folder, None if record is None else record.port) as store:
+            runtime = runtime_for(store, runtime)
             if record is None:
                 create_series(job, folder, store, on_event)
             else:
-                resume_series(job, folder, record, runtime)
-            return _finish(job, folder, store, runtime, user_environment, on_event, poll_seconds)
+                resume_series(job, folder, record, client_for(store), runtime)
+            return _finish(job, folder, store, runtime, on_event, poll_seconds)
 
 
 def _finish(
@@ -80,7 +79,6 @@ def _finish(
     folder: TrialFolder,
     store: EmbeddedStore,
     runtime: Runtime,
-    user_environment: Mapping[str, str],
     on_event: OnEvent,
     poll_seconds: float,
 ) -> tuple[Results, bool]:
@@ -94,7 +92,7 @@ def _finish(
     watcher = Watcher(file, runtime)
     first = watcher.poll()
     if first.has_ended and _holds(folder.completed_series, content):
-        return write_results(folder, series, first, on_event), False
+        return write_results(folder, client_for(store), series, first, on_event), False
     bucket, _ = runtime.buckets(series.round(series.first_round, None))
     restart_deadlines(bucket, series, first.report, time.time())
     remove_rejected_updates(bucket, folder, series, first)
@@ -108,7 +106,7 @@ def _finish(
     invite_site = partial(invite, folder, Inviter(series, bucket))
     with (
         _compacting(store, series),
-        start_sites(job, folder, series, user_environment, invite_site) as sites,
+        start_sites(job, folder, series, invite_site) as sites,
         runner.running(sites.serve),
     ):
         last = follower.run(runner, sites, first.report.rounds[-1].round, poll_seconds)
@@ -117,7 +115,7 @@ def _finish(
         folder.completed_series.write_bytes(content)
     has_trained = _ended_rounds(last) != _ended_rounds(first)
     # Unlike the file, this spec has no edit that was rejected.
-    return write_results(folder, file.series, last, on_event), has_trained
+    return write_results(folder, client_for(store), file.series, last, on_event), has_trained
 
 
 def _holds(file: Path, content: bytes) -> bool:

@@ -1,26 +1,21 @@
-"""Run the store of a trial, and keep the user's AWS settings away from it."""
+"""Start and reach the store of a trial, without reading or changing the user's AWS settings."""
 
-import os
-import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from dataclasses import replace
 
+from gradsharding.api.spec import RoundSpec
+from gradsharding.client.connection.store import Store
 from gradsharding.errors import StoreRefused
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.store.embedded import EmbeddedStore, without_aws_variables
+from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.store import Bucket
+from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import BUCKET
 
-_ENVIRONMENT_LOCK = threading.Lock()
 
-
-@contextmanager
-def serving(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
-    """Run the store. Meanwhile, the environment of this process selects that store and no other.
-
-    Raises StoreError, and UsageError if another thread runs a trial.
-    """
+def start_store(folder: TrialFolder, port: int | None) -> EmbeddedStore:
+    """Start the store on this port, or on any. Raises StoreError."""
     try:
-        store = EmbeddedStore.start(folder.store, port)
+        return EmbeddedStore.start(folder.store, port)
     except StoreRefused as error:
         if error.code != "PortTaken" or port is None:
             raise
@@ -29,33 +24,20 @@ def serving(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
             "program that listens on it, or start another trial with --dir.",
             error.code,
         ) from None
-    with store, _environment_for(store):
-        yield store
 
 
-@contextmanager
-def _environment_for(store: EmbeddedStore) -> Iterator[None]:
-    """Replace the AWS variables, from which the SDK and the runner take their settings."""
-    if not _ENVIRONMENT_LOCK.acquire(blocking=False):
-        raise UsageError("this process is already running a trial. Use one process for each.")
-    original = dict(os.environ)
-    own = {
-        "AWS_ACCESS_KEY_ID": store.access_key,
-        "AWS_SECRET_ACCESS_KEY": store.secret_key,
-        "AWS_REGION": store.region,
-        "AWS_ENDPOINT_URL": store.endpoint,
-        "AWS_CONFIG_FILE": os.devnull,
-        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-    }
-    try:
-        _replace_environment(without_aws_variables(original) | own)
-        yield
-    finally:
-        _replace_environment(original)
-        _ENVIRONMENT_LOCK.release()
+def client_for(store: EmbeddedStore) -> Store:
+    """Open the trial's bucket for uploads and downloads."""
+    return Store(store.endpoint, BUCKET, store.access_key, store.secret_key, region=store.region)
 
 
-def _replace_environment(environment: Mapping[str, str]) -> None:
-    for name in os.environ.keys() - environment.keys():
-        del os.environ[name]
-    os.environ.update(environment)
+def runtime_for(store: EmbeddedStore, runtime: Runtime) -> Runtime:
+    """Return a runtime whose buckets are in this store, whichever one a series names."""
+
+    def open_buckets(spec: RoundSpec, *_ignored: str | None) -> tuple[Bucket, Bucket]:
+        updates = store.bucket(spec.updates.bucket)
+        if spec.output.bucket == spec.updates.bucket:
+            return updates, updates
+        return updates, store.bucket(spec.output.bucket)
+
+    return replace(runtime, endpoint=store.endpoint, open_buckets=open_buckets)

@@ -33,7 +33,8 @@ def run(directory, failing_round=None, **options):
     )
 
 
-def test_failed_trial_resumes_inside_an_event_loop(tmp_path):
+def test_failed_trial_resumes_inside_an_event_loop(tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_PROFILE", "missing")  # Any search for credentials would fail.
     environment = dict(os.environ)
     with pytest.raises(TrialFailed, match=r"(?s)site-2 .*round 2.*in train.*no data"):
         run(tmp_path, failing_round=2)
@@ -41,8 +42,12 @@ def test_failed_trial_resumes_inside_an_event_loop(tmp_path):
         run(tmp_path, seed=1)
     histories = []
 
+    def progress(history):
+        assert dict(os.environ) == environment
+        histories.append(history)
+
     async def cell():
-        return run(tmp_path, progress=histories.append)
+        return run(tmp_path, progress=progress)
 
     trial = asyncio.run(cell())
 
@@ -53,7 +58,6 @@ def test_failed_trial_resumes_inside_an_event_loop(tmp_path):
         {"round": 2, "state": "Succeeded", "sites": 3, "train_loss": 2, "test_value": 8},
     ]
     assert histories[-1] == trial.history
-    assert dict(os.environ) == environment
 
 
 @pytest.mark.soak

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 
 import typer
@@ -18,8 +17,6 @@ from gradsharding.trials.folder import TrialFolder
 def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Runtime]]:
     """Start a trial's store, and yield its series with a runtime that reaches that store.
 
-    The store's credentials are in the environment meanwhile, so open one trial at a time.
-
     Raises:
         BadParameter: The folder is no trial or is in use, or ``runtime`` selects another store.
         GradsShardingError: The series file is invalid, or the store cannot start.
@@ -33,7 +30,7 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
     if runtime.endpoint or runtime.profile:
         raise typer.BadParameter(f"{path} has its own store. Omit --endpoint and --profile.")
     require_store("reading a trial")
-    from gradsharding.trials.trial_store import serving
+    from gradsharding.trials.trial_store import runtime_for, start_store
 
     in_use = (
         f"{path} is in use by gradsharding simulate or another command. Wait until that has "
@@ -43,5 +40,5 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
         folder.check_store()
         series = read_series(folder.series)
         # Any port serves for reading. The trial's own may be taken, such as by a running copy.
-        with serving(folder, None) as store:
-            yield series, replace(runtime, endpoint=store.endpoint)
+        with start_store(folder, None) as store:
+            yield series, runtime_for(store, runtime)

@@ -78,8 +78,7 @@ def simulate(
     """Run a federation on this machine, or resume the one in `directory`.
 
     KeyboardInterrupt stops every process and is re-raised. Warnings go to the logger
-    `gradsharding.trials`. During the call, this process's AWS variables select the trial's store,
-    so a process runs one trial at a time. `train` and `test` see the original variables.
+    `gradsharding.trials`.
 
     Each worker gets one copy of the functions and the data that they capture. It computes with one
     thread, unless you set `OMP_NUM_THREADS`, and seeds `random`, NumPy and PyTorch before each

@@ -137,7 +137,6 @@ def process_sites(
     job: Job,
     folder: TrialFolder,
     series: SeriesSpec,
-    user_environment: Mapping[str, str],
     invite: Callable[[str], None],
     runner: Runner,
 ) -> Iterator[ProcessSites]:
@@ -147,7 +146,7 @@ def process_sites(
     for member in series.members or ():
         invite(member.name)
         folder.site(member.name).evaluator_failure.unlink(missing_ok=True)
-        launches[member.name] = site_launch(job, folder, member.name, fingerprint, user_environment)
+        launches[member.name] = site_launch(job, folder, member.name, fingerprint)
     with supervising() as start:
         yield ProcessSites(folder, runner, start, launches, series.discarded_rounds)
 

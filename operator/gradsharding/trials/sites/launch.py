@@ -1,8 +1,8 @@
 """Build the command and the environment of each site of a trial."""
 
+import os
 import shlex
 import sys
-from collections.abc import Mapping
 
 from gradsharding.parallel import usable_cores
 from gradsharding.trials import wrapper
@@ -11,20 +11,14 @@ from gradsharding.trials.job import Job, option_arguments
 from gradsharding.trials.processes import GRADSHARDING, Launch
 
 
-def site_launch(
-    job: Job,
-    folder: TrialFolder,
-    name: str,
-    fingerprint: str | None,
-    user_environment: Mapping[str, str],
-) -> Launch:
+def site_launch(job: Job, folder: TrialFolder, name: str, fingerprint: str | None) -> Launch:
     """Describe the process of a site: the user's script, or ``join`` with the user's trainer.
 
     A site reaches the trial's store only through its invitation. It keeps the user's AWS variables,
     with which a trainer may read its data.
     """
     site = folder.site(name)
-    environment = shared_environment(job, user_environment) | own_variables(job, folder, name)
+    environment = shared_environment(job) | own_variables(job, folder, name)
     if job.script is None:
         return Launch(_join_command(job, folder, name, fingerprint), environment, site.log)
     # The empty values hide any that the user has set for a real federation.
@@ -37,13 +31,13 @@ def site_launch(
     return Launch(shlex.split(job.script), environment, site.log)
 
 
-def shared_environment(job: Job, user_environment: Mapping[str, str]) -> dict[str, str]:
+def shared_environment(job: Job) -> dict[str, str]:
     """Return the variables that all sites have."""
     defaults = {"PYTHONUNBUFFERED": "1"}  # or the end of a log would be missing or out of order
     if job.function is None:
         # Each PyTorch process would otherwise use all cores. The workers limit a function's.
         defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
-    return {**defaults, **user_environment}
+    return {**defaults, **os.environ}
 
 
 def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:

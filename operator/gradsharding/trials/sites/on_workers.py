@@ -2,7 +2,7 @@
 
 import shlex
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -48,7 +48,6 @@ def worker_sites(
     job: Job,
     folder: TrialFolder,
     series: SeriesSpec,
-    user_environment: Mapping[str, str],
     invite: Callable[[str], None],
 ) -> Iterator[WorkerSites]:
     """Run the workers during the block. Raises UsageError if a function cannot be sent to them."""
@@ -59,7 +58,7 @@ def worker_sites(
         _work(job),
         sites,
         workers=job.trainers_at_once,
-        environment=shared_environment(job, user_environment),
+        environment=shared_environment(job),
         log=folder.workers_log,
         invite=invite_once,
         warn=lambda name, message: warnings.append((name, message)),
