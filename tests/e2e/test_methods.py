@@ -48,6 +48,7 @@ def test_result_matches_reference_for_any_sharding(
         values, examples = federation.updates[key]
         wild = {name: value * 1e6 for name, value in values.items()}
         federation.put(key, wild, examples)
+    reference = federation.expected(expected)
     for name, shards, memory in cuts:
         namespace.apply(
             federation.manifest(
@@ -63,7 +64,7 @@ def test_result_matches_reference_for_any_sharding(
         assert document["method"] == {"name": aggregation["method"], "parameters": parameters}
         assert {a["shard"] for a in document["attempts"]} == set(range(shards))
         assert {a["peak_rss_bytes"] < memory << 20 for a in document["attempts"]} == {True}
-        assert federation.result(f"{name}.safetensors") == federation.expected(expected)
+        assert federation.result(f"{name}.safetensors") == reference
 
 
 @pytest.mark.soak
