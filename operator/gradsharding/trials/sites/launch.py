@@ -10,6 +10,9 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job, option_arguments
 from gradsharding.trials.processes import GRADSHARDING, Launch
 
+_REPRODUCIBLE = {"OMP_NUM_THREADS": "1", "VECLIB_MAXIMUM_THREADS": "1", "PYTHONHASHSEED": "0"}
+"""For functions. Sums depend on the number of threads, so that must not depend on the workers."""
+
 
 def site_launch(job: Job, folder: TrialFolder, name: str, fingerprint: str | None) -> Launch:
     """Describe the process of a site: the user's script, or ``join`` with the user's trainer.
@@ -35,8 +38,10 @@ def shared_environment(job: Job) -> dict[str, str]:
     """Return the variables that all sites have."""
     defaults = {"PYTHONUNBUFFERED": "1"}  # or the end of a log would be missing or out of order
     if job.function is None:
-        # Each PyTorch process would otherwise use all cores. The workers limit a function's.
+        # Each PyTorch process would otherwise use all cores.
         defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
+    else:
+        defaults |= _REPRODUCIBLE
     return {**defaults, **os.environ}
 
 

@@ -28,9 +28,6 @@ _COMMAND = (sys.executable, "-P", "-u", "-m", "gradsharding.trials.workers.main"
 _POOL_VARIABLE = "GRADSHARDING_POOL"
 """Marks the workers and every process that they start."""
 
-_REPRODUCIBLE = {"OMP_NUM_THREADS": "1", "VECLIB_MAXIMUM_THREADS": "1", "PYTHONHASHSEED": "0"}
-"""Sums depend on the number of threads, so that must not depend on the number of workers."""
-
 _GRACE_SECONDS = 3.0
 
 
@@ -51,7 +48,7 @@ def worker_pool(
     ``handle`` is sent to each worker once. Raises UsageError if it cannot be serialized.
     """
     pool_id = secrets.token_hex(16)
-    environment = {**_REPRODUCIBLE, **environment, _POOL_VARIABLE: pool_id}
+    environment = {**environment, _POOL_VARIABLE: pool_id}
     workers: list[_Worker] = []
     idle: SimpleQueue[_Worker] = SimpleQueue()
     threads = ThreadPoolExecutor(count, thread_name_prefix="gradsharding-worker")
