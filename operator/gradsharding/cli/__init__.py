@@ -21,6 +21,7 @@ EXTRAS = {
     **dict.fromkeys(("minio", "yaml", "jinja2"), "operator"),
     **dict.fromkeys(("boto3", "botocore", "packaging"), "lambda"),
     **dict.fromkeys(("sklearn", "scipy", "joblib", "threadpoolctl", "matplotlib"), "demo"),
+    "cloudpickle": "demo",
     "dp_accounting": "privacy",
     "tensorboard": "tensorboard",
     "mlflow": "mlflow",

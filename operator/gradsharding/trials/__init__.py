@@ -20,8 +20,13 @@ if not TYPE_CHECKING:  # a type checker would accept any name
             from gradsharding.joining.functions import Site
 
             return Site
-        from gradsharding.trials.python import simulation
-
+        try:
+            from gradsharding.trials.python import simulation
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(
+                f"trials need the package {error.name}: run pip install '.[demo]' in the checkout",
+                name=error.name,
+            ) from error
         return getattr(simulation, name)
 
     def __dir__() -> list[str]:

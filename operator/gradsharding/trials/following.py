@@ -32,6 +32,7 @@ class Follower:
         self._on_event = on_event
         self._warnings: set[str] = set()
         self._early_warnings: tuple[str, ...] = ()
+        self._has_explained_quorum = False
         self._cancellations = pending_cancellations()
 
     def warn_early(self, message: str) -> None:
@@ -47,8 +48,13 @@ class Follower:
             has_runner_ended = runner.has_ended
             have_sites_ended = sites.poll()
             snapshot = self._poll()
+            if snapshot.rejections:
+                # A faulty update that arrives during a poll is not listed yet, but it can already
+                # take the majority from a correct one, whose site would get the blame.
+                snapshot = self._poll()
             self._on_event(Polled(_for_display(snapshot)))
             self._relay_warnings(runner, sites)
+            self._explain_quorum(snapshot, since)
             if runner.error is not None:
                 raise runner.error
             if cause := stalls.describe_failed_rounds(snapshot.report, since, has_runner_ended):
@@ -82,6 +88,17 @@ class Follower:
             if warning not in self._warnings and not warning.endswith(self._early_warnings):
                 self._warnings.add(warning)
                 self._on_event(Warned(f"{name}: {warning}"))
+
+    def _explain_quorum(self, snapshot: Snapshot, since: int) -> None:
+        """Say once how to allow for many empty sites, which a skewed partition produces."""
+        if self._has_explained_quorum or not stalls.too_many_sat_out(snapshot.report, since):
+            return
+        self._has_explained_quorum = True
+        message = (
+            "too many sites sat a round out. To let the others suffice, start a trial with a lower "
+            f"--min-clients, or lower minCount in {self._folder.series}"
+        )
+        self._on_event(Warned(message))
 
 
 def _check_rejections(snapshot: Snapshot, sites: Sites) -> None:

@@ -3,6 +3,7 @@
 import time
 from itertools import takewhile
 
+from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.participation import ABSENT, SITTING_OUT
 from gradsharding.sdk.inspection.report import SeriesReport
@@ -32,6 +33,17 @@ def describe_failed_rounds(report: SeriesReport, since: int, has_ended: bool) ->
     return (
         f"{rounds} failed: {cause}. A failed round is not repeated, so raise --rounds to replace it"
     )
+
+
+def too_many_sat_out(report: SeriesReport, since: int) -> bool:
+    """Whether a plain round from ``since`` on missed its quorum after some sites sat out, not all."""
+    for summary in report.rounds:
+        is_relevant = summary.round >= since and summary.secure is None
+        if is_relevant and summary.message.startswith(Reason.QUORUM_NOT_MET):
+            sat_out = list(summary.clients.values()).count(SITTING_OUT)
+            if 0 < sat_out < len(summary.clients):
+                return True
+    return False
 
 
 def lasting_rejection(snapshot: Snapshot, name: str) -> str | None:

@@ -771,6 +771,12 @@ def join_with_functions(series, monkeypatch):
     sys.modules.pop("own", None)
 
 
+def test_signal_inside_a_function_is_not_retried_as_a_crash(join_with_functions):
+    code = "import signal\ndef train(weights, site): signal.raise_signal(signal.SIGTERM)"
+    Path("own.py").write_text(code)
+    assert join_with_functions("--function", "own.py:train", "--retries", "1") == 130
+
+
 def test_function_fails_with_its_traceback_and_then_trains(series, join_with_functions, capsys):
     series.on_poll((series.has_update(1), lambda: series.commit(1, is_last=True)))
     assert join_with_functions("--function", "own.py:train") == 3

@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -58,6 +60,25 @@ def test_failed_trial_resumes_inside_an_event_loop(tmp_path, monkeypatch):
         {"round": 2, "state": "Succeeded", "sites": 3, "train_loss": 2, "test_value": 8},
     ]
     assert histories[-1] == trial.history
+
+
+def test_missing_package_names_the_extra():
+    code = "import sys; sys.modules['urllib3'] = None; from gradsharding.trials import simulate"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert "[demo]" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.soak
+def test_round_that_most_sites_sit_out_is_explained(tmp_path, caplog):
+    def train(weights, site):
+        return weights, int(site.round == 2 or site.index == 0)
+
+    initial = {"w": np.zeros(4, "f4")}
+    trial = simulate(initial, train=train, sites=2, rounds=2, workers=1, directory=tmp_path)
+
+    assert [row["state"] for row in trial.history] == ["Skipped", "Succeeded"]
+    assert "1 of 2 rounds failed" in caplog.text
+    assert caplog.text.count("`min_clients`") == 1
 
 
 @pytest.mark.soak

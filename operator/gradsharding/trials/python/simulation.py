@@ -103,7 +103,8 @@ def simulate(
         best: The metric by which to track the best model.
         best_mode: `Min` or `Max`. Defaults to what the metric's name suggests.
         patience: Finish once this many models in a row have not improved on `best`.
-        min_clients: The number of updates that a round needs. Defaults to a majority.
+        min_clients: The number of updates that a round needs. Defaults to a majority of its sites.
+            Lower it if many sites have no examples.
         deadline: The seconds that a round waits. By default, it waits for every site.
         keep_rounds: Keep the updates and models of only this many rounds. Defaults to all.
         workers: The number of worker processes. Defaults to the number of cores.
@@ -171,8 +172,21 @@ def simulate(
             folder.path,
             "patience" if results.report.early_finish else "rounds",
         )
+    _warn_of_skipped_rounds(results.report)
     history = history_rows(results.report)
     return Trial(folder.path, results.final_model, results.best_model, history, results.report)
+
+
+def _warn_of_skipped_rounds(report: SeriesReport) -> None:
+    skipped = [summary for summary in report.rounds if summary.state == "Skipped"]
+    if skipped:
+        _log.warning(
+            "%d of %d rounds failed and left the model unchanged, first round %d: %s",
+            len(skipped),
+            len(report.rounds),
+            skipped[0].round,
+            skipped[0].message,
+        )
 
 
 @contextmanager

@@ -1,0 +1,51 @@
+"""What the follower of a trial tells the user about a round that cannot succeed."""
+
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+
+from gradsharding.rounds.participation import SITTING_OUT, Participation
+from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.trials import TrialFailed
+from gradsharding.trials.events import Warned
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.following import Follower
+from gradsharding.trials.sites.on_workers import WorkerSites
+from gradsharding.watching.watcher import Snapshot
+
+
+def snapshot_of(*rounds, **rejections):
+    report = SeriesReport("trial", "Unfinished", "simulation", 1, 9, rounds)
+    return Snapshot(report, None, False, rejections=rejections)
+
+
+def follow(*snapshots):
+    """Return the warnings."""
+    folder = TrialFolder(Path("trial"))
+    events = []
+    watcher = SimpleNamespace(poll=iter(snapshots).__next__)
+    log = SimpleNamespace(new_warnings=list)
+    runner = SimpleNamespace(has_news=Event(), has_ended=True, error=None, log=log)
+    follower = Follower(folder, SimpleNamespace(running=True), watcher, events.append)
+    follower.run(runner, WorkerSites(None, folder, ()), since=1, poll_seconds=0)
+    return [event.message for event in events if isinstance(event, Warned)]
+
+
+def test_faulty_update_that_arrives_during_a_poll_is_named():
+    current = RoundSummary(1, "Open", "")
+    during = snapshot_of(current, north="no majority")
+    after = snapshot_of(current, north="no majority", south="wrong shape")
+    with pytest.raises(TrialFailed, match="south: wrong shape"):
+        follow(during, after)
+
+
+@pytest.mark.parametrize(
+    ("south", "helps"), [(Participation("Unused"), True), (SITTING_OUT, False)]
+)
+def test_lower_quorum_is_suggested_unless_every_site_sat_out(south, helps):
+    clients = {"north": SITTING_OUT, "south": south}
+    failed = RoundSummary(1, "Skipped", "", "QuorumNotMet: too few", clients=clients)
+    warnings = follow(snapshot_of(failed, RoundSummary(2, "Succeeded", "")))
+    assert any("--min-clients" in warning for warning in warnings) == helps
