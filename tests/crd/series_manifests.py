@@ -432,12 +432,13 @@ SERIES_ALLOWED_CHANGES = [
     Good("retention", {"spec.retention": {"rounds": 2}}),
     Good("trainer-settings", {"spec.trainerSettings": {"lr": 1e-4}}),
     Good("discarded", {"spec.discardedRounds": [3]}),
-    Good("sampling", SAMPLED),
     Good("members-added", members("north", "south")),
     Good("members-changed", members("south", "west")),
     Good("evaluation", EVALUATED | {EVALUATION: {"deadlineSeconds": 5}}),
     Good("evaluator-added", WITH_EVALUATOR),
+    Good("sampling", SAMPLED | WITH_EVALUATOR),
 ]
+"""Each must be valid on its own, and on top of all those before it."""
 SERIES_REFUSED_CHANGES = [
     Good("secure", MASKED),
     Good("late", LATE_SERIES),

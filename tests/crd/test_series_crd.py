@@ -122,7 +122,7 @@ STATUS = {
     "metrics": {"loss": 0.25},
     "memberCoverage": {"loss": {"count": 2, "members": 3}},
     "expired": ["north", "007"],
-    "awaited": [f"site-{number:058}" for number in range(1000)],
+    "awaited": [f"site-{number:058}" for number in range(1024)],
     "bestRounded": "0.25",
     "best": {
         "round": 5,
