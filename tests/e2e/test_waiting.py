@@ -91,19 +91,19 @@ def run_release(release, keys, *arguments):
 def test_hanging_store_does_not_stop_a_series_on_another(
     federation, watched, proxy, rough_namespace, operators
 ):
-    pointer_reads = proxy.hold(lambda request: "/stuck-" in request.key)
-    proxy.hold(lambda request: True)
+    # The store still answers probes. In a known outage, series would give up their places at once.
+    held = proxy.hold(lambda request: request.key != "/")
     stuck = [series_resource(watched, f"stuck-{number}") for number in range(6 * PLACES)]
     rough_namespace.apply({"apiVersion": "v1", "kind": "List", "items": stuck})
     operator = operators()
-    pointer_reads.wait(PLACES)
+    held.wait(PLACES)
     wait_for("a queue", lambda: operator.metric("gradsharding_reconciliations_queued"))
 
     series = Series(rough_namespace, federation, "healthy", rounds=2)
     series.until(1)
     # In a shared queue, every stuck series would have had its turn first.
-    started = {request.key for request in pointer_reads.requests}
-    assert len(started) < len(stuck)
+    started = {request.key for request in held.requests if "stuck-" in request.key}
+    assert PLACES <= len(started) < len(stuck)
 
     series.send(series.until(1))
     expected = safetensors.numpy.save(series.send(series.until(2)))
