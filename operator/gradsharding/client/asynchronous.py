@@ -189,13 +189,24 @@ class AsyncFederation:
         self._federation.leave_round()
 
     async def download(
-        self, path: str | os.PathLike[str], *, best: bool = False, tell: Tell = warn, **options: Any
+        self,
+        path: str | os.PathLike[str],
+        *,
+        best: bool = False,
+        tell: Tell = warn,
+        wait_for_turn: bool = True,
+        **options: Any,
     ) -> Downloaded:
         """Download the model. Arguments, result and errors are those of ``Federation.download``."""
         import asyncio
 
         return await asyncio.to_thread(
-            self._federation.download, path, best=best, tell=tell, **options
+            self._federation.download,
+            path,
+            best=best,
+            tell=tell,
+            wait_for_turn=wait_for_turn,
+            **options,
         )
 
     async def submit_evaluation(

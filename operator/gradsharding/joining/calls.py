@@ -7,6 +7,7 @@ its working directory, so any process can make the next call, but only one at a 
 from dataclasses import replace
 
 from gradsharding.api.pointer import Pointer
+from gradsharding.client.errors import TooLate
 from gradsharding.client.series.federation import Federation
 from gradsharding.joining.events import OnEvent, ignore
 from gradsharding.joining.options import JoinOptions
@@ -49,7 +50,10 @@ def score_model(
     current = _enter(federation, site)
     if current is None or current.model is None:
         return None
-    site.download(current)
+    try:
+        site.download(current)
+    except TooLate:
+        return None
     metrics = site.scoring.score(current) if site.scoring.is_due(current) else None
     if not current.has_ended:
         workspace.remove_models()

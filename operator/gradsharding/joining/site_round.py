@@ -117,7 +117,10 @@ class SiteRound:
         self._on_event(events.FinalModel(self._workspace.model, self._workspace.model_folder))
 
     def download(self, current: Pointer) -> bool:
-        """Download the current model, and return whether that is still the pointer's."""
+        """Download the current model, and return whether that is still the pointer's.
+
+        Raises TooLate if the series has moved on to a round that does not sample the site.
+        """
         model = current.model
         assert model is not None
         files = self._workspace
@@ -131,6 +134,7 @@ class SiteRound:
             self._federation.download,
             files.model,
             tell=self.connection.tell,
+            wait_for_turn=current.has_ended,  # the site must not leave without a final model
             config_folder=files.model_folder,
             shard_size=files.shard_size,
         )
@@ -149,7 +153,10 @@ class SiteRound:
     def _fetch(self, current: Pointer) -> bool:
         """Download and score the model, and return whether its round is still open."""
         # The download follows the pointer if the model is gone, and may outlast the round.
-        is_same = self.download(current)
+        try:
+            is_same = self.download(current)
+        except TooLate:
+            is_same = False
         has_scored = is_same and self.scoring.score_if_due(current)
         if is_same and self.connection.is_open(current):
             return True

@@ -10,6 +10,12 @@ from support.stepped_series import model_key
 from gradsharding.api.members import MAX_SAMPLE, Sampling
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Federation
+from gradsharding.joining.calls import score_model, train_round
+from gradsharding.joining.events import TransferStarted
+from gradsharding.joining.functions import FunctionTrainer
+from gradsharding.joining.options import JoinOptions
+from gradsharding.joining.site_round import Outcome
+from gradsharding.joining.workspace import Workspace
 from gradsharding.kube.series.owned_rounds import members_due, round_body
 from gradsharding.sdk.inspection.report import SeriesReader
 from gradsharding.sdk.session.runtime import Runtime
@@ -106,6 +112,24 @@ def test_waiting_site_says_so_once(world, tmp_path):
             with pytest.raises(TimeoutError, match="not sampled"):
                 federation.wait(timeout_seconds=0, tell=messages.append)
     assert messages.count(f"{name} is not sampled for round 1") == 1
+
+
+@pytest.mark.parametrize(("call", "result"), [(train_round, Outcome.MISSED), (score_model, None)])
+def test_call_that_loses_its_model_does_not_wait_for_the_next_turn(world, tmp_path, call, result):
+    session = world.session(sampled())
+    world.open(session)
+    name = min(set(session.pointer.stored.sample) - set(Sampling(2).draw(NAMES, 2)))
+
+    def move_on(event):
+        if isinstance(event, TransferStarted):
+            world.commit(session, has_update=False)
+            world.open(session)
+            world.bucket.delete([model_key(0)])
+
+    options = JoinOptions(FunctionTrainer(lambda weights, _site: (weights, 1), name))
+    with Federation(urls=world.invite(name, sampled()), state_dir=tmp_path) as federation:
+        assert call(federation, options, Workspace(tmp_path / name, "s"), move_on) is result
+        assert federation.poll().rests(name)
 
 
 @pytest.mark.parametrize(("count", "codes"), [(2, ["SampledCompression"]), (6, [])])

@@ -30,7 +30,7 @@ from gradsharding.client.connection.waiting import (
     warn,
 )
 from gradsharding.client.download import download
-from gradsharding.client.errors import IdentityRequired
+from gradsharding.client.errors import IdentityRequired, TooLate
 from gradsharding.client.series.assignment import Assignment
 from gradsharding.client.series.last_wait import LastWait
 from gradsharding.client.series.participation import RoundCounts, not_included
@@ -451,7 +451,13 @@ class Federation:
         return self._current or self.wait()
 
     def download(
-        self, path: str | os.PathLike[str], *, best: bool = False, tell: Tell = warn, **options: Any
+        self,
+        path: str | os.PathLike[str],
+        *,
+        best: bool = False,
+        tell: Tell = warn,
+        wait_for_turn: bool = True,
+        **options: Any,
     ) -> Downloaded:
         """Download the model that the current round starts from, or the final one at the end.
 
@@ -467,6 +473,8 @@ class Federation:
             tell: Callback receiving the reason if the model does not include this client's update,
                 or if patches cannot be used, and the names of config files that have changed. By
                 default it is logged as a warning.
+            wait_for_turn: If the series has moved on to a round that does not sample this client,
+                and the model is no longer readable, wait for the next round that does.
             **options: Options of ``gradsharding.client.download``, such as ``shard_size``.
 
         Returns:
@@ -475,6 +483,7 @@ class Federation:
         Raises:
             TypeError: An option is unknown.
             ValueError: ``shard_size`` is invalid.
+            TooLate: The client would have to wait, but ``wait_for_turn`` is false.
             ResourceError: The pinned roster does not allow the model's config files or tensors.
             ObjectGone: The series has no such model yet, or the pointer's model does not exist.
             StoreError: Verification failed, or the store rejected a request or is unreachable.
@@ -490,9 +499,10 @@ class Federation:
             if (seen := self.look()) is None:
                 raise
             pointer = seen  # anyone with access may read the model
-        is_evaluator = self._access.is_evaluator(pointer)
-        fetch = self._download_unscored if is_evaluator else self._download_latest
-        pointer, done = fetch(pointer, path, tell, options)
+        if self._access.is_evaluator(pointer):
+            pointer, done = self._download_unscored(pointer, path, tell, options)
+        else:
+            pointer, done = self._download_latest(pointer, path, tell, options, wait_for_turn)
         self._config_changes.observe(done, options.get("config_folder"), tell)
         self._downloaded = pointer
         is_new = pointer != self._current and not pointer.rests(self.client)
@@ -545,7 +555,12 @@ class Federation:
         raise ObjectGone(f"The series {pointer.series!r} has no model to score.", 404)
 
     def _download_latest(
-        self, pointer: Pointer, path: str | os.PathLike[str], tell: Tell, options: dict[str, Any]
+        self,
+        pointer: Pointer,
+        path: str | os.PathLike[str],
+        tell: Tell,
+        options: dict[str, Any],
+        wait_for_turn: bool,
     ) -> tuple[Pointer, Downloaded]:
         """Download a pointer's model, or that of a newer pointer if it is gone."""
         while pointer.model is not None:
@@ -555,7 +570,8 @@ class Federation:
             except (ObjectGone, StoreRefused) as error:
                 latest = self.look() if _is_gone(error) else None
                 if latest is not None and not self._access.covers(latest):
-                    latest = self._await_access(tell)  # the next pointer is about to be written
+                    # The next pointer is about to be written, or this one has another sample.
+                    latest = self._await_access(tell, wait_for_turn)
                 if latest is None or latest.model in (None, pointer.model):
                     raise
                 log.info("the model is gone: following the series to round %d", latest.round)
@@ -570,13 +586,19 @@ class Federation:
             404,
         )
 
-    def _await_access(self, tell: Tell) -> Pointer:
+    def _await_access(self, tell: Tell, wait_for_turn: bool = True) -> Pointer:
         """Wait for a pointer that the access covers. Unlike ``wait``, this enters no round."""
 
         def look(until: float) -> Pointer | Pause:
             pointer = self.look(until)
             if pointer is not None and (pointer.has_ended or self._access.covers(pointer)):
                 return pointer
+            if pointer is not None and pointer.rests(self.client):
+                not_sampled = f"{self.client} is not sampled for round {pointer.round}"
+                if not wait_for_turn:
+                    raise TooLate(f"{not_sampled}: wait for its next round")
+                self._last_wait.report(not_sampled, tell)
+                return Pause(not_sampled)
             return Pause("the access document is for another round than the pointer")
 
         poll_seconds = self._last_wait.poll_seconds
