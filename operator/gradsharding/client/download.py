@@ -237,9 +237,24 @@ def _find(
     store: Access, key: str, pointed: Model | None, options: DownloadOptions
 ) -> tuple[DownloadRequest, Source]:
     """Wait for an object, and determine how to verify it."""
+    # A model of one piece needs no inspection, because its only read is conditional on the ETag.
+    is_small = pointed is not None and pointed.bytes <= options.piece_bytes
+    if pointed is not None and pointed.sha256 and is_small and not options.wait_seconds:
+        manifest = read_manifest(store, key)
+        if manifest is not None and _describes(manifest, pointed):
+            source = Source(key, pointed.bytes, pointed.etag, manifest.parts)
+            return DownloadRequest(store, key, manifest, options), source
     manifest, stored = _wait_for_object(store, key, options)
     source = source_of(key, stored, _expected_parts(pointed, manifest, stored))
     return DownloadRequest(store, key, manifest, options), source
+
+
+def _describes(manifest: Manifest, model: Model) -> bool:
+    return (
+        manifest.output_etag == model.etag
+        and model_digest(manifest) == model.sha256
+        and sum(size for size, _ in manifest.parts) == model.bytes
+    )
 
 
 def _download_file(request: DownloadRequest, source: Source, path: Path) -> Downloaded:

@@ -81,6 +81,8 @@ class FrozenEvaluations:
                 continue
             assert self._series.pointer is not None
             found = read_record(self._home, self._series.pointer.key, self._next)
+            if found is not None and found.frozen is None and self._next == last:
+                return  # whether or not it is current, which would take a request to find out
             if found is not None and self._is_current(found):
                 if found.frozen is None:
                     return

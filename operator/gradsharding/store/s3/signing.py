@@ -143,7 +143,9 @@ def _signing_key(secret_key: str, scope: str) -> bytes:
     return key
 
 
+@lru_cache(maxsize=64)
 def _encoded(text: str) -> str:
+    """Percent-encode a name or value. The hundreds of URLs of a round share nearly all of them."""
     return quote(text, safe="-_.~")
 
 

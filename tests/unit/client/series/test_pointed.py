@@ -68,6 +68,28 @@ def test_overwritten_model_is_rejected(bucket, tmp_path):
     assert raised.value.status == 412
 
 
+def test_small_model_is_requested_once(tmp_path):
+    with MemoryStore() as store:
+        bucket = store.bucket("b-1")
+        bucket.put(KEY, b"".join(PARTS))
+        etag = bucket.stat(KEY).etag
+        digest = write_manifest(bucket, PARTS)
+        keys = []
+        store.before = lambda _operation, key: keys.append(key)
+        assert get(bucket, tmp_path, digest, etag).checked == "sha256"
+    assert keys.count(KEY) == 1
+
+
+def test_overwritten_model_is_rejected_although_its_manifest_matches(bucket, tmp_path):
+    etag = bucket.stat(KEY).etag
+    digest = write_manifest(bucket, PARTS)
+    bucket.put(KEY, b"twoone")
+    with pytest.raises(ObjectGone) as raised:
+        get(bucket, tmp_path, digest, etag)
+    assert raised.value.status == 412
+    assert not (tmp_path / "m").exists()
+
+
 def get_folder(bucket, folder, config, readable, **more):
     write_manifest(bucket, PARTS)
     name = f"{KEY}.manifest.json"

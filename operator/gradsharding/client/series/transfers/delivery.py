@@ -220,7 +220,11 @@ class Delivery:
             with IgnoreDenied():
                 found[index] = reads[index]()
 
-        run_all(read, range(len(reads)), len(reads))
+        if store.can_sign:
+            run_all(read, range(len(reads)), len(reads))
+        else:  # without a URL, a read is denied at once, which is not worth a thread
+            for index in range(len(reads)):
+                read(index)
         if not found:
             return None
         return [etag for _, etag in sorted(found.items()) if etag is not None]
