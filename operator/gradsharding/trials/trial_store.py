@@ -15,7 +15,7 @@ from gradsharding.trials.job import BUCKET
 def start_store(folder: TrialFolder, port: int | None) -> EmbeddedStore:
     """Start the store on this port, or on any. Raises StoreError."""
     try:
-        return EmbeddedStore.start(folder.store, port)
+        return EmbeddedStore.start(folder.store, port, saves_memory=True)
     except StoreRefused as error:
         if error.code != "PortTaken" or port is None:
             raise

@@ -83,6 +83,7 @@ class EmbeddedStore:
         *,
         wait_seconds: float = 60.0,
         program: Path | None = None,
+        saves_memory: bool = False,
     ) -> Self:
         """Start a server and wait until it accepts writes, which takes a few seconds.
 
@@ -93,6 +94,7 @@ class EmbeddedStore:
             port: The S3 port. By default a free one is chosen, as for the internal ports.
             wait_seconds: How long to wait for the server.
             program: The SeaweedFS executable. Defaults to the installed one.
+            saves_memory: Collect garbage more often, which takes some CPU time.
 
         Returns:
             The running server.
@@ -104,11 +106,16 @@ class EmbeddedStore:
         """
         weed = Path(shutil.which(program) or program).absolute() if program else find_weed()
         directory = directory.resolve()
-        access_key, secret_key = _credentials(directory)
+        keys = _credentials(directory)
+        # SeaweedFS would make the user's AWS keys those of an administrator.
+        environment = without_aws_variables(os.environ)
+        if saves_memory:
+            # By default, Go lets garbage grow as large as the server's mostly untouched buffers.
+            environment.setdefault("GOGC", "25")
         deadline = time.monotonic() + wait_seconds
         for _ in range(5):
             try:
-                return cls._launch(weed, directory, port, access_key, secret_key, deadline)
+                return cls._launch(weed, directory, port, keys, environment, deadline)
             except PortTaken:
                 if port is not None and not is_free(port):
                     break
@@ -124,13 +131,11 @@ class EmbeddedStore:
         weed: Path,
         directory: Path,
         port: int | None,
-        access_key: str,
-        secret_key: str,
+        keys: tuple[str, str],
+        environment: dict[str, str],
         deadline: float,
     ) -> Self:
         log = directory / "weed.log"
-        # SeaweedFS would make the user's AWS keys those of an administrator.
-        environment = without_aws_variables(os.environ)
         with _lock_directory(directory) as lock, log.open("wb") as output:
             # Only now has a server that was exiting released its port.
             ports = choose_ports(port)
@@ -142,7 +147,7 @@ class EmbeddedStore:
                 env=environment | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "2"},
             )  # fmt: skip
         master = f"http://{HOST}:{ports.master}"
-        store = cls(f"http://{HOST}:{ports.s3}", access_key, secret_key, process, master)
+        store = cls(f"http://{HOST}:{ports.s3}", *keys, process, master)
         try:
             store._wait_until_ready(log, deadline)
         except BaseException:

@@ -21,11 +21,14 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
 from gradsharding.trials.python import arguments
 from gradsharding.trials.python.history import Row, history_rows
-from gradsharding.trials.trial import POLL_SECONDS, run_trial
+from gradsharding.trials.trial import run_trial
 
 _log = logging.getLogger("gradsharding.trials")
 
 _DEFAULT_ROUNDS = 10
+_WATCHED_POLL_SECONDS = 2.0
+"""``progress`` sees only whole rounds, and each poll costs about as much as two sites' transfers."""
+
 _UNWATCHED_POLL_SECONDS = 5.0
 """Without ``progress``, the store is read only to notice a stalled round."""
 
@@ -151,7 +154,7 @@ def simulate(
         keep_rounds=arguments.integer("keep_rounds", keep_rounds),
     )
     folder = TrialFolder(Path(directory))
-    poll_seconds = _UNWATCHED_POLL_SECONDS if progress is None else POLL_SECONDS
+    poll_seconds = _UNWATCHED_POLL_SECONDS if progress is None else _WATCHED_POLL_SECONDS
     with _model_path(initial) as model, arguments.naming_arguments():
         job = Job(
             model=model,
