@@ -30,7 +30,8 @@ EXAMPLE = ROOT / "examples" / "fashion_mnist"
 SPEED_ROUNDS = 18
 WARM_UP_ROUNDS = 3
 ACCURACY_ROUNDS = 100
-MEMORY_INTERVAL_SECONDS = 1
+MEMORY_INTERVAL_SECONDS = 3
+"""Each reading walks the page tables, on the cores that are being timed."""
 SYSTEMS = {
     # One thread, like a trial's workers, because the thread count changes the order of additions.
     "loop": {"loop_threads": 1},

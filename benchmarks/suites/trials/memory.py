@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from pathlib import Path
 
-# Positions in /proc/PID/stat, counted after the command's name, which may contain spaces.
+# A position in /proc/PID/stat, counted after the command's name, which may contain spaces.
 _PARENT = 1
-_RESIDENT_PAGES = 21
 
 
 def running_pids() -> set[int]:
@@ -17,23 +17,30 @@ def running_pids() -> set[int]:
 
 
 def tree_bytes(root: int, older: set[int]) -> int:
-    """Add up the resident memory. A shared library counts once for each process that uses it.
+    """Add up the proportional set sizes, which divide each shared page among its processes.
 
     The processes that are ``older`` than the root are not read, which would slow the benchmark.
     """
     children = defaultdict(list)
-    pages = {}
     for pid in running_pids() - older:
         try:
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         except OSError:
             continue  # The process has ended since the listing.
         children[int(fields[_PARENT])].append(pid)
-        pages[pid] = int(fields[_RESIDENT_PAGES])
     total = 0
     pending = [root]
     while pending:
         pid = pending.pop()
-        total += pages.get(pid, 0)
+        total += _proportional_bytes(pid)
         pending += children[pid]
-    return total * os.sysconf("SC_PAGE_SIZE")
+    return total
+
+
+def _proportional_bytes(pid: int) -> int:
+    try:
+        summary = Path(f"/proc/{pid}/smaps_rollup").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0  # The process has ended since the listing.
+    found = re.search(rb"^Pss: +([0-9]+) kB", summary, re.MULTILINE)
+    return 0 if found is None else int(found[1]) * 1024
