@@ -68,6 +68,8 @@ class CommandScorer:
             raise TrainerCrashed(f"the evaluation command exited with {describe_status(status)}")
         file = files.collect_metrics()
         metrics, count, problems = read_evaluation(file, task.pointer.best_metric)
+        if not metrics:
+            raise TrainerFailed("; ".join(problems))
         for problem in problems:
             task.on_event(Problem(problem))
         return Scores(metrics, count)
