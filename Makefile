@@ -28,13 +28,13 @@ demo: .venv/ready $(KERNELS)  ## Run a small federation on this machine (ARGS=--
 	$(BIN)/gradsharding demo $(ARGS)
 
 bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about 20 minutes on two cores (ARGS=--quick: three minutes)
-	$(BIN)/python benchmarks/side_by_side.py $(ARGS)
+	$(BIN)/python -m benchmarks side_by_side $(ARGS)
 
 bench-paper: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Run the paper's full matrix: takes hours, resumable (ARGS=--plan: estimate only)
-	$(BIN)/python benchmarks/bench_paper.py $(ARGS)
+	$(BIN)/python -m benchmarks paper $(ARGS)
 
 bench-workers: .venv/ready  ## Time a round on one, two and three workers, on a kind cluster of its own (or CLUSTER=NAME)
-	$(ON_KIND) --workers 3 -- $(BIN)/python benchmarks/workers.py $(ARGS)
+	$(ON_KIND) --workers 3 -- $(BIN)/python -m benchmarks workers $(ARGS)
 
 test: .venv/ready $(KERNELS)  ## Run the quick tests, and one real round, series and trial
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR) and not integration" $(QUICK) $(SMOKE) $(ARGS)

@@ -25,7 +25,7 @@ GENERATORS = (
 )
 SNAPSHOT_TESTS = ("tests/golden", "tests/integration/cli/test_errors.py")
 COMMANDS = (
-    ("benchmarks/side_by_side.py", "--page"),
+    ("-m", "benchmarks", "side_by_side", "--page"),
     ("-m", "pytest", "--quiet", "--update-golden", *SNAPSHOT_TESTS),
 )
 

@@ -1,6 +1,6 @@
 """Model the size from which sharding is cheaper than a tree, for 20 clients.
 
-Billed time has three coefficients, fitted to the cost trials of ``side_by_side.py``: seconds per invocation, CPU
+Billed time has three coefficients, fitted to the cost trials of ``side_by_side``: seconds per invocation, CPU
 seconds per GB, and transfer seconds per GB::
 
     billed = start * calls + processor * (read + WRITE_FACTOR * written) / share + moving * (read + written)

@@ -36,7 +36,7 @@ class Row(NamedTuple):
 
 
 def by_part(runs: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """Index the runs of ``large_model.py``."""
+    """Index the runs of ``large_model``."""
     return {run["options"]["part"]: run for run in runs}
 
 

@@ -1,4 +1,4 @@
-"""Summarize the runs of ``option_costs.py``, which are named SPLIT-METHOD-VARIANT-SEED."""
+"""Summarize the runs of ``option_costs``, which are named SPLIT-METHOD-VARIANT-SEED."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Arrange the stored runs of ``whole_round.py`` for the pages."""
+"""Arrange the stored runs of ``whole_round`` for the pages."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ REPORT lines, and each function reports its own peak memory.
 Before the first run:
   1. Run pip install -e '.[lambda,dev]' and configure credentials for boto3, for example with AWS_PROFILE.
   2. Create a role for the functions. --policies prints the policies for the role and for you.
-  3. Run python benchmarks/lambda_real.py --role ARN.
+  3. Run python -m benchmarks lambda_real --role ARN.
 
 A function that runs out of memory is billed until it dies, and the system continues with the next memory size. Each
 system's first round has cold starts; later rounds may be warm. If a run is killed before its cleanup, pass the run ID
@@ -58,9 +58,9 @@ MODELS = {
     "small": lambda: layouts.small(6_000_000),
 }
 EXAMPLES = """examples:
-  python benchmarks/lambda_real.py --role arn:aws:iam::123456789012:role/gradsharding-bench
-  python benchmarks/lambda_real.py --role ARN --model vgg16 --clients 4 --repeats 1
-  python benchmarks/lambda_real.py --role ARN --only ours --only 'tree published' --yes
+  python -m benchmarks lambda_real --role arn:aws:iam::123456789012:role/gradsharding-bench
+  python -m benchmarks lambda_real --role ARN --model vgg16 --clients 4 --repeats 1
+  python -m benchmarks lambda_real --role ARN --only ours --only 'tree published' --yes
 """
 
 

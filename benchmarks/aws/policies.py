@@ -1,4 +1,4 @@
-"""The IAM policies that ``lambda_real.py`` needs, for the functions' role and for the caller."""
+"""The IAM policies that ``lambda_real`` needs, for the functions' role and for the caller."""
 
 from __future__ import annotations
 

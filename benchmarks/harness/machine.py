@@ -47,8 +47,8 @@ def require_kernels(active: Callable[[], str] = kernels.name) -> None:
 
 
 def command() -> str:
-    """Return this script's command line, as run from the repository root."""
-    return " ".join(["python", f"benchmarks/{Path(sys.argv[0]).name}", *sys.argv[1:]])
+    """Return this suite's command line, as run from the repository root."""
+    return " ".join(sys.argv)
 
 
 def machine() -> str:

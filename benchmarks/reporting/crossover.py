@@ -19,7 +19,7 @@ def main() -> int:
     parser_for(__doc__).parse_args()
     summary = summarize(ResultFile(RESULTS).trials)
     if summary is None:
-        print("Too few cost trials to fit the model. Run benchmarks/side_by_side.py first.")
+        print("Too few cost trials to fit the model. Run python -m benchmarks side_by_side first.")
         return 1
     print(render("_crossover.md", crossover=summary), end="")
     write_pages()

@@ -1,6 +1,6 @@
 """Compare the cost model with the paper's AWS measurements. Nothing is measured.
 
-python benchmarks/paper_model.py
+python -m benchmarks paper_model
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Time the mean of several model folders, and measure peak memory, in whole processes.
 
-    python benchmarks/average.py [--torch PYTHON] [--mergekit PYTHON]
+    python -m benchmarks average [--torch PYTHON] [--mergekit PYTHON]
 
 The inputs are in the page cache. The systems take turns, and each time is divided by the time of
 ``gradsharding average`` in the same repetition. Only that command waits for the disk (fsync), so

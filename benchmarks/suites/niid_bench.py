@@ -1,6 +1,6 @@
 """Reproduce NIID-Bench's FedAvg on Fashion-MNIST with `gradsharding simulate`.
 
-    for part in 1 2 3 4; do python benchmarks/niid_bench.py; done
+    for part in 1 2 3 4; do python -m benchmarks niid_bench; done
 
 Each call trains one part of the rounds, and the last call publishes the result. After an
 interruption, the same command resumes the part. Requires `make torch`.

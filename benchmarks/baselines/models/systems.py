@@ -45,7 +45,7 @@ class Parameters:
 
 
 FITTED = Parameters(start=0.122, request=0.0737, read_rate=56.2e6, write_rate=47.6e6, spread=0.0582)
-"""The fit to all 13 measured rows, from ``python benchmarks/paper_model.py --fit``."""
+"""The fit to all 13 measured rows, from ``python -m benchmarks paper_model --fit``."""
 
 LIMIT_MB = 3008
 """The maximum memory of the paper's functions."""

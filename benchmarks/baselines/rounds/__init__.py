@@ -1,1 +1,1 @@
-"""The programs that each system runs for ``whole_round.py`` and ``site_training.py``."""
+"""The programs that each system runs for ``whole_round`` and ``site_training``."""

@@ -1,8 +1,8 @@
 """Compare GradsSharding with the baselines on the same updates, store, memory caps and machine.
 
-    python benchmarks/side_by_side.py            # about 20 minutes on two cores
-    python benchmarks/side_by_side.py --quick    # about 3 minutes; only prints the results
-    python benchmarks/side_by_side.py --page     # only render docs/benchmarks/
+    python -m benchmarks side_by_side            # about 20 minutes on two cores
+    python -m benchmarks side_by_side --quick    # about 3 minutes; only prints the results
+    python -m benchmarks side_by_side --page     # only render docs/benchmarks/
 
 Each trial is saved under benchmarks/results/begun/, so repeating the command resumes an interrupted
 run. A complete run replaces benchmarks/results/side_by_side.json and renders the pages.

@@ -1,7 +1,7 @@
 """Fine-tune a pretrained model with and without compression, and compare bytes and held-out loss.
 
-    python benchmarks/compressed_series.py    # needs the environment of `make torch`
-    python benchmarks/compressed_series.py --rounds 2 --only Int4
+    python -m benchmarks compressed_series    # needs the environment of `make torch`
+    python -m benchmarks compressed_series --rounds 2 --only Int4
 
 Each variant is a series from `gradsharding init` and `run`, with three `gradsharding join` clients. Their trainers
 read and write full models, from the same seeds. Bytes are counted in front of the store, HTTP headers and polling

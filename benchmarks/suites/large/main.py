@@ -1,8 +1,8 @@
 """Measure the memory and disk space of sites that exchange a large BF16 model as shards.
 
-    python benchmarks/large_model.py
-    python benchmarks/large_model.py --only largest
-    python benchmarks/large_model.py --mib 8 --output run.json
+    python -m benchmarks large_model
+    python -m benchmarks large_model --only largest
+    python -m benchmarks large_model --mib 8 --output run.json
 
 The parts are `plain`, `Int8` and `secure` (a series of three invited sites each) and `nvflare` (one NVFlare client;
 needs `make nvflare torch`). The part `largest` (one plain round of one site) runs only if you name it. With the default

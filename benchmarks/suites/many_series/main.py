@@ -1,6 +1,6 @@
 """Measure one operator that runs hundreds of series.
 
-    python benchmarks/many_series.py --endpoint URL --operator-image NAME:TAG --reducer-image NAME:TAG
+    python -m benchmarks many_series --endpoint URL --operator-image NAME:TAG --reducer-image NAME:TAG
 
 Needs kubectl, Helm, an otherwise idle cluster with Knative, and MinIO, whose root user is in
 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The default cluster is the one from `make kind`, not the

@@ -1,6 +1,6 @@
 """Compare the reducer's CPU time for the same round with F32, int8 and int4 deltas.
 
-    python benchmarks/decoding.py    # a few minutes and 6 GB of disk
+    python -m benchmarks decoding    # a few minutes and 6 GB of disk
 
 The target is that the int8 round takes at most half the CPU time of the F32 round, for 20 updates.
 

@@ -1,6 +1,6 @@
 """Measure each method's fold throughput with the native kernels and with numpy.
 
-    python benchmarks/methods.py --sources 20
+    python -m benchmarks methods --sources 20
 
 Only the fold is timed, in CPU time, on blocks that fit a 256 MiB function. All methods and both paths
 alternate in one process, and the medians of the paired ratios are reported.

@@ -1,7 +1,7 @@
 """Compare each method's peak function memory with the prediction of `gradsharding plan`.
 
-    python benchmarks/peaks.py    # 20 updates of 2 GiB; 52 GB of disk
-    python benchmarks/peaks.py --only FedMedian --clients 200 --mib 64
+    python -m benchmarks peaks    # 8 updates of 128 MiB; 3 GB of disk
+    python -m benchmarks peaks --only FedMedian --clients 200 --mib 64
 
 Each method runs a whole round on four functions under a kernel-enforced cap. Background load does not affect the
 result. The exit status is 1 if a prediction is off by more than 10%.
@@ -111,10 +111,10 @@ def main() -> int:
     """Print a row for each method."""
     parser = parser_for(__doc__)
     parser.add_argument(
-        "--clients", type=positive, default=20, help="number of updates (default: 20)"
+        "--clients", type=positive, default=8, help="number of updates (default: 8)"
     )
     parser.add_argument(
-        "--mib", type=positive, default=2048, help="model size in MiB (default: 2048)"
+        "--mib", type=positive, default=128, help="model size in MiB (default: 128)"
     )
     parser.add_argument(
         "--cap", type=positive, default=256, help="function memory in MiB (default: 256)"

@@ -1,6 +1,6 @@
 """Measure the throughput, CPU time and memory of one reducer against its targets.
 
-    python benchmarks/reducer.py [--quick] [--only NAME] [--json] [--directory DIR]
+    python -m benchmarks reducer [--quick] [--only NAME] [--json] [--directory DIR]
 
 ``--only rate --only paper --only tls`` takes and publishes the figures of the documentation.
 

@@ -1,7 +1,7 @@
 """Measure the accuracy that each option of a series costs, with three methods.
 
-    python benchmarks/option_costs.py
-    python benchmarks/option_costs.py --only severe-FedAdam-overlap --seeds 1 --output overlap.json
+    python -m benchmarks option_costs
+    python -m benchmarks option_costs --only severe-FedAdam-overlap --seeds 1 --output overlap.json
 
 Five sites train examples/fashion_mnist/mlp.py in real series. Each finished run is saved, and the same
 command continues with the others. It needs `make torch`.
@@ -118,7 +118,7 @@ def _provide_imports() -> None:
     if find_spec("torch") is None:
         if not any(ROOT.glob(".venv-torch/lib/*/site-packages/torch")):
             raise SystemExit("PyTorch is missing: run `make torch` first.")
-        command = torch_command(*sys.argv)
+        command = torch_command("-m", "benchmarks", "option_costs", *sys.argv[1:])
         os.execvp(command[0], command)
     sys.path.append(str(ROOT / "examples" / "fashion_mnist"))
 

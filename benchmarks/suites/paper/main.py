@@ -1,8 +1,8 @@
 """Run the comparison on the paper's workloads. This takes hours, so it is split into resumable parts.
 
-    python benchmarks/bench_paper.py --plan    # estimate the remaining time, disk and memory
-    python benchmarks/bench_paper.py           # estimate, then measure everything
-    python benchmarks/bench_paper.py --only crossover-85 --only vgg16-speed --systems "ours M=4"
+    python -m benchmarks paper --plan    # estimate the remaining time, disk and memory
+    python -m benchmarks paper           # estimate, then measure everything
+    python -m benchmarks paper --only crossover-85 --only vgg16-speed --systems "ours M=4"
 
 Each trial is saved under benchmarks/results/begun/, so repeating the command resumes an interrupted run.
 At the end, the tables measured on this machine replace those in benchmarks/results/paper.json, and

@@ -1,10 +1,10 @@
 """Measure the seconds from one global model to the next, as three sites that do no training see them.
 
-    python benchmarks/whole_round.py --minio minio --revision 7756355
-    python benchmarks/whole_round.py --only nvflare --case limited
-    python benchmarks/whole_round.py --only ours --case large --mib 64 --revision HEAD
-    python benchmarks/whole_round.py --repeats 3
-    python benchmarks/whole_round.py --repeats 3 --only ours --case small --case large --revision HEAD
+    python -m benchmarks whole_round --minio minio --revision 7756355
+    python -m benchmarks whole_round --only nvflare --case limited
+    python -m benchmarks whole_round --only ours --case large --mib 64 --revision HEAD
+    python -m benchmarks whole_round --repeats 3
+    python -m benchmarks whole_round --repeats 3 --only ours --case small --case large --revision HEAD
 
 By default, all systems and encodings run in the cases `small` (100 kB), `large` (256 MiB) and `limited` (256 MiB at
 100 Mbit/s per site). NVFlare and Flower need `make nvflare flower`. Each measurement replaces its own published

@@ -1,11 +1,11 @@
 """Measure how a round scales with the number of clients and the model size.
 
-    python benchmarks/growth.py                # all three parts; takes minutes
-    python benchmarks/growth.py --only plan    # takes seconds and needs no store
-    python benchmarks/growth.py --most-mib 512 --most-clients 200
+    python -m benchmarks growth                # all three parts; takes minutes
+    python -m benchmarks growth --only plan    # takes seconds and needs no store
+    python -m benchmarks growth --most-mib 512 --most-clients 200
 
 parts:
-  clients  whole rounds of 4 to 1,000 updates of 16 MiB
+  clients  whole rounds of 4 to 1,000 updates of 4 MiB
   model    whole rounds of two updates of 64 MiB to 8 GiB
   plan     plan 1,000 clients and 100 GB from headers, and check the limits of S3 and Lambda
 

@@ -1,7 +1,7 @@
 """Run one round of many small updates, and verify its output.
 
-    python benchmarks/many_clients.py                  # 10,000 updates of 256 KiB; minutes, and 3 GB of disk
-    python benchmarks/many_clients.py --clients 100    # seconds
+    python -m benchmarks many_clients                  # 10,000 updates of 256 KiB; minutes, and 3 GB of disk
+    python -m benchmarks many_clients --clients 100    # seconds
 
 The coordinator is a process of its own, so that its CPU time and memory exclude the reducer and the store.
 The output is checked against the float64 mean, and bit for bit by `gradsharding verify`.

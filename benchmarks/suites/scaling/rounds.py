@@ -30,7 +30,7 @@ class Sizes:
     """The client counts, their model, and the model sizes to measure."""
 
     clients: tuple[int, ...] = (4, 20, 100, 400, 1000)
-    clients_layout: Layout = field(default_factory=lambda: layouts.small(16 * MIB // 4))
+    clients_layout: Layout = field(default_factory=lambda: layouts.small(4 * MIB // 4))
     models_mib: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048, 4096, 8192)
 
 

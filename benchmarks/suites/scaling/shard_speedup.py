@@ -1,8 +1,8 @@
 """Measure the wall-clock time of a round with 1, 2, 4 and more shards, when bandwidth limits each function.
 
-    python benchmarks/shard_speedup.py    # 13 minutes, and 4 GB of disk
-    python benchmarks/shard_speedup.py --rate 8    # the other published rate: five minutes
-    python benchmarks/shard_speedup.py --shards 4 --clients 2 --rate 100    # seconds
+    python -m benchmarks shard_speedup    # 13 minutes, and 4 GB of disk
+    python -m benchmarks shard_speedup --rate 8    # the other published rate: five minutes
+    python -m benchmarks shard_speedup --shards 4 --clients 2 --rate 100    # seconds
 
 Every function reaches the store through its own throttling proxy, whose rate is so low that two cores can serve all
 of them. A round is timed from listing the updates to cleaning up after the manifest. Reducers are warm.

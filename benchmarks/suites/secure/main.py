@@ -1,7 +1,7 @@
 """Compare secure aggregation with Flower's SecAgg+, and measure its memory and delay.
 
-    python benchmarks/secure_aggregation.py
-    python benchmarks/secure_aggregation.py --only flower --sites 10 --mib 4 --output run.json
+    python -m benchmarks secure_aggregation
+    python -m benchmarks secure_aggregation --only flower --sites 10 --mib 4 --output run.json
 
 The parts are `flower` (CPU and bytes of both systems, with no and 10% dropouts; needs `make flower`), `memory`
 (the coordinator's and the reducers' peak with a large model) and `delay` (a round with and without the protocol).

@@ -1,8 +1,8 @@
 """Measure training loops that take part with `gradsharding.training.Site`.
 
-    python benchmarks/site_training.py
-    python benchmarks/site_training.py --only share
-    python benchmarks/site_training.py --quick
+    python -m benchmarks site_training
+    python -m benchmarks site_training --only share
+    python -m benchmarks site_training --quick
 
 The parts are `share` (how much of the time three sites train without overlap, and with NVFlare; needs idle
 cores and `make nvflare`), `overlap` (the same with overlap; needs idle cores),

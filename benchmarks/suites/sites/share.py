@@ -1,4 +1,4 @@
-"""Measure the share of the time that sites train, on the deployments of ``whole_round.py``."""
+"""Measure the share of the time that sites train, on the deployments of ``whole_round``."""
 
 from __future__ import annotations
 

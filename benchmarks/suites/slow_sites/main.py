@@ -1,7 +1,7 @@
 """Train a convolutional network with slow sites under five policies, and compare accuracy against time.
 
-    python benchmarks/slow_sites.py
-    python benchmarks/slow_sites.py --only drop --seconds 120 --folder runs/
+    python -m benchmarks slow_sites
+    python -m benchmarks slow_sites --only drop --seconds 120 --folder runs/
 
 Ten `gradsharding join` processes per policy learn scikit-learn's digits. Two sites are five times slower, and the
 only ones with the digits 8 and 9. Sites sleep to emulate their speed, so the policies run concurrently on one store.

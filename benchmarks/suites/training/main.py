@@ -1,7 +1,7 @@
 """Aggregate the same federated training with every system, and compare accuracy and output bits.
 
-    python benchmarks/training.py            # about 10 minutes on two idle cores
-    python benchmarks/training.py --quick    # two clients and two rounds; only prints
+    python -m benchmarks training            # about 10 minutes on two idle cores
+    python -m benchmarks training --quick    # two clients and two rounds; only prints
 
 A 24.6 MiB network learns scikit-learn's digits, split unevenly across ten clients. Each system aggregates its own
 training run from the same seeds. In some rounds all systems also aggregate identical updates, which isolates the

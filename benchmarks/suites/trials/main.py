@@ -1,7 +1,7 @@
 """Compare a trial of 10 of 100 sites with a plain PyTorch loop, on Fashion-MNIST.
 
-    python benchmarks/trials.py               # time and memory; needs idle cores
-    python benchmarks/trials.py --accuracy    # 100 rounds of each split, also with compression
+    python -m benchmarks trials               # time and memory; needs idle cores
+    python -m benchmarks trials --accuracy    # 100 rounds of each split, also with compression
 
 The trial is examples/fashion_mnist/sampled.py. Requires `make torch`.
 """

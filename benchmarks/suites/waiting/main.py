@@ -1,7 +1,7 @@
 """Count and price the store requests of a slow round, and of a suspended series.
 
-    python benchmarks/waiting_cost.py --revision 68a5aed1    # about 15 minutes, mostly idle
-    python benchmarks/waiting_cost.py --seconds 10 --repeats 1
+    python -m benchmarks waiting_cost --revision 68a5aed1    # about 15 minutes, mostly idle
+    python -m benchmarks waiting_cost --seconds 10 --repeats 1
 
 Four invited sites deliver a tiny model after 70, 80, 90 and 100% of `--seconds`. Every request counts, from the
 opening of that round to the opening of the next. All series run side by side, each a few seconds after the last.

@@ -3,7 +3,7 @@
     make bench-workers    # creates a kind cluster, measures, and deletes the cluster
     make bench-workers CLUSTER=NAME ARGS="--clients 2 --repeats 1"    # on an existing one
 
-The target passes ARGS to benchmarks/workers.py, and names the cluster in its environment.
+The target passes ARGS to python -m benchmarks workers, and names the cluster in its environment.
 
 Six warm reducers are spread evenly over the workers. MinIO, Knative and the operator run on the control plane, which
 has no limit. A round is timed from its creation until its status reports success.

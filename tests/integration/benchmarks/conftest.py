@@ -9,8 +9,9 @@ import pytest
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
-# Appended, so that launchers such as ``methods.py`` cannot shadow other modules.
+# Appended, so that the benchmark packages cannot shadow other modules.
 sys.path.append(str(BENCHMARKS))
+sys.path.append(str(BENCHMARKS.parent))
 
 
 @pytest.fixture(scope="module")
@@ -35,12 +36,12 @@ def backend(tmp_path_factory):
 
 @pytest.fixture
 def launch(monkeypatch, capsys):
-    """Return a function that runs a launcher and returns its exit status and output."""
+    """Return a function that runs a suite and returns its exit status and output."""
 
-    def run(script, *arguments):
-        monkeypatch.setattr("sys.argv", [f"{script}.py", *arguments])
+    def run(suite, *arguments):
+        monkeypatch.setattr("sys.argv", ["benchmarks", suite, *arguments])
         with pytest.raises(SystemExit) as exited:
-            runpy.run_path(str(BENCHMARKS / f"{script}.py"), run_name="__main__")
+            runpy.run_path(str(BENCHMARKS / "__main__.py"), run_name="__main__")
         return exited.value.code or 0, "".join(capsys.readouterr())
 
     return run

@@ -13,7 +13,7 @@ def test_stored_plan_is_current_and_within_limits():
     assert plan["clients"] == 1000
     assert [limit["what"] for limit in plan["limits"] if not limit["holds"]] == []
     for name in ("parts", "part_bytes", "range_bytes", "shards", "memory_mib"):
-        assert plan[name] == stored[name], "run: python benchmarks/growth.py --only plan"
+        assert plan[name] == stored[name], "run: python -m benchmarks growth --only plan"
     assert plan["estimate"] == pytest.approx(stored["estimate"], rel=0.01)
 
 

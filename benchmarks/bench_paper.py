@@ -1,8 +1,0 @@
-"""Run the comparison on the paper's workloads."""
-
-import sys
-
-from suites.paper.main import main
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,0 +1,140 @@
+"""The suites that ``python -m benchmarks`` can run."""
+
+from typing import NamedTuple
+
+
+class Suite(NamedTuple):
+    """A module with a ``main()``, the question it answers, and the time and resources it takes."""
+
+    module: str
+    question: str
+    takes: str
+
+
+SUITES = {
+    "paper": Suite(
+        "suites.paper.main",
+        "How do time and cost compare with the paper's, on its four models?",
+        "Up to an hour; 30 GB of disk",
+    ),
+    "side_by_side": Suite(
+        "suites.comparison.main",
+        "How do speed and memory compare with trees, a server, Flower and NVFlare?",
+        "20 minutes, or 3 with --quick; needs `make nvflare flower`",
+    ),
+    "whole_round": Suite(
+        "suites.rounds.main",
+        "How long does a site wait for the next model, beside NVFlare and Flower?",
+        "30 minutes; 8 GB of disk, 10 GB of memory; needs `make nvflare flower`",
+    ),
+    "growth": Suite(
+        "suites.scaling.main",
+        "Does a function's memory grow with the clients or the model?",
+        "Minutes; 26 GB of disk, or 7 GB with --most-mib 2048",
+    ),
+    "peaks": Suite(
+        "suites.micro.peaks",
+        "Does `plan` predict each method's memory?",
+        "Minutes; 3 GB of disk",
+    ),
+    "many_clients": Suite(
+        "suites.scaling.many_clients",
+        "What does a round of 10,000 clients need?",
+        "4 minutes; 3 GB of disk",
+    ),
+    "shard_speedup": Suite(
+        "suites.scaling.shard_speedup",
+        "How much faster is a round with more shards?",
+        "13 minutes, or 5 with --rate 8; 4 GB of disk",
+    ),
+    "workers": Suite(
+        "suites.workers.main",
+        "How much faster is a round on more Kubernetes workers?",
+        "Minutes; `make bench-workers` creates its kind cluster and runs it",
+    ),
+    "many_series": Suite(
+        "suites.many_series.main",
+        "How many series can one operator run?",
+        "40 minutes; needs an idle cluster and MinIO",
+    ),
+    "waiting_cost": Suite(
+        "suites.waiting.main",
+        "What do the requests of a slow round cost?",
+        "14 minutes, mostly idle",
+    ),
+    "training": Suite(
+        "suites.training.main",
+        "Does the aggregator affect training?",
+        "10 minutes; 15 GB of disk",
+    ),
+    "niid_bench": Suite(
+        "suites.niid_bench",
+        "Does `simulate` reproduce NIID-Bench's accuracy?",
+        "Four runs of 40 minutes; needs `make torch` and Fashion-MNIST",
+    ),
+    "option_costs": Suite(
+        "suites.options.main",
+        "How much accuracy does each option of a series cost?",
+        "70 CPU minutes, in runs of under 45; needs `make torch` and Fashion-MNIST",
+    ),
+    "trials": Suite(
+        "suites.trials.main",
+        "How does a sampled trial compare with a plain PyTorch loop?",
+        "Minutes, or 800 rounds with --accuracy; needs `make torch` and Fashion-MNIST",
+    ),
+    "slow_sites": Suite(
+        "suites.slow_sites.main",
+        "Which policy for slow sites trains best?",
+        "15 minutes; 4 GB of memory",
+    ),
+    "secure_aggregation": Suite(
+        "suites.secure.main",
+        "What does secure aggregation cost, beside Flower's SecAgg+?",
+        "9 minutes; 12 GB of disk, 5 GB of memory; needs `make flower`",
+    ),
+    "compressed_series": Suite(
+        "suites.compression.main",
+        "How many bytes does compression save, and at what loss?",
+        "Up to 40 minutes; 15 GB of disk; needs `make torch`",
+    ),
+    "large_model": Suite(
+        "suites.large.main",
+        "How much memory and disk does a site need for a large model?",
+        "Minutes; up to 43 GB of disk; needs `make nvflare torch`",
+    ),
+    "site_training": Suite(
+        "suites.sites.main",
+        "How much of the time does a loop with `Site` train?",
+        "20 minutes; 15 GB of disk; needs `make nvflare torch`",
+    ),
+    "average": Suite(
+        "suites.averaging",
+        "How does `gradsharding average` compare with PyTorch and mergekit?",
+        "Minutes; 6 GB of disk",
+    ),
+    "reducer": Suite(
+        "suites.micro.reducer",
+        "How fast is one reducer?",
+        "Minutes; 6 GB of disk",
+    ),
+    "methods": Suite(
+        "suites.micro.methods",
+        "How fast does each method fold?",
+        "Minutes",
+    ),
+    "decoding": Suite(
+        "suites.micro.decoding",
+        "How much reducer CPU do int8 and int4 deltas save?",
+        "Minutes; 6 GB of disk",
+    ),
+    "paper_model": Suite(
+        "reporting.paper_model",
+        "Does the cost model match the paper's measurements on AWS?",
+        "Seconds",
+    ),
+    "lambda_real": Suite(
+        "aws.main",
+        "What do rounds take and cost in your AWS account?",
+        "Estimated before it starts; AWS bills you for it",
+    ),
+}

@@ -1,8 +1,0 @@
-"""Aggregate the same federated training with every system."""
-
-import sys
-
-from suites.training.main import main
-
-if __name__ == "__main__":
-    sys.exit(main())
