@@ -15,7 +15,7 @@ SUITES = {
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's, on its four models?",
-        "Up to an hour; 30 GB of disk",
+        "2 to 60 minutes a model; up to 30 GB of disk",
     ),
     "side_by_side": Suite(
         "suites.comparison.main",
@@ -56,16 +56,6 @@ SUITES = {
         "suites.many_series.main",
         "How many series can one operator run?",
         "40 minutes; needs an idle cluster and MinIO",
-    ),
-    "waiting_cost": Suite(
-        "suites.waiting.main",
-        "What do the requests of a slow round cost?",
-        "14 minutes, mostly idle",
-    ),
-    "training": Suite(
-        "suites.training.main",
-        "Does the aggregator affect training?",
-        "10 minutes; 15 GB of disk",
     ),
     "niid_bench": Suite(
         "suites.niid_bench",

@@ -19,12 +19,7 @@ MIN_MIB = 128
 
 
 def billed_mib(trial: Trial) -> int:
-    """Return the largest function's peak, so that no system pays for the gap up to the next cap.
-
-    A system whose name states its memory chose that size for the CPU share, and pays for all of it.
-    """
-    if trial.system.endswith(" MiB"):
-        return trial.memory_mib
+    """Return the largest function's peak, so that no system pays for the gap up to the next cap."""
     return min(trial.memory_mib, max(MIN_MIB, ceil(trial.largest_peak / 2**20)))
 
 

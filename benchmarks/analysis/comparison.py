@@ -6,16 +6,15 @@ from dataclasses import dataclass, replace
 from statistics import median, median_low
 from typing import TYPE_CHECKING, NamedTuple
 
-from baselines.systems import Tree
-from harness.results import MEMORY_CAP, TIMING_MARKER
-from harness.updates import workload_named
-
 from analysis.billing import billed_mib, dollars, gb_seconds, ratios, requests
+from baselines.systems import Tree
+from harness.results import MEMORY_CAP
+from harness.updates import workload_named
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from harness.results import Run, Trial
+    from harness.results import Trial
 
 
 @dataclass(frozen=True)
@@ -52,12 +51,6 @@ class Cap(NamedTuple):
 
     mib: int | None
     peak: int | None
-
-
-def current(runs: Iterable[Run]) -> list[Trial]:
-    """Return the trials of the runs that stopped timing a function at its response."""
-    timed = (run for run in runs if TIMING_MARKER in run.environment.get("limits", ""))
-    return [trial for run in timed for trial in run.trials]
 
 
 def tables(trials: Iterable[Trial], experiment: str) -> dict[str, dict[str, Row | None]]:

@@ -1,9 +1,9 @@
-"""Reduce the results of the scaling, cluster and training benchmarks to table rows."""
+"""Reduce the results of the scaling and slow-site benchmarks to table rows."""
 
 from __future__ import annotations
 
 from statistics import mean, median
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -18,34 +18,6 @@ def scaling(rows: Sequence[Mapping[str, float]]) -> list[dict[str, float]]:
         {field: median(row[field] for row in group) for field in group[0]}
         for _, group in sorted(groups.items())
     ]
-
-
-def cluster_events(samples: Sequence[Mapping[str, Any]]) -> dict[str, float | None]:
-    """Return the time at which each milestone of a round was first observed."""
-
-    def first(field: str, count: int) -> float | None:
-        return next((sample["seconds"] for sample in samples if sample[field] >= count), None)
-
-    return {
-        "first_pod": first("pods", 1),
-        "pods_ready": first("ready", max(sample["pods"] for sample in samples)),
-        "shards_done": first("shards", samples[-1]["shards"]),
-        "succeeded": samples[-1]["seconds"],
-    }
-
-
-def training(result: Mapping[str, Any]) -> dict[str, dict[str, float | None]]:
-    """Return each system's largest difference and error in one aggregation, and its final accuracy."""
-    rows: dict[str, dict[str, float | None]] = {}
-    for system in dict.fromkeys(step["system"] for step in result["one_step"]):
-        steps = [step for step in result["one_step"] if step["system"] == system]
-        rows[system] = {
-            "share": max(step["share"] for step in steps),
-            "error": max(step["error"] for step in steps),
-            "final_share": result["final"].get(system, {}).get("share"),
-            "accuracy": result["curves"].get(system, [None])[-1],
-        }
-    return rows
 
 
 def learning(curve: Sequence[Sequence[float]], seconds: float) -> dict[str, float | None]:

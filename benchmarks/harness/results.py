@@ -19,19 +19,16 @@ if TYPE_CHECKING:
 
 DIRECTORY = Path(__file__).parents[1] / "results"
 RESULTS = DIRECTORY / "side_by_side.json"
-PAPER_RESULTS = DIRECTORY / "paper.json"
 GROWTH_RESULTS = DIRECTORY / "growth.json"
-CLUSTER_RESULTS = DIRECTORY / "cluster.json"
-TRAINING_RESULTS = DIRECTORY / "training.json"
 MICRO_RESULTS = DIRECTORY / "micro"
 
 # Values of ``Trial.experiment``.
-SPEED, MEMORY_CAP, COST, SWEEP_SHARDS, EQUAL_SIZE = "speed", "ceiling", "cost", "sweep", "alike"
-GROUPED = "apart"
-"""Functions run in groups, and the round is timed as if all had started together."""
+SPEED = "speed"
+MEMORY_CAP = "ceiling"
+COST = "cost"
 
 UPLOAD = "upload"
-"""The upload of a workload, recorded for estimates. ``Trial.system`` holds the update format."""
+"""The upload of a workload. ``Trial.system`` holds the update format."""
 
 TIMING_MARKER = "timed up to its answer"
 """Part of the stored ``limits`` text. Runs without it included interpreter shutdown in their times."""
@@ -132,32 +129,6 @@ def resume(target: Path, restart: bool) -> ResultFile:
     return results
 
 
-def read_runs(file: Path) -> list[Run]:
-    """Read a file that holds a list of runs. A missing file has none."""
-    return [Run.from_document(run) for run in read_json(file)] if file.exists() else []
-
-
-def publish(new: Run, file: Path) -> dict[tuple[str, str], set[str]]:
-    """Replace stored tables with those of a new run.
-
-    A table is all trials of one experiment and workload. It never mixes runs, so it is replaced only
-    if the new run covers all of its systems.
-
-    Returns:
-        The systems missing from each table that was not replaced.
-    """
-    older = read_runs(file)
-    required = _systems(trial for run in older for trial in run.trials)
-    missing = {
-        table: required.get(table, set()) - names for table, names in _systems(new.trials).items()
-    }
-    ready = {table for table, names in missing.items() if not names}
-    runs = [Run(r.environment, (t for t in r.trials if _table(t) not in ready)) for r in older]
-    runs.append(Run(new.environment, (t for t in new.trials if _table(t) in ready)))
-    write_json(file, [run.document() for run in runs if run.trials])
-    return {table: names for table, names in missing.items() if names}
-
-
 def read_json(file: Path) -> Any:
     """Parse a JSON file."""
     return json.loads(file.read_text(encoding="utf-8"))
@@ -169,17 +140,3 @@ def write_json(file: Path, document: Any, sort_keys: bool = False) -> None:
     draft = file.with_suffix(".draft")
     draft.write_text(json.dumps(document, indent=1, sort_keys=sort_keys) + "\n", encoding="utf-8")
     draft.replace(file)
-
-
-def _table(trial: Trial) -> tuple[str, str]:
-    return trial.experiment, trial.work
-
-
-def _systems(trials: Iterable[Trial]) -> dict[tuple[str, str], set[str]]:
-    """Return the systems of each table. Upload tables have none, so any newer one replaces them."""
-    systems: dict[tuple[str, str], set[str]] = {}
-    for trial in trials:
-        names = systems.setdefault(_table(trial), set())
-        if trial.experiment != UPLOAD:
-            names.add(trial.system)
-    return systems

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from analysis.comparison import Cap, Row
+    from analysis.comparison import Cap
 
 _HIGHLIGHT = "#1f6f8b"
 _BASELINE = "#a9b3bc"
@@ -31,35 +31,6 @@ def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:
     _write(axes.figure, file)
 
 
-def cost_by_system(file: Path, tables: Mapping[str, Mapping[str, Row | None]]) -> None:
-    """Draw each system's cost, labeled with its time, in one panel per workload."""
-    heights = [len(rows) + 1 for rows in tables.values()]
-    figure = _figure(1 + 0.33 * sum(heights))
-    panels = figure.subplots(len(tables), squeeze=False, height_ratios=heights)[:, 0]
-    for axes, (work, rows) in zip(panels, tables.items(), strict=True):
-        bars = {
-            system: (row.usd, f"${row.usd:.2f}, {median(row.seconds):.0f} s")
-            for system, row in rows.items()
-            if row
-        }
-        _bars(axes, work, bars)
-        axes.set_xlabel("$ per 1,000 rounds")
-    _write(figure, file)
-
-
-def cost_by_size(file: Path, costs: Mapping[int, Mapping[str, float]]) -> None:
-    """Plot each system's cost over the model size in MiB."""
-    systems = next(iter(costs.values()))
-    axes = _lines(list(costs), {name: [row[name] for row in costs.values()] for name in systems})
-    axes.set(
-        xscale="log", yscale="log", xlabel="Model size (MiB)", ylabel="Modeled $ per 1,000 rounds"
-    )
-    axes.minorticks_off()
-    axes.set_xticks(list(costs), [str(size) for size in costs])
-    axes.set_yticks(ticks := [0.2, 0.5, 1, 2, 5, 10], [f"{tick:g}" for tick in ticks])
-    _save(axes, file)
-
-
 def seconds_by_shards(file: Path, rounds: Sequence[Mapping[str, Any]]) -> None:
     """Plot a round's wall-clock time over the shard count, beside a proportional speedup."""
     shards, seconds = [one["shards"] for one in rounds], [median(one["seconds"]) for one in rounds]
@@ -68,16 +39,6 @@ def seconds_by_shards(file: Path, rounds: Sequence[Mapping[str, Any]]) -> None:
     axes.minorticks_off()
     axes.set_xticks(shards, [str(count) for count in shards])
     axes.set_yticks(seconds, [f"{value:.3g}" for value in seconds])
-    _save(axes, file)
-
-
-def accuracy_by_round(file: Path, curves: Mapping[str, Sequence[float]]) -> None:
-    """Plot each system's test accuracy over the rounds."""
-    rounds = range(1, len(next(iter(curves.values()))) + 1)
-    axes = _lines(
-        rounds, {name: [100 * value for value in curve] for name, curve in curves.items()}
-    )
-    axes.set(xlabel="Round", ylabel="Test accuracy (%)")
     _save(axes, file)
 
 

@@ -9,37 +9,29 @@ from typing import TYPE_CHECKING, Any
 
 from analysis import (
     comparison,
-    crossover,
     estimates,
     large_model,
-    model_limits,
     option_costs,
     paper_model,
     summaries,
     whole_round,
 )
 from harness.results import (
-    CLUSTER_RESULTS,
     COST,
-    GROUPED,
     GROWTH_RESULTS,
     MICRO_RESULTS,
-    PAPER_RESULTS,
     RESULTS,
     SPEED,
-    TRAINING_RESULTS,
     ResultFile,
     read_json,
-    read_runs,
 )
-from harness.updates import workload_named
 from jinja2 import ChainableUndefined, Environment, FileSystemLoader
-
-from gradsharding.platforms.aws_lambda.prices import PRICES
 from reporting import charts, formatting
 
+from gradsharding.platforms.aws_lambda.prices import PRICES
+
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
     from harness.results import Run
 
@@ -47,9 +39,7 @@ DOCS = Path(__file__).parents[2] / "docs" / "benchmarks"
 PAGES = ("summary.md", "results.md", "accuracy.md", "cost.md", "operator.md")
 """Each has a template. ``methodology.md`` holds no results and is edited directly."""
 
-_MEMORY_WORKLOAD = "GPT-2 Large, 2953 MiB, N=4"
-_COST_WORKLOADS = ("VGG-16, 512 MiB, N=20", "ResNet-18, 43 MiB, N=20")
-"""The summary's charts show the largest model and the smallest, where sharding gains least."""
+_MEMORY_WORKLOAD = "VGG-16, 512 MiB, N=4"
 
 README = DOCS.parents[1] / "README.md"
 LARGE_MODEL_GUIDE = DOCS.parent / "guides" / "large-model.md"
@@ -65,12 +55,6 @@ def write_pages(directory: Path = DOCS) -> None:
         (directory / name).write_text(text, encoding="utf-8")
     if caps := values["caps"].get(_MEMORY_WORKLOAD):
         charts.memory_by_system(directory / "memory.png", _MEMORY_WORKLOAD, caps)
-    measured = values["paper_cost"] | values["cost"]
-    if costs := {work: measured[work] for work in _COST_WORKLOADS if work in measured}:
-        charts.cost_by_system(directory / "cost.png", costs)
-    if values["crossover"]:
-        charts.cost_by_size(directory / "crossover.png", values["crossover"]["costs"])
-    charts.accuracy_by_round(directory / "training.png", values["training"]["curves"])
     for run in values["micro"].get("compressed_series", ()):
         charts.loss_by_bytes(directory / "compression.png", run["results"]["curves"])
     for run in values["micro"].get("shard_speedup", ())[:1]:  # the table has the other rates
@@ -105,42 +89,17 @@ def _with_section(page: Path, heading: str, section: str) -> str:
 
 def context() -> dict[str, Any]:
     """Read and analyze all stored results."""
-    main, runs = ResultFile(RESULTS), read_runs(PAPER_RESULTS)
-    current = [run for run in runs if comparison.current([run])]
-    paper = comparison.current(current)
-    by_size = sorted(paper, key=lambda trial: workload_named(trial.work).layout.size)
-    caps = comparison.caps(main.trials)
-    for work, systems in comparison.caps(paper).items():
-        caps.setdefault(work, systems)
+    main = ResultFile(RESULTS)
     return {
         "environment": main.environment,
-        "paper_machines": sorted({run.environment["machine"] for run in current}),
-        "paper_folds": _folds_by_experiment(current),
         "speed": comparison.tables(main.trials, SPEED),
         "cost": comparison.tables(main.trials, COST),
-        "paper_speed": comparison.tables(paper, SPEED),
-        "paper_cost": comparison.tables(by_size, COST),
-        "grouped": comparison.tables(sorted(paper, key=lambda trial: trial.calls), GROUPED),
-        "caps": caps,
-        "limit_caps": model_limits.CAPS,
-        "model_limits": model_limits.table(),
-        "crossover": crossover.summarize(main.trials),
+        "caps": comparison.caps(main.trials),
         "growth": read_json(GROWTH_RESULTS),
-        "cluster": read_json(CLUSTER_RESULTS),
-        "training": read_json(TRAINING_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "method_costs": estimates.method_costs(),
         "paper_model": paper_model.summarize(),
     }
-
-
-def _folds_by_experiment(runs: Iterable[Run]) -> dict[str, str]:
-    """Name the folds with which each experiment was measured."""
-    found: dict[str, set[str]] = {}
-    for run in runs:
-        for trial in run.trials:
-            found.setdefault(trial.experiment, set()).add(formatting.folds(run.environment))
-    return {experiment: " or ".join(sorted(names)) for experiment, names in found.items()}
 
 
 def render_comparison(run: Run) -> str:
@@ -151,11 +110,6 @@ def render_comparison(run: Run) -> str:
         cost=comparison.tables(run.trials, COST),
         caps=comparison.caps(run.trials),
     )
-
-
-def render_training(result: Mapping[str, Any]) -> str:
-    """Return the table of one training run."""
-    return render("_training.md", training=result)
 
 
 def render(template: str, **values: Any) -> str:

@@ -1,6 +1,6 @@
 """Many simultaneous rounds are not delayed by rounds whose stores hang.
 
-E2E_ROUNDS sets the number of rounds (default 10; the published figures use 50).
+E2E_ROUNDS sets the number of rounds (default 10).
 """
 
 import os

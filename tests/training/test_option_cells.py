@@ -1,4 +1,4 @@
-"""Check that models learn Fashion-MNIST, in short cells of ``benchmarks/option_costs.py``."""
+"""Check that models learn Fashion-MNIST, in short cells of the ``option_costs`` benchmark."""
 
 import json
 import shlex
@@ -28,8 +28,8 @@ def python(folder, *arguments):
 def test_three_cells_learn(tmp_path):
     """The benchmark itself fails unless each option took effect."""
     cells = [f"--only={cell}" for cell in MIN_ACCURACY]
-    options = ["--rounds=3", "--seeds=1", "--output=cells.json"]
-    python(tmp_path, ROOT / "benchmarks/option_costs.py", *cells, *options)
+    options = ["--rounds=3", "--seeds=1", f"--output={tmp_path / 'cells.json'}"]
+    python(ROOT, "-m", "benchmarks", "option_costs", *cells, *options)
     [table] = json.loads((tmp_path / "cells.json").read_text())
     for cell, minimum in MIN_ACCURACY.items():
         assert table["results"][f"{cell}-0"]["accuracy"][-1] > minimum, cell

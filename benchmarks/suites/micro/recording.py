@@ -1,6 +1,6 @@
 """Store the results of the component benchmarks.
 
-``results/micro/NAME.json`` holds the published runs of ``NAME.py``. Each has ``surroundings`` (the command, the
+``results/micro/NAME.json`` holds the published runs of the suite NAME. Each has ``surroundings`` (the command, the
 machine and the kernels), ``options`` (the workload) and ``results``.
 ``reporting/templates/micro/NAME.md.j2`` renders them.
 """

@@ -38,13 +38,12 @@ from harness.machine import machine, require_kernels
 from harness.results import DIRECTORY, MICRO_RESULTS, read_json, write_json
 from reporting.formatting import span, spread
 from reporting.pages import write_pages
-
 from suites.micro.recording import add_output_option, record
-from suites.micro.round_cpu import export, interpreter
 from suites.rounds import frameworks
 from suites.rounds.deployment import Deployment
 from suites.rounds.measure import follow
 from suites.rounds.ours import UNCOMPRESSED, Series
+from suites.rounds.revisions import export, interpreter
 
 if TYPE_CHECKING:
     from argparse import Namespace

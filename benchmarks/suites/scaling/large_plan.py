@@ -7,7 +7,6 @@ and object sizes, but no data.
 from __future__ import annotations
 
 import hashlib
-import time
 from dataclasses import asdict, dataclass
 from math import ceil
 from typing import TYPE_CHECKING, Any
@@ -115,16 +114,12 @@ class Headers:
 def measure(
     layout: Layout | None = None, clients: int = CLIENTS, shards: int = SHARDS
 ) -> dict[str, Any]:
-    """Return the plan's sizes, limits, estimates and planning time as JSON data."""
+    """Return the plan's sizes, limits and estimates as JSON data."""
     layout = layout or layouts.decoder(55)
     spec = _spec(clients, shards)
-    started = time.process_time()
     collected = Collector.of(Headers(layout, clients), spec).collect()  # type: ignore[arg-type]
     header_worker.end()
-    collecting = time.process_time() - started
-    started = time.process_time()
     plan = propose(spec, cli_uid(spec), collected)
-    planning = time.process_time() - started
     tasks = _tasks(spec, plan)
     work = _work(spec, plan)
     chosen = estimate(work, MEMORY_MIB, shards, shards)
@@ -142,7 +137,6 @@ def measure(
         "range_bytes": plan.sizing.range_bytes,
         "prefetch": plan.sizing.prefetch,
         "plan_bytes": len(plan.to_json()),
-        "cpu_seconds": {"collect": collecting, "plan": planning, "task": tasks["cpu_seconds"]},
         "estimate": _estimated(chosen, plan),
         "compared": [_estimated(one, plan) for one in compared],
         "limits": [asdict(one) | {"holds": one.holds} for one in limits(plan, chosen, tasks)],
@@ -218,15 +212,12 @@ def _tasks(spec: RoundSpec, plan: Plan) -> dict[str, float]:
     build_task = TaskBuilder(keys, bucket, bucket, TIMEOUT_SECONDS, startup)
     plan = plan.with_uploads({plan.output_key: "u" * 128})
     shards = {0, len(plan.shards) // 2, len(plan.shards) - 1}
-    started = time.process_time()
     tasks = [build_task(plan, shard, plan.shard_parts(shard), plan.sizing) for shard in shards]
     sent = [len(pack(task)) for task in tasks]
-    seconds = (time.process_time() - started) / len(tasks)
     return {
         "sent": max(sent),
         "unpacked": max(len(task.to_json()) for task in tasks),
         "response": max(len(_response(plan, task)) for task in tasks),
-        "cpu_seconds": seconds,
         "url_seconds": TIMEOUT_SECONDS + startup + 60,
     }
 

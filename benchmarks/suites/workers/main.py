@@ -3,7 +3,7 @@
     make bench-workers    # creates a kind cluster, measures, and deletes the cluster
     make bench-workers CLUSTER=NAME ARGS="--clients 2 --repeats 1"    # on an existing one
 
-The target passes ARGS to python -m benchmarks workers, and names the cluster in its environment.
+The target passes ARGS to `python -m benchmarks workers`, and names the cluster in its environment.
 
 Six warm reducers are spread evenly over the workers. MinIO, Knative and the operator run on the control plane, which
 has no limit. A round is timed from its creation until its status reports success.
@@ -23,14 +23,14 @@ from harness.layouts import Layout
 from harness.specs import round_document
 from harness.updates import Workload, verified_digest
 from kubernetes import client, config
-
-from gradsharding.planning.sizing.memory import MIN_PART
 from suites.many_series.release import Release
 from suites.many_series.store import Store
 from suites.many_series.workload import REGION, SECRET_NAME
 from suites.micro.recording import add_output_option, record, save
 from suites.scaling.cluster import TIMEOUT_SECONDS, RoundWatcher
 from suites.workers import nodes
+
+from gradsharding.planning.sizing.memory import MIN_PART
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

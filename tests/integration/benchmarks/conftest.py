@@ -41,7 +41,7 @@ def launch(monkeypatch, capsys):
     def run(suite, *arguments):
         monkeypatch.setattr("sys.argv", ["benchmarks", suite, *arguments])
         with pytest.raises(SystemExit) as exited:
-            runpy.run_path(str(BENCHMARKS / "__main__.py"), run_name="__main__")
+            runpy.run_module("benchmarks", run_name="__main__")
         return exited.value.code or 0, "".join(capsys.readouterr())
 
     return run

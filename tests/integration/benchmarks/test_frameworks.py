@@ -29,12 +29,3 @@ def test_a_round_of(backend, name):
     assert not outcome.oom
     assert (traffic.gets, traffic.puts) == (work.clients, 1)
     assert work.error(download(backend.bucket(), outcome.outputs)) < 1e-6
-
-
-@needs("flower")
-@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
-@pytest.mark.soak
-def test_median_run_renders(smoke):
-    _, results, text = smoke("median", "--clients=3", "--mib=1", "--flower-mib=1024")
-    assert [row["error"] < 1e-6 for row in results] == [True, True]
-    assert all(f"| {row['total_mb']:,.0f} | {row['seconds']:.1f} |" in text for row in results)

@@ -1,15 +1,18 @@
-"""Check the import structure of the benchmarks, and their launchers."""
+"""Check the import structure of the benchmarks, and the command that runs them."""
 
 import ast
 import graphlib
+import re
+import subprocess
+import sys
 from functools import cache
 
 import pytest
+from benchmarks.catalog import SUITES
 from harness.backend import ROOT
 
 BENCHMARKS = ROOT / "benchmarks"
 LAYERS = {"harness": 0, "baselines": 1, "analysis": 2, "reporting": 3, "suites": 4, "aws": 4}
-LAUNCHERS = sorted(path.stem for path in BENCHMARKS.glob("*.py"))
 
 
 @cache
@@ -43,42 +46,54 @@ def test_packages_import_only_lower_layers():
         package = module.partition(".")[0]
         for name in names:
             other = name.partition(".")[0]
-            assert other in LAYERS, f"{module} imports the launcher {name}"
+            assert other in LAYERS, f"{module} imports the top-level module {name}"
             assert other == package or LAYERS[other] < LAYERS.get(package, 5), (
                 f"{module} imports {name}"
             )
 
 
-def test_readme_lists_every_launcher():
-    readme = (BENCHMARKS / "README.md").read_text()
-    assert len(LAUNCHERS) == 33
-    assert [name for name in LAUNCHERS if f"`{name}.py" not in readme] == []
+def test_command_without_a_name_lists_the_suites():
+    output = subprocess.check_output([sys.executable, "-m", "benchmarks"], cwd=ROOT, text=True)
+    words = " ".join(output.split())
+    for name, suite in SUITES.items():
+        assert f"{name} {suite.question} {suite.takes}" in words
 
 
-@pytest.mark.parametrize("script", LAUNCHERS)
-def test_launcher_prints_help(launch, script):
-    status, output = launch(script, "--help")
+def test_unknown_suite_is_rejected(launch):
+    status, output = launch("groth")
+    assert status == 2
+    assert "'groth'" in output
+    assert "growth" in output
+
+
+def test_documented_commands_name_existing_suites():
+    files = [ROOT / "Makefile", ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+    text = "".join(file.read_text() for file in files)
+    names = set(re.findall(r"-m benchmarks ([a-z_]+)", text))
+    assert "growth" in names
+    assert names <= SUITES.keys()
+
+
+@pytest.mark.parametrize("suite", SUITES)
+def test_suite_prints_help(launch, suite):
+    status, output = launch(suite, "--help")
     assert status == 0
-    assert f"benchmarks/{script}.py" in output
+    assert f"usage: python -m benchmarks {suite}" in output
 
 
 @pytest.mark.parametrize(
-    ("script", "option", "value"),
+    ("suite", "option", "value"),
     [
-        *(
-            (name, "--folder", "/no/where")
-            for name in ("bench_paper", "growth", "median", "peaks", "training")
-        ),
-        *(
-            (name, "--repeats", "-7")
-            for name in ("bench_paper", "growth", "methods", "flower_server")
-        ),
-        ("join", "--output", "/no/where/join.json"),
+        ("growth", "--folder", "/no/where"),
+        ("peaks", "--folder", "/no/where"),
+        ("growth", "--repeats", "-7"),
+        ("methods", "--repeats", "-7"),
+        ("peaks", "--output", "/no/where/peaks.json"),
         ("reducer", "--output", "/"),
     ],
 )
-def test_invalid_option_is_rejected(launch, script, option, value):
-    status, output = launch(script, f"{option}={value}")
+def test_invalid_option_is_rejected(launch, suite, option, value):
+    status, output = launch(suite, f"{option}={value}")
     assert status == 2
     assert option in output.splitlines()[-1]
     assert value in output.splitlines()[-1]

@@ -3,48 +3,14 @@
 import os
 import sys
 
-import numpy as np
 import pytest
 from harness import layouts, quota
 from harness.results import read_json, write_json
-from harness.updates import URL_LIFETIME, Workload
-from suites.micro import join, median, methods, peaks, recording, round_cpu
-from support.memory_store import MemoryStore
+from suites.micro import methods, peaks, recording
+from suites.rounds import revisions
 from support.round_kit import spec
 
 from gradsharding_reducer.methods import METHODS
-
-
-def test_join_row_reports_paired_ratio():
-    single = [join.Timing(1.0, 0.0), join.Timing(2.0, 0.0), join.Timing(4.0, 0.0)]
-    sharded = [join.Timing(2.0, 0.5), join.Timing(3.0, 0.6), join.Timing(6.0, 0.9)]
-    assert (
-        join.row("small", "4", sharded, single)
-        == "| small | 4 | 3.00 (2.00 to 6.00) | 0.60 | 1.50 |"
-    )
-
-
-def test_join_downloads_and_concatenates():
-    with MemoryStore() as store:
-        bucket = store.bucket("join")
-        work = Workload(layouts.small(), 1)
-        work.upload_shards(bucket, 4)
-        timing = join.join(
-            [bucket.presign_get(key, None, URL_LIFETIME) for (key,) in work.shard_keys(4)], 4
-        )
-    assert 0 < timing.joining < timing.seconds
-
-
-def test_median_error_is_relative_to_all_clients():
-    work = Workload(layouts.small(3_000), 6)
-    clients = np.stack([work.model(client % 4) for client in range(6)]).astype(np.float64)
-    exact = np.median(clients, axis=0).astype(np.float32)
-    assert median.error(work, [exact[:1_000], exact[1_000:]]) < 1e-7
-    wrong = exact.copy()
-    wrong[2_000] += 0.5
-    assert median.error(work, [wrong]) == pytest.approx(0.5, abs=1e-6)
-    with pytest.raises(SystemExit, match=r"2999.*3001"):
-        median.error(work, [exact[:-2]])
 
 
 @pytest.mark.parametrize("mib", [1, 20, 512])
@@ -108,15 +74,9 @@ def test_first_default_run_is_published(tmp_path, monkeypatch):
     assert [run["results"] for run in read_json(tmp_path / "micro/new.json")] == ["default"]
 
 
-def test_round_cpu_rejects_unknown_revision(tmp_path):
+def test_export_rejects_unknown_revision(tmp_path):
     with pytest.raises(SystemExit, match="--revision no-such-commit"):
-        round_cpu.export("no-such-commit", tmp_path / "revision")
-
-
-def test_headers_run_renders(smoke):
-    output, results, text = smoke("headers", "--clients=3", "--tensors=2")
-    assert "3 accepted" in output
-    assert f"2 tensors takes {results['cpu_seconds']:.1f} CPU seconds" in text
+        revisions.export("no-such-commit", tmp_path / "revision")
 
 
 def test_methods_run_renders(smoke):
@@ -127,12 +87,3 @@ def test_methods_run_renders(smoke):
     cell = "{mb_per_second:,.0f} ({speedup:.1f}×)".format  # noqa: RUF001
     assert f"norms | {cell(**norms)} |" in text
     assert f"| {cell(**results['ModularSum']['U32'])} |\n" in text
-
-
-def test_join_run_renders(render_run):
-    with MemoryStore() as store:
-        run = join.run(store.bucket("join"), [layouts.small()], 2, 3)
-    (row,) = run["results"].values()
-    text = render_run("join", run)
-    assert "| One object | 2 objects, sequentially | 2 objects, concurrently |" in text
-    assert "| {median:.2f} ({min:.2f} to {max:.2f}) |".format(**row["one object"]) in text

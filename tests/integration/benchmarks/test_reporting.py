@@ -4,26 +4,20 @@ import re
 from dataclasses import replace
 
 import pytest
-from analysis import comparison, model_limits, summaries
-from analysis.memory import models_held
-from baselines.catalog import Oversized
-from baselines.ours import GradsSharding
+from analysis import comparison, summaries
+from analysis.memory import likely_mib, models_held
 from harness.results import (
     COST,
     MEMORY_CAP,
-    PAPER_RESULTS,
     RESULTS,
     SPEED,
-    TIMING_MARKER,
     ResultFile,
     Run,
     Trial,
-    read_runs,
 )
 from harness.updates import workload_named
 from reporting import charts, formatting, pages
 from suites.comparison.experiments import plan
-from suites.paper.matrix import parts
 
 # One worker analyzes the stored results for all tests.
 pytestmark = pytest.mark.xdist_group("reporting")
@@ -64,21 +58,15 @@ def test_large_model_guide_matches_template(context):
     assert pages.LARGE_MODEL_GUIDE.read_text() == text, "run: make generate"
 
 
-@pytest.mark.parametrize(
-    ("seconds", "verdict"), [(1.0, "cheaper and faster"), (9.0, "more expensive and slower")]
-)
-def test_pages_render_every_planned_trial(context, seconds, verdict):
-    """Give each trial of ``make bench`` and of the headline part a result, before any is measured."""
-    (headline,) = (part for part in parts(()) if part.name == "vgg16-headline")
+def test_pages_render_every_planned_trial(context):
+    """Give each trial of ``make bench`` a result, before any is measured."""
 
     def results(experiments):
         return [
             replace(trial, work=experiment.work.name)
             for experiment in experiments
             for system in experiment.systems
-            for trial in trials(
-                experiment.name, system.name, [seconds if system.name.endswith("MiB") else 4.0]
-            )
+            for trial in trials(experiment.name, system.name, [4.0])
         ]
 
     main = results(plan(False, ("flower", "nvflare")))
@@ -86,25 +74,11 @@ def test_pages_render_every_planned_trial(context, seconds, verdict):
         **context,
         "speed": comparison.tables(main, SPEED),
         "cost": comparison.tables(main, COST),
-        "paper_cost": comparison.tables(results(headline.experiments), COST),
     }
     texts = {**pages.render_pages(values), "README.md": pages.render("_readme.md", **values)}
     assert [name for name, text in texts.items() if formatting.MISSING in text] == []
-    for phrase in (verdict, "planner's choice", "warm reducers", "BF16 updates"):
+    for phrase in ("warm reducers", "BF16 updates"):
         assert phrase in texts["summary.md"]
-
-
-def test_oversized_system_pays_for_all_of_its_memory():
-    stored = trials(COST, Oversized(GradsSharding(6), 1024).name, [1.0])
-    (row,) = comparison.tables(stored, COST)[VGG].values()
-    assert (row.billed_mib, row.gb_seconds) == (1024, 4.0)
-
-
-def test_pages_render_without_the_paper_results(context):
-    summary = pages.render_pages({**context, "paper_cost": {}, "caps": {}, "crossover": None})[
-        "summary.md"
-    ]
-    assert formatting.MISSING in summary
 
 
 def test_every_image_is_generated_and_used(context, monkeypatch, tmp_path):
@@ -119,12 +93,11 @@ def test_every_image_is_generated_and_used(context, monkeypatch, tmp_path):
     assert {path.name for path in pages.DOCS.glob("*.png")} == used
 
 
-def test_charts_render_with_a_killed_system(tmp_path):
+def test_memory_chart_renders_with_a_killed_system(tmp_path):
     stored = trials(COST, "ours M=4", [1.0]) + trials(COST, "flower", [1.0], oom=True)
-    charts.cost_by_system(tmp_path / "cost.png", comparison.tables(stored, COST))
     caps = comparison.caps(replace(trial, experiment=MEMORY_CAP) for trial in stored)
     charts.memory_by_system(tmp_path / "memory.png", VGG, caps[VGG])
-    assert [file.read_bytes()[:4] for file in tmp_path.iterdir()] == [b"\x89PNG"] * 2
+    assert [file.read_bytes()[:4] for file in tmp_path.iterdir()] == [b"\x89PNG"]
 
 
 def test_rows_use_paired_ratios_and_peak_memory():
@@ -174,23 +147,13 @@ def test_caps_report_smallest_working_cap():
     assert comparison.caps(stored) == {VGG: {"flower": (None, None), "server": (256, 256 * 10**6)}}
 
 
-def test_runs_with_the_earlier_timing_are_excluded():
-    old, new = trials(SPEED, "server", [1.0]), trials(SPEED, "server", [2.0])
-    assert (
-        comparison.current([Run({"limits": "other"}, old), Run({"limits": TIMING_MARKER}, new)])
-        == new
-    )
-
-
-def test_model_limits_agree_with_every_measured_cap():
-    large = [t for run in read_runs(PAPER_RESULTS) for t in run.trials if "ResNet" not in t.work]
+def test_predicted_memory_agrees_with_every_measured_cap():
     checked = 0
-    for trial in [*ResultFile(RESULTS).trials, *large]:
+    for trial in ResultFile(RESULTS).trials:
         work = workload_named(trial.work)
-        if trial.experiment == MEMORY_CAP and (models := models_held(trial.system, work.clients)):
-            assert (
-                work.layout.mebibytes > model_limits.largest(models, trial.memory_mib)
-            ) == trial.oom, trial
+        if trial.experiment == MEMORY_CAP and models_held(trial.system, work.clients):
+            needed = likely_mib(trial.system, work.clients, work.layout.size)
+            assert (needed > trial.memory_mib) == trial.oom, trial
             checked += 1
     assert checked > 30
 
@@ -201,27 +164,3 @@ def test_scaling_rows_are_sorted_medians():
         (4, 8),
         (40, 80),
     ]
-
-
-def test_cluster_events():
-    fields = ("seconds", "pods", "ready", "shards")
-    samples = [(0.1, 0, 0, 0), (2.0, 1, 1, 0), (3.0, 2, 2, 1), (4.5, 2, 2, 2), (5.0, 2, 2, 2)]
-    events = summaries.cluster_events(
-        [dict(zip(fields, sample, strict=True)) for sample in samples]
-    )
-    assert events == {"first_pod": 2.0, "pods_ready": 3.0, "shards_done": 4.5, "succeeded": 5.0}
-
-
-def test_training_rows_report_the_worst_round():
-    steps = [
-        {"system": "server", "share": share, "error": error}
-        for share, error in ((0.3, 1e-8), (0.1, 2e-8))
-    ]
-    result = {
-        "one_step": steps,
-        "final": {"server": {"share": 0.5}},
-        "curves": {"server": [0.5, 0.8]},
-    }
-    assert summaries.training(result) == {
-        "server": {"share": 0.3, "error": 2e-8, "final_share": 0.5, "accuracy": 0.8}
-    }

@@ -21,8 +21,6 @@ from harness.results import (
     ResultFile,
     Run,
     Trial,
-    publish,
-    read_runs,
     resume,
     write_json,
 )
@@ -214,16 +212,3 @@ def test_run_with_other_limits_is_not_resumed(results):
     assert results.environment == {"limits": "strict"}
     with pytest.raises(SystemExit, match=r"strict.*loose.*--anew"):
         results.set_environment({"limits": "loose"})
-
-
-def test_publish_replaces_only_complete_tables(tmp_path):
-    file = tmp_path / "paper.json"
-    old = Run({"machine": "old"}, [trial("ours"), trial("tree"), trial("ours", COST)])
-    new = Run({"machine": "new"}, [trial("ours"), trial("ours", COST), trial("updates", UPLOAD)])
-    assert publish(old, file) == {}
-    assert publish(new, file) == {(SPEED, "VGG-16"): {"tree"}}
-    stored = {run.environment["machine"]: run.trials for run in read_runs(file)}
-    assert stored == {"old": old.trials[:2], "new": new.trials[1:]}
-    new.trials.append(trial("tree"))
-    assert publish(new, file) == {}
-    assert [run.document() for run in read_runs(file)] == [new.document()]

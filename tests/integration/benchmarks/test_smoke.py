@@ -11,20 +11,16 @@ import pytest
 from baselines.ours import GradsSharding
 from baselines.systems import Paper, Server, SharedLifl, Tree
 from harness import layouts
-from harness.backend import ROOT
 from harness.functions import Size
 from harness.measured_store import requests_in_flight
 from harness.native import Native
 from harness.reducer_runs import ReducerRunner
 from harness.results import COST, SPEED, UPLOAD, ResultFile, read_json
 from harness.updates import URL_LIFETIME, Workload, download
-from reporting.pages import render_training
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
 from suites.micro import figures, peaks, recording, reducer
 from suites.scaling import rounds
-from suites.training import main as training
-from suites.training.federation import Setting
 from support.sweeps import soak
 
 pytestmark = [pytest.mark.server, pytest.mark.xdist_group("benchmarks")]
@@ -102,20 +98,6 @@ def test_comparison_runs_bf16(compare):
     assert [1e-5 < trial.error <= 2**-11 for trial in trials.values()] == [True] * 3
 
 
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
-@pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
-@pytest.mark.soak
-def test_round_cpu_reports_the_ratio(launch, tmp_path):
-    file = tmp_path / "run.json"
-    options = ("--revision=HEAD", "--only=FedAvg", "--clients=3", "--mib=1", "--repeats=1")
-    status, output = launch("round_cpu", *options, f"--output={file}")
-    assert status == 0, output
-    (run,) = read_json(file)
-    row = run["results"]["FedAvg"]
-    assert row["ratio"] == row["revision_seconds"] / row["seconds"]
-    assert f"ratio {row['ratio']:.2f}," in output
-
-
 @pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
 @pytest.mark.soak
 def test_decoding_run_renders(launch, render_run, tmp_path):
@@ -126,20 +108,6 @@ def test_decoding_run_renders(launch, render_run, tmp_path):
     rows = run["results"]["HTTPS"]
     assert rows["int8"]["ratio"] == rows["int8"]["seconds"] / rows["F32"]["seconds"]
     assert f"| {rows['int8']['ratio']:.2f} |" in render_run("decoding", run)
-
-
-@pytest.mark.soak  # Compiles two copies of the packages.
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a Git checkout")
-def test_site_threads_run_renders(launch, render_run, tmp_path):
-    file = tmp_path / "run.json"
-    options = ("--revision=HEAD", "--mib=1", "--repeats=1")
-    status, output = launch("site_threads", *options, f"--output={file}")
-    assert status == 0, output
-    (run,) = read_json(file)
-    assert list(run["results"]) == ["encode", "patch", "mask"]
-    row = run["results"]["mask"]
-    assert row["ratios"] == [row["current"]["seconds"] / row["revision"]["seconds"]]
-    assert f"| {row['current']['seconds']:.2f}" in render_run("site_threads", run)
 
 
 def test_tree_stops_when_a_leaf_runs_out_of_memory(compare):
@@ -171,7 +139,7 @@ def test_request_counts_match_paper_with_20_clients(compare):
 def test_grouped_round_counts_only_its_longest_invocation(backend):
     work = Workload(layouts.small(3_000_000), 2, "grouped")
     work.upload_updates(backend.bucket())
-    outcome = GradsSharding(2, waves=2).run(backend, work, 256)
+    outcome = GradsSharding(2, at_once=1).run(backend, work, 256)
     assert work.error(download(backend.bucket(), outcome.outputs)) < 1e-6
     shorter, _ = sorted(call.seconds for call in outcome.calls)
     assert outcome.uncounted_seconds >= shorter
@@ -222,18 +190,6 @@ def test_scaling_suite(backend):
     )
     rows = rounds.models(backend, 1, 1, print, sizes)
     assert [(row.clients, row.model_bytes // MIB) for row in rows] == [(2, 1)]
-
-
-@pytest.mark.soak
-def test_training_suite(backend):
-    setting = Setting(shape=(64, 8, 10), rounds=1, clients=2, alpha=10.0)
-    result = training.measure(backend, setting, (), print)
-    assert list(backend.bucket().list("training/")) == []
-    digests = {row["system"]: row["sha256"] for row in result["one_step"]}
-    assert len({digests[f"ours M={shards}"] for shards in (1, 2, 4, 8)}) == 1
-    assert all(row["error"] < 1e-6 for row in result["one_step"])
-    assert result["final"] == {"ours M=4": {"share": 0.0, "ulp": 0}}
-    assert "| Paper M=1 |" in render_training(result)
 
 
 @pytest.mark.parametrize("dtype", ["F32", soak("BF16")])

@@ -1,1 +1,0 @@
-"""Compare the numerical results of all systems during federated training."""

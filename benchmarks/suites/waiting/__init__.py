@@ -1,1 +1,0 @@
-"""The bill for waiting. Start reading at ``main``."""
