@@ -20,6 +20,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing.task_size import oversized_remedy
 from gradsharding.platforms.aws_lambda.clients import SharedClient, SharedClients
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
+from gradsharding.platforms.aws_lambda.quota import ObservedQuota
 from gradsharding.platforms.aws_lambda.readiness import Readiness, check
 from gradsharding.platforms.aws_lambda.response import (
     InvokeResponse,
@@ -83,6 +84,7 @@ class LambdaPlatform:
         self._client: Any = None
         self._clients = clients or SharedClients()
         self._shared: SharedClient | None = None
+        self._quota = ObservedQuota()
         self._memory_mb = 0
         self._release: ReleaseCheck | None = None
         self.trouble: WaitReason | None = None
@@ -135,9 +137,9 @@ class LambdaPlatform:
         """Make the checks of ``prepare``, which only reads the function's configuration."""
         await self.prepare(function)
 
-    def turn(self, round_: str) -> AbstractAsyncContextManager[None]:  # noqa: ARG002 (protocol)
-        """Admit the invocation immediately."""
-        return contextlib.nullcontext()
+    def turn(self, round_: str) -> AbstractAsyncContextManager[None]:
+        """Admit the invocation immediately or, after throttling, when another one ends."""
+        return self._quota.take(round_)
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task. Cancelling abandons the call but does not stop the function."""
@@ -145,6 +147,7 @@ class LambdaPlatform:
 
     async def release(self) -> None:
         """Close idle connections. The function stays deployed."""
+        self._quota.reset()
         self._client = None
         if self._shared is not None:
             self._shared.leave()
