@@ -6,6 +6,7 @@ Each works with credentials and with presigned URLs, and may raise StoreRefused 
 from __future__ import annotations
 
 import base64
+import dataclasses
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -84,9 +85,22 @@ def read_if_exists(
     limit: int = MAX_BODY,
     until: float = inf,
     subject: str = "",
+    cached: Response | None = None,
 ) -> Response | None:
-    """Read a small object. A missing bucket is an error about the key ``subject``, if given."""
-    response = store.ask(action, "GET", key, limit=limit, accept=(200, 404), until=until)
+    """Read a small object. A missing bucket is an error about the key ``subject``, if given.
+
+    ``cached`` is an earlier result for this key. If the object is unchanged, the store need not
+    send it again: the result then has the cached body, and the new response's headers.
+    """
+    # The ETag goes back as it came, since a proxy that compresses may have made it a weak one.
+    etag = "" if cached is None else cached.headers.get("ETag", "")
+    headers = {"If-None-Match": etag} if etag else {}
+    accept = (200, 304, 404) if etag else (200, 404)
+    response = store.ask(
+        action, "GET", key, headers=headers, limit=limit, accept=accept, until=until
+    )
+    if cached is not None and response.status == 304:
+        return dataclasses.replace(response, body=cached.body)
     if subject and response.code == "NoSuchBucket":
         store.head(subject)  # raises the error for a missing bucket
     return None if response.status == 404 else response

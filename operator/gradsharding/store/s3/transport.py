@@ -220,7 +220,8 @@ class Transport:
             if response.clock_offset is not None:
                 state.clock_offset = response.clock_offset
             named = response.headers.get("x-amz-bucket-region", "")
-            is_elsewhere = response.status >= 300 and named != region and _REGION.fullmatch(named)
+            has_failed = response.status >= 300 and response.status != 304
+            is_elsewhere = has_failed and named != region and _REGION.fullmatch(named)
             # Cloudflare R2 rejects an expired URL with 400, other stores with 403.
             is_skewed = response.status in (400, 403) and abs(state.clock_offset - offset) > SKEW
             if is_elsewhere and "region" not in corrected:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.transfer.sending import Uploaded
     from gradsharding.documents.invitation import Receipt, UnscoredModel
+    from gradsharding.store.wire.response import Response
 
 
 class SeriesAccess:
@@ -45,6 +46,8 @@ class SeriesAccess:
         )
         self.estimate = DeadlineEstimate()
         self._last_wait = last_wait
+        self._cached: Response | None = None
+        """The last response that carried a valid pointer."""
 
     def read_pointer(self, until: float = inf) -> Pointer | None:
         """Read the pointer, or return None before the series starts.
@@ -55,12 +58,20 @@ class SeriesAccess:
         action = f"read the pointer {key!r}"
         sent = time.time()
         response = read_if_exists(
-            self.store, key, action, limit=MAX_BYTES + 1, until=until, subject=key
+            self.store,
+            key,
+            action,
+            limit=MAX_BYTES + 1,
+            until=until,
+            subject=key,
+            cached=self._cached,
         )
         if response is None:
             return None
         self.estimate.observe_clock(response, sent, time.time())
         pointer = Pointer.from_json(response.body, f"{self.store.bucket}/{key}")
+        if response.status == 200:  # a 304 may lack the ETag
+            self._cached = response
         if pointer.evaluators and not self.is_evaluator(pointer):
             return replace(pointer, evaluation=None)
         return pointer
