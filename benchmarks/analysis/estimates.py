@@ -59,9 +59,9 @@ def planned(work: str, memory_mib: int) -> Estimate:
     return estimate(size, memory_mib, SHARDS, SHARDS)
 
 
-def waiting_hour(has_members: bool = True) -> WaitingCost:
+def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> WaitingCost:
     """Return the planner's price for an hour of polling."""
-    return waiting_cost(CLIENTS, has_members=has_members)
+    return waiting_cost(CLIENTS, has_members=has_members, multipart_rounds=multipart_rounds)
 
 
 def break_even_seconds(work: str, round_usd: float, server_usd_per_hour: float) -> int | None:

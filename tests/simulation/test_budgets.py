@@ -2,12 +2,15 @@
 
 from collections import Counter
 from contextlib import ExitStack
+from string import ascii_lowercase
 
 import pytest
 from simulation.features import members, series_spec
+from simulation.ledger import model_key
 from simulation.rounds import REDUCER_SECONDS
 from simulation.sites import PollingSite
 from simulation.world import MAIN, RUNNERS, simulated
+from support.large_model import enlarge
 
 from gradsharding.errors import MemberRemoved
 from gradsharding.platforms.aws_lambda.prices import PRICES
@@ -130,3 +133,19 @@ def test_plan_predicts_an_hour_of_waiting_for_another_site(start_polling):
     world.scheduler.run(HOUR)
     predicted = waiting_cost(2, has_members=True)
     assert meter.usd("a") == pytest.approx(predicted.usd_waiting_site, rel=0.1)
+
+
+@pytest.mark.parametrize("sites", [2, 20])
+def test_large_model_at_most_doubles_the_cost_of_an_hour(start_polling, sites):
+    world = start_polling(members=members(ascii_lowercase[:sites]))
+    world.stop_sites()  # they cannot download this model, and their polls do not depend on its size
+    enlarge(world.bucket, model_key(0))
+    world.reach(1)
+    assert world.bucket.list_uploads("1/updates/a.safetensors")
+    meter = Meter(world)
+    world.scheduler.run(HOUR)
+
+    small = waiting_cost(sites, has_members=True)
+    large = waiting_cost(sites, has_members=True, multipart_rounds=1)
+    assert meter.usd(MAIN) + sites * small.usd_training_site <= 2 * small.usd, str(meter)
+    assert meter.usd(MAIN) == pytest.approx(large.usd_coordinator, rel=0.1), str(meter)

@@ -173,8 +173,11 @@ class AccessKeeper:
         return self._keys.have_changed()
 
     def is_due(self) -> bool:
-        """Return whether ``renew`` may have anything to do, with at most one read."""
+        """Return whether ``renew`` may have anything to do, usually with one read."""
         if self._clock() >= self._pass_due or self.has_new_key():
+            return True
+        if self.receipts.watch.poll():
+            self._pass_due = 0.0  # the next poll would not report this change again
             return True
         return self._arrivals.check_next([{self._documents.signal_key: self._signal}])
 
@@ -186,13 +189,15 @@ class AccessKeeper:
     def renew(self, pointer: Pointer | None) -> float:
         """Revoke and renew for the stored pointer, and return ``delay``."""
         self._pass_due = 0.0  # in case this one fails
+        self.receipts.watch.poll()
         self._schedule_pass(pointer, self._converge(pointer, is_written=True))
         return self.delay(pointer)
 
     def delay(self, pointer: Pointer | None) -> float:
         """Return the seconds until ``is_due`` should be asked again."""
-        until_pass = max(0.0, self._pass_due - self._clock())
-        return min(self.poll_seconds(pointer), until_pass)
+        due = min(self._pass_due, self.receipts.watch.next_poll)
+        until_due = max(0.0, due - self._clock())
+        return min(self.poll_seconds(pointer), until_due)
 
     def _schedule_pass(self, pointer: Pointer | None, due: Sequence[float]) -> None:
         """Schedule the next pass, given the times at which the documents are ``due``."""
@@ -258,6 +263,7 @@ class AccessKeeper:
     def _converge(self, pointer: Pointer | None, is_written: bool) -> list[float]:
         """Bring every document up to date, and return when each must be renewed."""
         self._prepare(pointer)
+        self.receipts.watch.clear()
 
         def revoke(revocation: tuple[Entry, str]) -> bool:
             try:
@@ -390,6 +396,7 @@ class AccessKeeper:
         now = self._clock()
         record = entry.record
         grant = self._grant(entry.member, pointer)
+        self.receipts.watch.add(entry.member, grant)
         if is_written and _is_ahead(record, pointer):
             if now < (until := min(record.due, record.signed + _ANNOUNCING_SECONDS)):
                 _log.debug(

@@ -24,14 +24,19 @@ from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.documents.invitation import Receipt
 from gradsharding.members.documents import Entry
 from gradsharding.members.grants import Grant
+from gradsharding.members.update_watch import UpdateWatch
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.store import Bucket
 from gradsharding.store.bucket import may_be_aliased
 
 _log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 30.0
-"""The time between checks of a member's multipart uploads. Each takes up to three listings."""
+CHECK_SECONDS = 300.0
+"""The time between checks of a member's multipart uploads, unless its update changes.
+
+Only such a check finds an upload that the store has removed. It takes up to three listings, and
+cannot serve several members, because MinIO lists uploads only by their exact key.
+"""
 
 
 @dataclass(slots=True)
@@ -73,6 +78,7 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
+        self.watch = UpdateWatch(updates, clock)
         self.rejections: RoundRejections | None = None
         """The last report of the collecting round, or None if this process has had none."""
 
@@ -85,7 +91,9 @@ class Receipts:
         if grant.up_to is None or not grant.writes:
             return has_rejections
         now = self._clock()
-        if has_rejections and now < self.next_check(entry.member, entry.record.signed, grant):
+        keys = {location.key for _, location in grant.writes}
+        is_due = now >= self.next_check(entry.member, entry.record.signed, grant)
+        if has_rejections and not is_due and self.watch.changed.isdisjoint(keys):
             return True
         receipts = {receipt.round: receipt for receipt in entry.receipts}
         for number, location in grant.writes:
@@ -94,13 +102,16 @@ class Receipts:
             if needs_upload or found.receipt != receipts.get(number):
                 return False
         self._checked[entry.member] = now
+        self.watch.changed.difference_update(keys)
         return True
 
     def next_check(self, member: str, signed: float, grant: Grant) -> float:
         """Return when to check the uploads of a document that was ``signed`` at this time."""
         if grant.up_to is None or not grant.writes:
             return math.inf
-        return max(signed, self._checked.get(member, 0.0)) + CHECK_SECONDS
+        checked = max(signed, self._checked.get(member, 0.0))
+        # All members fall due at the same moments, so that they share a listing of the documents.
+        return (checked // CHECK_SECONDS + 1) * CHECK_SECONDS
 
     def offer(self, entry: Entry, pointer: Pointer | None, grant: Grant) -> Offer:
         """Find the receipts for a member's next document, and start the uploads that it needs."""

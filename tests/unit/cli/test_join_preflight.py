@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.large_model import enlarge
 from support.memory_store import MemoryStore
 from support.series_kit import series as series_resource
 from support.sized_series import ELEMENTS, PLAIN, SizedSeries, tensors_of
@@ -25,6 +26,7 @@ from gradsharding.joining.disk_space import Shortage, find_shortage, occupied_by
 from gradsharding.joining.preflight import Preflight
 from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.planning.estimates.site_needs import SeriesKind, SiteNeeds, site_needs
+from gradsharding.platforms.aws_lambda.prices import PRICES
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs sparse files and /dev")
 
@@ -263,3 +265,21 @@ def test_full_disk_names_the_option_that_the_site_has(tmp_path, monkeypatch, rec
     assert option in str(Shortage(tmp_path, needed=1 << 20, present=0, free=0))
     with pytest.raises(OSError, match=option), StateFolder(tmp_path).writing():
         raise OSError(errno.ENOSPC, "full")
+
+
+@pytest.mark.parametrize(("fields", "rounds"), [({}, 1), ({"lateUpdates": {"maxStaleness": 1}}, 2)])
+def test_plan_prices_the_multipart_uploads_of_members(bucket, command, tmp_path, fields, rounds):
+    resource = series_resource(members=[{"name": "a"}, {"name": "b"}], **fields)
+    resource["spec"]["template"]["updates"].pop("maxCount", None)
+    file = tmp_path / "series.yaml"
+    file.write_text(json.dumps(resource))
+
+    def planned_usd():
+        document = json.loads(command("plan", str(file), "--json")[1])
+        return document["waiting_hour"]["usd"]
+
+    bucket.put("digits/0.safetensors", safetensors.numpy.save(tensors_of("F16")))
+    small = planned_usd()
+    enlarge(bucket, "digits/0.safetensors")
+    listings = 120 + 2 * 12  # of the round, and of each member's upload
+    assert planned_usd() - small == pytest.approx(rounds * listings * PRICES.put)

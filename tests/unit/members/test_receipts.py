@@ -10,8 +10,10 @@ from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
 from gradsharding.documents.invitation import Receipt
+from gradsharding.errors import StoreRefused
 from gradsharding.members.keeper import POLL_SECONDS, AccessKeeper
 from gradsharding.members.receipts import CHECK_SECONDS
+from gradsharding.members.update_watch import WATCH_SECONDS
 from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
 from gradsharding.secure.roster import Roster
 
@@ -58,6 +60,14 @@ class North:
         self.world.clock.now += after
         self.keeper.renew(self.pointer)
 
+    def poll(self, seconds):
+        """Let time pass, and renew only when the keeper asks for it, as a runner does."""
+        until = self.world.clock.now + seconds
+        while self.world.clock.now < until:
+            self.world.clock.now += self.keeper.delay(self.pointer)
+            if self.keeper.is_due():
+                self.keeper.renew(self.pointer)
+
     def reject(self, *etags):
         updates = tuple(RejectedUpdate(KEY, etag, CAUSE) for etag in etags)
         self.keeper.receipts.rejections = RoundRejections(self.pointer.round, updates)
@@ -71,6 +81,38 @@ def test_removed_upload_is_reissued(world):
     north.renew()
     assert north.open_uploads == [north.upload] != [removed]
     assert north.receipts == ()
+
+
+@pytest.mark.parametrize("idle_seconds", [700, 810, 920])
+def test_idle_runner_notices_each_change_in_time(world, idle_seconds):
+    north = North(world, large(1))
+    north.poll(idle_seconds)
+    etag = north.complete()
+    north.poll(30)
+    assert north.receipts == (Receipt(1, etag),)
+
+    world.bucket.delete([KEY])
+    north.poll(30)
+    assert north.receipts == ()
+
+    world.bucket.abort_upload(KEY, north.upload)
+    north.poll(300)
+    assert north.open_uploads == [north.upload]
+
+
+def test_refused_listing_of_updates_does_not_hold_up_a_renewal(world):
+    def refuse(operation, key):
+        if (operation, key) == ("list", "1/updates/"):
+            refused.append(key)
+            raise StoreRefused("no listing", "AccessDenied")
+
+    refused = []
+    north = North(world, large(1))
+    renew_at = world.read(north.invitation).renew_at
+    world.store.before = refuse
+    north.renew(after=HOUR / 2)
+    assert refused
+    assert world.read(north.invitation).renew_at > renew_at
 
 
 def test_upload_that_is_listed_under_other_ids_lasts_until_it_ends(world):
@@ -95,7 +137,7 @@ def test_completed_upload_gets_a_receipt_and_keeps_its_id(world):
     north = North(world, large(1))
     completed = north.upload
     etag = north.complete()
-    for seconds in (CHECK_SECONDS, HOUR / 2):
+    for seconds in (WATCH_SECONDS, HOUR / 2):
         north.renew(after=seconds)
         assert north.receipts == (Receipt(1, etag),)
         assert (north.upload, north.open_uploads) == (completed, [])
@@ -141,10 +183,10 @@ def test_late_upload_is_reissued_and_its_rejection_names_its_round(world):
 
 
 @pytest.mark.parametrize(("pointer", "requests"), [(SMALL, {}), (large(1), {"list_uploads": 2})])
-def test_a_minute_of_waiting_costs_few_requests_and_no_write(world, pointer, requests):
+def test_ten_minutes_of_waiting_cost_few_requests_and_no_write(world, pointer, requests):
     north = North(world, pointer)
     seen = world.record()
-    for _ in range(12):
+    for _ in range(120):
         north.renew(after=POLL_SECONDS)
     assert Counter(op for op, key in seen if "north" in key) == requests
 

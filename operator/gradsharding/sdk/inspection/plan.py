@@ -8,6 +8,7 @@ from typing import Any
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
+from gradsharding.members.grants import multipart_bytes
 from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.warnings import warnings_in
@@ -148,13 +149,14 @@ def execute_plan(
             if isinstance(resource, SeriesSpec) and is_waiting:
                 site = describe_site(resource, spec, output)
                 if site is not None:
-                    raise UnplannedRound(error, site, _waiting_hour(resource, spec)) from None
+                    waiting_hour = _waiting_hour(resource, spec, output)
+                    raise UnplannedRound(error, site, waiting_hour) from None
             raise
         if isinstance(resource, SeriesSpec):
             site = describe_site(resource, spec, output, document.get("output", {}).get("bytes"))
             if site is not None:
                 document["site"] = site
-            if waiting_hour := _waiting_hour(resource, spec):
+            if waiting_hour := _waiting_hour(resource, spec, output):
                 document["waiting_hour"] = waiting_hour
     if number is not None:
         document["round"] = number
@@ -178,13 +180,23 @@ def execute_plan(
     )
 
 
-def _waiting_hour(series: SeriesSpec, spec: RoundSpec) -> dict[str, float] | None:
+def _waiting_hour(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> dict[str, float] | None:
     if series.secure is not None:  # its phases poll on schedules of their own
         return None
     if series.members is not None:
-        return asdict(waiting_cost(len(series.members), has_members=True))
+        rounds = _multipart_rounds(series, spec, output)
+        return asdict(waiting_cost(len(series.members), has_members=True, multipart_rounds=rounds))
     sites = spec.updates.max_count or spec.updates.min_count
     return asdict(waiting_cost(sites, has_members=False))
+
+
+def _multipart_rounds(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> int:
+    """Return for how many rounds at once an invited member may have a multipart upload."""
+    model = spec.aggregation.base or spec.updates.model
+    info = None if model is None else output.stat(model.key)
+    if info is None or multipart_bytes(info.size) is None:
+        return 0
+    return 1 + len(series.rounds_in_reach(series.last_round))
 
 
 def _default_round(series: SeriesSpec, output: Bucket) -> int:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS, PollSchedule, TrainingSchedule
 from gradsharding.client.series.access.renewal import MAX_INTERVAL
 from gradsharding.members import keeper
+from gradsharding.members.receipts import CHECK_SECONDS
+from gradsharding.members.update_watch import WATCH_SECONDS
 from gradsharding.platforms.aws_lambda.prices import PRICES
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, PeekCadence
 from gradsharding.series.stepping.step import POINTER_SECONDS
@@ -39,10 +41,17 @@ class WaitingCost:
     usd_waiting_site: float
 
 
-def waiting_cost(sites: int, *, has_members: bool, seconds: float = HOUR) -> WaitingCost:
-    """Price the first ``seconds`` of a round in which no update arrives. Members are invited."""
+def waiting_cost(
+    sites: int, *, has_members: bool, seconds: float = HOUR, multipart_rounds: int = 0
+) -> WaitingCost:
+    """Price the first ``seconds`` of a round in which no update arrives. Members are invited.
+
+    ``multipart_rounds`` is the number of rounds for which each member has a multipart upload.
+    """
     document_reads = seconds / MAX_INTERVAL if has_members else 0
     coordinator = _coordinator_usd(sites, seconds, has_members=has_members)
+    upload_listings = seconds / WATCH_SECONDS + sites * seconds / CHECK_SECONDS
+    coordinator += multipart_rounds * upload_listings * PRICES.put
     training = (_training_reads(seconds) + document_reads) * PRICES.get
     waiting = (_waiting_reads(seconds) + document_reads) * PRICES.get
     return WaitingCost(

@@ -1,0 +1,73 @@
+"""Notice which multipart updates have arrived or gone, with one listing for all members.
+
+A change is only a hint: ``receipts`` then inspects that member's upload and update.
+"""
+
+import logging
+import math
+from collections.abc import Callable
+
+from gradsharding.errors import StoreRefused
+from gradsharding.members.grants import Grant
+from gradsharding.store import Bucket
+from gradsharding.update_key import update_key
+
+_log = logging.getLogger(__name__)
+
+WATCH_SECONDS = 30.0
+"""The time between listings. Sites of earlier releases wait only 60 seconds for a receipt."""
+
+
+class UpdateWatch:
+    """Watches the updates of one series. Between polls, threads may handle different members."""
+
+    def __init__(self, updates: Bucket, clock: Callable[[], float]) -> None:
+        self._updates = updates
+        self._clock = clock
+        self._prefixes: dict[str, str] = {}
+        """The prefix of each watched key's round."""
+        self._etags: dict[str, str] = {}
+        self._listed_at = clock()
+        self.changed: set[str] = set()
+        """The keys whose ETag has changed. Whoever has dealt with one removes it."""
+
+    def clear(self) -> None:
+        """Stop watching all keys. A key that is added again before the next poll keeps its state."""
+        self._prefixes = {}
+
+    def add(self, member: str, grant: Grant) -> None:
+        """Watch a member's updates, if they have multipart uploads."""
+        if grant.up_to is None:
+            return
+        file_name = update_key("", member)
+        for _, location in grant.writes:
+            self._prefixes[location.key] = location.key.removesuffix(file_name)
+
+    @property
+    def next_poll(self) -> float:
+        """When the next listing is due."""
+        return self._listed_at + WATCH_SECONDS if self._prefixes else math.inf
+
+    def poll(self) -> bool:
+        """List the updates if that is due, and return whether any has changed. Raises StoreError."""
+        if self._clock() < self.next_poll:
+            return False
+        self._listed_at = self._clock()
+        try:
+            etags = self._list()
+        except StoreRefused as error:  # it must not hold up renewals and revocations
+            _log.debug("cannot list the updates for their receipts: %s", error)
+            return False
+        changed = {key for key in self._prefixes if etags.get(key) != self._etags.get(key)}
+        self._etags = etags
+        self.changed.intersection_update(self._prefixes)
+        self.changed |= changed
+        return bool(changed)
+
+    def _list(self) -> dict[str, str]:
+        return {
+            info.key: info.etag
+            for prefix in sorted(set(self._prefixes.values()))
+            for info in self._updates.list(prefix)
+            if info.key in self._prefixes
+        }
