@@ -32,12 +32,10 @@ from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive
 from kubernetes import config
-
 from suites.many_series.phases import PhaseFailed, Phases, say
-from suites.many_series.release import CommandFailed, Release
+from suites.many_series.release import KIND_CONTEXT, CommandFailed, Release
 from suites.many_series.store import Store
 from suites.micro.recording import add_output_option, record, save_parts
-from suites.scaling.cluster import KIND_CONTEXT
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace

@@ -12,11 +12,12 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from kubernetes import client, config
-
-from gradsharding.parallel import parallel_map
 from suites.many_series import figures, workload
-from suites.scaling.cluster import GROUP, VERSION
 
+from gradsharding.kube.runtime.api import GROUP, VERSION
+from gradsharding.parallel import parallel_map
+
+KIND_CONTEXT = "kind-gradsharding-test"
 _CHART = Path(__file__).parents[3] / "helm" / "gradsharding"
 _SERIES = "aggregationseries"
 _ROUNDS = "aggregationrounds"

@@ -27,8 +27,8 @@ from suites.many_series.release import Release
 from suites.many_series.store import Store
 from suites.many_series.workload import REGION, SECRET_NAME
 from suites.micro.recording import add_output_option, record, save
-from suites.scaling.cluster import TIMEOUT_SECONDS, RoundWatcher
 from suites.workers import nodes
+from suites.workers.watcher import TIMEOUT_SECONDS, RoundWatcher
 
 from gradsharding.planning.sizing.memory import MIN_PART
 

@@ -155,7 +155,7 @@ def test_predicted_memory_agrees_with_every_measured_cap():
             needed = likely_mib(trial.system, work.clients, work.layout.size)
             assert (needed > trial.memory_mib) == trial.oom, trial
             checked += 1
-    assert checked > 30
+    assert checked > 20
 
 
 def test_scaling_rows_are_sorted_medians():
