@@ -23,7 +23,8 @@ def collecting(*rejected):
     collected = SimpleNamespace(
         found=len(rows),
         accepted=[],
-        rejected=rows,
+        faulty=rows,
+        notices=[],
         disagreement=None,
         ignored={},
         convertible=(),
