@@ -1,10 +1,11 @@
 """Compare each method's peak function memory with the prediction of `gradsharding plan`.
 
-    python -m benchmarks peaks    # 8 updates of 128 MiB; 3 GB of disk
-    python -m benchmarks peaks --only FedMedian --clients 200 --mib 64
+    python -m benchmarks peaks    # 8 updates of 64 MiB; 2 GB of disk
+    python -m benchmarks peaks --clients 20 --mib 2048    # 52 GB of disk
 
 Each method runs a whole round on four functions under a kernel-enforced cap. Background load does not affect the
-result. The exit status is 1 if a prediction is off by more than 10%.
+result. The exit status is 1 if a prediction is off by more than 10%. At the default size, those of the robust
+methods are too high by more than that.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ def main() -> int:
         "--clients", type=positive, default=8, help="number of updates (default: 8)"
     )
     parser.add_argument(
-        "--mib", type=positive, default=128, help="model size in MiB (default: 128)"
+        "--mib", type=positive, default=64, help="model size in MiB (default: 64)"
     )
     parser.add_argument(
         "--cap", type=positive, default=256, help="function memory in MiB (default: 256)"
