@@ -26,10 +26,11 @@ class UpdateWatch:
         self._clock = clock
         self._prefixes: dict[str, str] = {}
         """The prefix of each watched key's round."""
-        self._etags: dict[str, str] = {}
+        self._versions: dict[str, tuple[str, str]] = {}
+        """Each update's ETag and time. Sending the same bytes again also uses up an upload."""
         self._listed_at = clock()
         self.changed: set[str] = set()
-        """The keys whose ETag has changed. Whoever has dealt with one removes it."""
+        """The keys whose update has changed. Whoever has dealt with one removes it."""
 
     def clear(self) -> None:
         """Stop watching all keys. A key that is added again before the next poll keeps its state."""
@@ -54,19 +55,19 @@ class UpdateWatch:
             return False
         self._listed_at = self._clock()
         try:
-            etags = self._list()
+            versions = self._list()
         except StoreRefused as error:  # it must not hold up renewals and revocations
             _log.debug("cannot list the updates for their receipts: %s", error)
             return False
-        changed = {key for key in self._prefixes if etags.get(key) != self._etags.get(key)}
-        self._etags = etags
+        changed = {key for key in self._prefixes if versions.get(key) != self._versions.get(key)}
+        self._versions = versions
         self.changed.intersection_update(self._prefixes)
         self.changed |= changed
         return bool(changed)
 
-    def _list(self) -> dict[str, str]:
+    def _list(self) -> dict[str, tuple[str, str]]:
         return {
-            info.key: info.etag
+            info.key: (info.etag, info.last_modified)
             for prefix in sorted(set(self._prefixes.values()))
             for info in self._updates.list(prefix)
             if info.key in self._prefixes

@@ -100,6 +100,27 @@ def test_idle_runner_notices_each_change_in_time(world, idle_seconds):
     assert north.open_uploads == [north.upload]
 
 
+def test_rejected_update_that_is_sent_again_unchanged_gets_another_upload_in_time(world):
+    world.clock.now += -world.clock.now % CHECK_SECONDS  # far from the next periodic check
+    north = North(world, large(1))
+    etag = north.complete()
+    north.reject(etag)
+    north.poll(60)
+    assert north.complete() == etag
+    north.poll(30)
+    assert north.open_uploads == [north.upload]
+
+
+def test_new_runner_replaces_an_upload_that_its_predecessor_aborted_in_time(world):
+    world.clock.now += -world.clock.now % CHECK_SECONDS  # far from the next periodic check
+    north = North(world, large(1))
+    world.bucket.abort_upload(KEY, north.upload)
+    world.clock.now += 1
+    north.keeper = world.keeper()
+    north.poll(30)
+    assert north.open_uploads == [north.upload]
+
+
 def test_refused_listing_of_updates_does_not_hold_up_a_renewal(world):
     def refuse(operation, key):
         if (operation, key) == ("list", "1/updates/"):
