@@ -13,6 +13,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from aws.account import BASELINE_HANDLER, Account
 from baselines.ours import GradsSharding
 from baselines.systems import Paper
 from botocore.exceptions import ClientError
@@ -20,7 +21,6 @@ from harness.backend import CallCost, ReducerCall, RoundResult
 from harness.functions import FunctionError
 from harness.specs import round_spec
 
-from aws.account import BASELINE_HANDLER, Account
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.cli.round_on import run_round
 from gradsharding.platforms.aws_lambda.package import HANDLER

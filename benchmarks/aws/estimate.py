@@ -19,9 +19,8 @@ from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, Arch, estima
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from harness.updates import Workload
-
     from aws.backend import OnLambda
+    from harness.updates import Workload
 
 MIB = 1 << 20
 RUNTIME_MIB = 120

@@ -27,6 +27,11 @@ from typing import TYPE_CHECKING, Any
 
 import boto3
 from analysis.memory import CAPS
+from aws.account import Account, AwsConfig, remove
+from aws.backend import OnLambda
+from aws.estimate import bill, starting_memory
+from aws.policies import POLICIES
+from aws.report import Results, Row, estimate, table
 from baselines.catalog import SHARDS
 from baselines.ours import GradsSharding
 from baselines.systems import Paper, Tree
@@ -37,11 +42,6 @@ from harness.functions import FunctionError
 from harness.results import DIRECTORY
 from harness.updates import Workload, read_flat
 
-from aws.account import Account, AwsConfig, remove
-from aws.backend import OnLambda
-from aws.estimate import bill, starting_memory
-from aws.policies import POLICIES
-from aws.report import Results, Row, estimate, table
 from gradsharding.errors import DeployFailed
 from gradsharding.platforms.aws_lambda.package import PYTHONS, Package, Target, build
 from gradsharding.platforms.aws_lambda.prices import PRICES, function_usd

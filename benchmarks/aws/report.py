@@ -6,17 +6,16 @@ import statistics
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from aws.estimate import OUT_OF_AWS_GB
 from harness.results import write_json
 
-from aws.estimate import OUT_OF_AWS_GB
 from gradsharding.platforms.aws_lambda.prices import PRICES
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from harness.updates import Workload
-
     from aws.estimate import RunEstimate
+    from harness.updates import Workload
 
 
 @dataclass(frozen=True)

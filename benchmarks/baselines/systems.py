@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from baselines import lifl, tree
+from baselines.levels import Call, Source
 from harness.backend import CallCost, RoundResult, run_concurrently
 from harness.functions import FunctionError
 from harness.specs import TIMEOUT_SECONDS, fedavg_task, header_key
 from harness.updates import NPY_DESCR, NPY_HEADER, URL_LIFETIME, npy_header
 
-from baselines import lifl, tree
-from baselines.levels import Call, Source
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.request import SizingRequest
@@ -32,10 +32,10 @@ from gradsharding_reducer.task import Source as TaskSource
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from baselines.levels import Levels
     from harness.backend import Backend, LocalBackend
     from harness.updates import Workload
 
-    from baselines.levels import Levels
     from gradsharding.api.platforms import Declaration
 
 MIB = 1 << 20

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 from harness.arguments import parser_for
 from harness.backend import ROOT
 from harness.results import DIRECTORY, read_json, write_json
-
 from suites.micro import recording
 from suites.sites.pytorch import torch_command
 

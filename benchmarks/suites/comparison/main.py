@@ -25,7 +25,6 @@ from harness.machine import environment, require_kernels
 from harness.native import Native
 from harness.results import RESULTS, ResultFile, resume
 from reporting.pages import render_comparison, write_pages
-
 from suites.comparison.experiments import GARBAGE_BYTES, plan
 from suites.comparison.runner import Bench, limits, measure
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive, writable_directory
 from harness.backend import ROOT
-
 from suites.compression.series import UNCOMPRESSED, measure
 from suites.compression.trainer import Trainer
 from suites.micro.recording import add_output_option, record, save

@@ -24,7 +24,6 @@ from typing import Any
 from harness.arguments import parser_for, positive, writable_directory
 from harness.machine import require_kernels
 from reporting.pages import render
-
 from suites.large import nvflare_client
 from suites.large.series import ROUNDS, Series, measure
 from suites.micro.recording import add_output_option, record, save_parts

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from harness.backend import ROOT
-
 from suites.large.model import write_model
 from suites.large.usage import INTERVAL_SECONDS, anonymous_bytes
 from suites.rounds.frameworks import program, version

@@ -13,9 +13,10 @@ from collections import Counter, defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.parallel import parallel_map
 from suites.many_series import figures
 from suites.many_series.workload import MEMBERS
+
+from gradsharding.parallel import parallel_map
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import urllib3
 from minio import Minio
+from suites.many_series import figures, workload
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import parse_series
@@ -19,7 +20,6 @@ from gradsharding.series.access import MemberServices
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding.update_key import update_key
-from suites.many_series import figures, workload
 
 if TYPE_CHECKING:
     from collections import Counter

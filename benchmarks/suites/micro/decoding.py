@@ -26,6 +26,7 @@ from harness.backend import local_backend
 from harness.machine import require_kernels
 from harness.specs import round_document
 from harness.updates import Workload, put, safetensors_header
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.api.spec import parse_round
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
@@ -33,7 +34,6 @@ from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.sdk.rounds import run_on_platform
 from gradsharding_reducer.task import DELTAS, QUANTIZATIONS
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from harness.backend import LocalBackend

@@ -16,6 +16,7 @@ from unittest import mock
 
 import numpy as np
 from harness.arguments import parser_for, positive
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.planning.sizing.request import SizingRequest
 from gradsharding.planning.sizing.sizes import choose
@@ -27,7 +28,6 @@ from gradsharding_reducer.methods.base import AggregationMethod, FoldMemory, Seg
 from gradsharding_reducer.methods.measurements import MEASUREMENTS, Measurement
 from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task import Noise
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

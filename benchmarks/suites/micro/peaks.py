@@ -20,13 +20,13 @@ from harness import layouts, measured_store
 from harness.arguments import parser_for, positive, writable_directory
 from harness.specs import round_spec
 from harness.updates import Workload, put, safetensors_header
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.cli.round_on import run_round
 from gradsharding.cli.ui.preview import preview
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.sdk.session.arguments import VARIABLE
 from gradsharding_reducer.methods import METHODS
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from gradsharding.store.embedded import EmbeddedStore

@@ -24,13 +24,13 @@ from harness.arguments import parser_for
 from harness.machine import environment
 from harness.native import Native
 from harness.reducer_runs import MIB, OUTPUT_HEADER, Invocation, ReducerRunner, Update, slices
+from suites.micro.figures import Figure, as_json, as_results, markdown
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.request import SizingRequest
 from gradsharding.planning.sizing.sizes import choose
-from suites.micro.figures import Figure, as_json, as_results, markdown
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -25,13 +25,13 @@ from harness.arguments import parser_for, positive
 from harness.backend import BUCKET, ROOT
 from harness.commands import environment_for
 from harness.results import DIRECTORY, read_json, write_json
-
-from gradsharding.store.embedded import EmbeddedStore
 from suites.micro.recording import add_output_option, record, save
 from suites.options.cells import CELLS, METHODS, ROUNDS, SEEDS, SITES, SPLITS, VARIANTS, Run
 from suites.options.evidence import discrepancies
 from suites.options.forking import results_of
 from suites.sites.pytorch import torch_command
+
+from gradsharding.store.embedded import EmbeddedStore
 
 if TYPE_CHECKING:
     from argparse import Namespace

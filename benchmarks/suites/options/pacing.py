@@ -9,17 +9,18 @@ from typing import TYPE_CHECKING, Any
 
 import mlp
 import torch
+from suites.options.cells import SITES
+from suites.options.forking import FORK
 
 from gradsharding.training import Site
 from gradsharding.training.pace import OVERLAP_SHARE
-from suites.options.cells import SITES
-from suites.options.forking import FORK
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from gradsharding.training import Round
     from suites.options.cells import Run
+
+    from gradsharding.training import Round
 
 MERGE_STEP = int(OVERLAP_SHARE * mlp.STEPS)
 RUNNER = "runner"

@@ -6,9 +6,9 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from harness.backend import BUCKET
+from suites.options.cells import METHODS, SITES
 
 from gradsharding.client.secure.identity_file import create_identity
-from suites.options.cells import METHODS, SITES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -21,22 +21,22 @@ import mlp
 import safetensors.torch
 import torch
 from harness.backend import BUCKET
+from suites.options.cells import METHODS, SITES, SPLITS
+from suites.options.forking import results_of
+from suites.options.pacing import MERGE_STEP, RUNNER, PacedSite, Positions
+from suites.options.resource import model_key, series_of
 
 from gradsharding.api.series import parse_series
 from gradsharding.sdk import invite, report_series
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
 from gradsharding.sdk.session.progress import ProgressReporter
 from gradsharding.sdk.session.runtime import Runtime
-from suites.options.cells import METHODS, SITES, SPLITS
-from suites.options.forking import results_of
-from suites.options.pacing import MERGE_STEP, RUNNER, PacedSite, Positions
-from suites.options.resource import model_key, series_of
 
 if TYPE_CHECKING:
     import numpy as np
+    from suites.options.cells import Run
 
     from gradsharding.store.embedded import EmbeddedStore
-    from suites.options.cells import Run
 
 SITE_SETTINGS = {
     "hidden": mlp.HIDDEN,

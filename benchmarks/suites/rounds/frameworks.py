@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from baselines.rounds.workload import SITES
 from harness.backend import ROOT
-
 from suites.rounds.deployment import HOST, PROGRAMS, free_ports, listens
 
 if TYPE_CHECKING:

@@ -6,7 +6,6 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from baselines.rounds.workload import STEP
-
 from suites.rounds.deployment import FIRST_TIMED_ROUND
 from suites.rounds.ours import UNCOMPRESSED
 
@@ -14,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from baselines.rounds.workload import Workload
-
     from suites.rounds.deployment import Deployment
     from suites.rounds.ours import Series
 

@@ -12,7 +12,6 @@ import safetensors.numpy
 import urllib3
 from baselines.rounds.workload import SITES
 from minio import Minio
-
 from suites.rounds.deployment import HOST, PROGRAMS, cpu_seconds, free_ports, listens
 
 if TYPE_CHECKING:

@@ -24,7 +24,6 @@ from harness.backend import local_backend
 from harness.machine import environment
 from harness.results import GROWTH_RESULTS, read_json, write_json
 from reporting.pages import write_pages
-
 from suites.scaling import large_plan, rounds
 
 PARTS = ("clients", "model", "plan")

@@ -24,9 +24,9 @@ from harness.commands import environment_for
 from harness.layouts import Layout
 from harness.specs import round_document
 from harness.updates import TOLERANCE, Workload, download, safetensors_header
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.api.aggregation import MAX_UPDATES
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from harness.backend import LocalBackend

@@ -31,11 +31,11 @@ from harness.measured_store import EndpointPool
 from harness.native import Native
 from harness.specs import TIMEOUT_SECONDS, round_spec
 from harness.updates import Workload, verified_digest
+from suites.micro.recording import add_output_option, record, save
 
 from gradsharding.planning.sizing.memory import MIN_PART
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.sdk.rounds import run_on_platform
-from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

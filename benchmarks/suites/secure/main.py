@@ -25,10 +25,10 @@ from harness.arguments import parser_for, positive, writable_directory
 from harness.backend import ROOT
 from harness.machine import require_kernels
 from reporting.pages import render
-
-from gradsharding.secure.roster import MAX_MEMBERS, MIN_MEMBERS, default_threshold
 from suites.micro.recording import add_output_option, record, save_parts
 from suites.secure.series import MEMORY_MIB, Series
+
+from gradsharding.secure.roster import MAX_MEMBERS, MIN_MEMBERS, default_threshold
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

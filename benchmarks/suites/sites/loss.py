@@ -21,13 +21,13 @@ from typing import Any
 
 from harness.backend import BUCKET
 from harness.commands import Commands
-
-from gradsharding.store.embedded import EmbeddedStore
-from gradsharding.training import Site
 from suites.compression.series import REQUEST_TRAINING, training_requests
 from suites.sites import learner as settings
 from suites.sites.learner import Learner
 from suites.sites.texts import read_texts
+
+from gradsharding.store.embedded import EmbeddedStore
+from gradsharding.training import Site
 
 VARIANTS = ("waiting", "overlap", "join")
 

@@ -28,7 +28,6 @@ from harness.arguments import parser_for, writable_directory
 from harness.backend import ROOT
 from harness.machine import require_kernels
 from reporting.pages import render
-
 from suites.micro.recording import add_output_option, record, save_parts
 from suites.sites import memory, share
 from suites.sites.pytorch import torch_command

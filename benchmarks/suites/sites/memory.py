@@ -11,12 +11,12 @@ from typing import Any
 
 from harness.backend import BUCKET, ROOT
 from harness.commands import Commands
-
-from gradsharding.store.embedded import EmbeddedStore
 from suites.large.model import tensor_count, write_model
 from suites.large.series import ROUNDS
 from suites.large.usage import INTERVAL_SECONDS, anonymous_bytes
 from suites.sites.pytorch import torch_command
+
+from gradsharding.store.embedded import EmbeddedStore
 
 MODES = {"plain": "waiting", "Int8": "overlap"}
 """How the site of each series runs. The second round of Int8 has a residual and a merge."""

@@ -9,7 +9,6 @@ from statistics import mean
 from typing import Any
 
 from baselines.rounds.workload import SITES, Workload
-
 from suites.rounds import frameworks
 from suites.rounds.deployment import FIRST_TIMED_ROUND, PROGRAMS, Deployment
 from suites.rounds.measure import checked_error, checked_traffic

@@ -23,12 +23,12 @@ from harness.arguments import parser_for, positive, writable_directory
 from harness.backend import BUCKET
 from harness.commands import environment_for
 from reporting.pages import render
-from threadpoolctl import threadpool_limits
-
-from gradsharding.store.embedded import EmbeddedStore
 from suites.micro.recording import add_output_option, record, save
 from suites.slow_sites.series import POLICIES, measure
 from suites.slow_sites.sites import Setting
+from threadpoolctl import threadpool_limits
+
+from gradsharding.store.embedded import EmbeddedStore
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -11,19 +11,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import safetensors.numpy
 from harness.backend import BUCKET
 from harness.commands import Commands
-
-from gradsharding import sdk
-from gradsharding.demo.training import load_digits
 from suites.slow_sites import network
 from suites.slow_sites.sites import FAST, SLOW
 from suites.slow_sites.trainers import Trainers
+
+from gradsharding import sdk
+from gradsharding.demo.training import load_digits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from gradsharding.store.embedded import EmbeddedStore
     from suites.slow_sites.sites import Setting
+
+    from gradsharding.store.embedded import EmbeddedStore
 
 
 class Policy(NamedTuple):

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
-
 from suites.slow_sites import network
 
 if TYPE_CHECKING:

@@ -16,7 +16,6 @@ from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import TYPE_CHECKING, NamedTuple
 
 import safetensors.numpy
-
 from suites.slow_sites import network, sites
 
 if TYPE_CHECKING:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive
 from harness.backend import ROOT
-
 from suites.micro import recording
 from suites.sites.pytorch import torch_command
 from suites.trials.memory import running_pids, tree_bytes
