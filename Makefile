@@ -30,7 +30,7 @@ demo: .venv/ready $(KERNELS)  ## Run a small federation on this machine (ARGS=--
 bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about 20 minutes on two cores (ARGS=--quick: three minutes)
 	$(BIN)/python -m benchmarks side_by_side $(ARGS)
 
-bench-paper: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Run the paper's full matrix: takes hours, resumable (ARGS=--plan: estimate only)
+bench-paper: .venv/ready $(KERNELS)  ## Measure one model of the paper's table, resumably (ARGS="vgg16 --minio PATH")
 	$(BIN)/python -m benchmarks paper $(ARGS)
 
 bench-workers: .venv/ready  ## Time a round on one, two and three workers, on a kind cluster of its own (or CLUSTER=NAME)

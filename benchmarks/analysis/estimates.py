@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from baselines.catalog import SHARDS
-from harness.specs import TIMEOUT_SECONDS
 from harness.updates import workload_named
 
 from gradsharding.planning.estimates.compare import together
@@ -50,13 +48,6 @@ def method_costs() -> dict[str, MethodCost]:
         "MultiKrum with `keep: 8`": _cost(distances, METHODS["MultiKrum"], selected=8),
         "Bulyan with `byzantine: 4`": _cost(distances, METHODS["Bulyan"], selected=12),
     }
-
-
-def planned(work: str, memory_mib: int) -> Estimate:
-    """Return the planner's estimate for a workload of the comparison."""
-    workload = workload_named(work)
-    size = Work(workload.layout.size, 16 << 10, workload.clients, TIMEOUT_SECONDS, readers=0)
-    return estimate(size, memory_mib, SHARDS, SHARDS)
 
 
 def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> WaitingCost:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from baselines.ours import GradsSharding
@@ -11,27 +10,9 @@ from baselines.systems import Paper, Server, SharedLifl, Tree
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from harness.backend import LocalBackend, RoundResult
     from harness.updates import Workload
 
 SHARDS = 4
-
-
-@dataclass(frozen=True)
-class Oversized:
-    """A system that gets more memory than it needs, for the CPU share, and is billed for all of it."""
-
-    system: Any
-    memory_mib: int
-
-    @property
-    def name(self) -> str:
-        """Return the name used in result files. Billing recognizes its last word."""
-        return f"{self.system.name} at {self.memory_mib} MiB"
-
-    def run(self, backend: LocalBackend, work: Workload, memory_mib: int) -> RoundResult:
-        """Run one round."""
-        return self.system.run(backend, work, memory_mib)
 
 
 def all_systems(pythons: Sequence[str]) -> tuple[Any, ...]:

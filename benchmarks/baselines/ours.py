@@ -35,9 +35,6 @@ if TYPE_CHECKING:
 ON_LAMBDA = {"platform": LAMBDA.name, "lambda": {"functionName": "measured-here"}}
 """Plan the round for Lambda, although its functions run on this machine."""
 
-MAX_CONCURRENCY = 16
-"""The spec's default, which bounds the shard count that the planner chooses."""
-
 
 class MeasuredPlatform(LocalPlatform):
     """The local platform, with each invocation timed and routed through its own store endpoint."""
@@ -115,8 +112,8 @@ class GradsSharding:
 
     shards: int | None
     method: str = "FedAvg"
-    waves: int = 1
-    """Run the functions in this many sequential groups, for machines that cannot give all of them their
+    at_once: int | None = None
+    """Run only this many functions at a time, for machines that cannot give all of them their
     CPU share. Only the longest invocation then counts toward the round's time."""
     warm: bool = False
     """Measure a later round of a series, whose reducers are already running. See ``prepared``."""
@@ -156,32 +153,36 @@ class GradsSharding:
     ) -> RoundResult:
         output = f"out/{next(backend.numbers)}.safetensors"
         bucket = backend.bucket()
-        spec = self._spec(backend, work, memory_mib, output)
-        concurrency = spec.function.max_concurrency // self.waves
+        spec = self.spec(backend, work, memory_mib, output)
+        concurrency = self.at_once or spec.function.max_concurrency
         platform = MeasuredPlatform(backend, memory_mib, concurrency, pool)
         finished = await run_round(
             spec, bucket, bucket, platform, False, lambda _step, _calls: None
         )
         if not finished.succeeded and not platform.oom and "emory" not in finished.reason:
             raise FunctionError(f"{self.name}: {finished.reason}: {finished.message}")
-        uncounted = platform.queueing_seconds() if self.waves > 1 and finished.succeeded else 0.0
+        uncounted = platform.queueing_seconds() if self.at_once and finished.succeeded else 0.0
         return RoundResult(not finished.succeeded, tuple(platform.costs), (output,), uncounted)
 
-    def _spec(
-        self, backend: LocalBackend, work: Workload, memory_mib: int, output: str
+    def spec(
+        self, backend: LocalBackend, work: Workload, memory_mib: int | None, output: str
     ) -> RoundSpec:
+        """Return the round's spec. Without ``memory_mib``, its functions have the default size."""
         server = backend.store.server
         weighting = "NumExamples" if self.method == "FedAvg" else "Uniform"
         function = ON_LAMBDA if backend.lambda_limits else {}
+        if self.shards is None:
+            # The timeout bounds the part size, so the planner's own choice needs the default.
+            function = {**function, "timeoutSeconds": None}
         return round_spec(
             work,
             store={"endpoint": server.endpoint, "region": server.region},
             bucket=backend.bucket_name,
             output={"key": output},
             memory_mib=memory_mib,
-            shards=self.shards or MAX_CONCURRENCY,
+            shards=self.shards,
             aggregation={"method": self.method, "weighting": weighting},
-            function={**function, "shards": self.shards},
+            function=function,
         )
 
 

@@ -16,20 +16,22 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from harness.functions import MIB, FunctionError, Functions, Size
+from harness.measured_store import EndpointPool, running
+
 from gradsharding.api.platforms import LAMBDA, LOCAL
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.task import ReduceResult
-from harness.functions import MIB, FunctionError, Functions, Size
-from harness.measured_store import EndpointPool, running
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from gradsharding.api.platforms import Declaration
-    from gradsharding_reducer.task import ReduceTask
     from harness.functions import ProcessResult
     from harness.measured_store import MeasuredStore
+
+    from gradsharding.api.platforms import Declaration
+    from gradsharding_reducer.task import ReduceTask
 
 ROOT = Path(__file__).parents[2]
 BASELINES = ROOT / "benchmarks" / "baselines"

@@ -13,9 +13,10 @@ import sys
 import time
 from typing import TYPE_CHECKING, NamedTuple, Self
 
+from harness import quota
+
 from gradsharding.platforms.local import capped
 from gradsharding.platforms.local.cgroups import CgroupOwner, owners, remove
-from harness import quota
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

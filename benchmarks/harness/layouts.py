@@ -86,22 +86,6 @@ def vgg16() -> Layout:
     return Layout("VGG-16", tuple(tensors))
 
 
-def several(layout: Layout, copies: int) -> Layout:
-    """Return a model made of ``copies`` of another."""
-    tensors = tuple(
-        (f"members.{copy}.{name}", shape)
-        for copy in range(copies)
-        for name, shape in layout.tensors
-    )
-    return Layout(f"{copies} x {layout.name}", tensors)
-
-
-def crossover() -> list[Layout]:
-    """Return the models of the paper's crossover study: 43, 85, 171, 256, 341 and 512 MiB."""
-    small = resnet18()
-    return [small, *(several(small, copies) for copies in (2, 4, 6, 8)), vgg16()]
-
-
 def decoder(layers: int, width: int = 6144, inner: int = 16_384, words: int = 32_000) -> Layout:
     """Return a Llama-style decoder. 55 layers take 100 GB in F32."""
     tensors: list[tuple[str, tuple[int, ...]]] = [("model.embed_tokens.weight", (words, width))]
@@ -153,7 +137,7 @@ def five_gigabytes() -> Layout:
 @cache
 def compared_models() -> dict[str, Layout]:
     """Return all models of the comparisons by name."""
-    models = (*crossover(), gpt2_large(), five_gigabytes(), bf16_decoder())
+    models = (resnet18(), vgg16(), gpt2_large(), five_gigabytes(), bf16_decoder())
     return {layout.name: layout for layout in models}
 
 

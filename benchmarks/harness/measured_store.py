@@ -77,8 +77,7 @@ class MeasuredStore:
         """
         before = None
         while True:
-            metrics = self._metrics()
-            found = None if requests_in_flight(metrics) else parse_counters(metrics, bucket)
+            found = self._counters(bucket)
             if found is not None and found == before:
                 return found
             before = found
@@ -89,6 +88,10 @@ class MeasuredStore:
         found = re.search(r"^process_cpu_seconds_total (\S+)", self._metrics(), re.MULTILINE)
         assert found is not None, "the Prometheus client exports this on Linux"
         return float(found[1])
+
+    def _counters(self, bucket: str) -> Traffic | None:
+        metrics = self._metrics()
+        return None if requests_in_flight(metrics) else parse_counters(metrics, bucket)
 
     def _metrics(self) -> str:
         url = f"http://127.0.0.1:{self.metrics_port}/metrics"
@@ -126,8 +129,20 @@ def parse_counters(metrics: str, bucket: str) -> Traffic:
 def running(directory: Path) -> Iterator[MeasuredStore]:
     """Start a store that keeps its data in ``directory``."""
     directory = directory.absolute()  # the server has another working directory
-    metrics_port, https_port = _free_ports(2)
+    metrics_port, https_port = free_ports(2)
     certificate, key = directory / "store.pem", directory / "store.key"
+    write_certificate(certificate, key)
+    program = directory / "weed.sh"
+    options = f"-metricsPort={metrics_port} -s3.port.https={https_port}"
+    options += f" -s3.cert.file='{certificate}' -s3.key.file='{key}'"
+    program.write_text(f"#!/bin/sh\nexec '{find_weed()}' \"$@\" {options}\n")
+    program.chmod(0o700)
+    with EmbeddedStore.start(directory / "store", program=program) as server:
+        yield MeasuredStore(server, metrics_port, https_port, certificate)
+
+
+def write_certificate(certificate: Path, key: Path) -> None:
+    """Generate a self-signed certificate for this machine."""
     subprocess.run(
         [
             *(_program("openssl"), "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "30"),
@@ -137,13 +152,6 @@ def running(directory: Path) -> Iterator[MeasuredStore]:
         check=True,
         capture_output=True,
     )
-    program = directory / "weed.sh"
-    options = f"-metricsPort={metrics_port} -s3.port.https={https_port}"
-    options += f" -s3.cert.file='{certificate}' -s3.key.file='{key}'"
-    program.write_text(f"#!/bin/sh\nexec '{find_weed()}' \"$@\" {options}\n")
-    program.chmod(0o700)
-    with EmbeddedStore.start(directory / "store", program=program) as server:
-        yield MeasuredStore(server, metrics_port, https_port, certificate)
 
 
 class EndpointPool:
@@ -189,7 +197,7 @@ def _program(name: str) -> str:
     return found
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     """Pick ports outside the embedded store's range and the kernel's ephemeral range."""
     ports = range(30_000, 32_768)
     return list(islice(filter(is_free, random.sample(ports, len(ports))), count))

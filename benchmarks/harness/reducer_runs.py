@@ -15,6 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
 import numpy as np
+from harness import measured
+from harness.native import RangeJob
+from harness.specs import fedavg_task, header_key
+from harness.updates import URL_LIFETIME, npy_header, put
 
 from gradsharding.planning.outputs.parts import cut
 from gradsharding.platforms.base import FunctionSpec, OutOfMemory
@@ -32,10 +36,6 @@ from gradsharding_reducer.task import (
     Source,
     SourceObject,
 )
-from harness import measured
-from harness.native import RangeJob
-from harness.specs import fedavg_task, header_key
-from harness.updates import URL_LIFETIME, npy_header, put
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 DIRECTORY = Path(__file__).parents[1] / "results"
 RESULTS = DIRECTORY / "side_by_side.json"
+TABLE_RESULTS = DIRECTORY / "table.json"
 GROWTH_RESULTS = DIRECTORY / "growth.json"
 MICRO_RESULTS = DIRECTORY / "micro"
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import hashlib
 from typing import TYPE_CHECKING, Any
 
+from harness.updates import URL_LIFETIME
+
 from gradsharding.api.spec import parse_round
 from gradsharding.planning.outputs.parts import cut
 from gradsharding_reducer.task import Header, Method, Part, ReduceTask, Tuning
-from harness.updates import URL_LIFETIME
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from harness.updates import Workload
 
     from gradsharding.api.spec import RoundSpec
     from gradsharding.planning.sizing.memory import Sizing
     from gradsharding.store.s3.s3_bucket import S3Bucket
     from gradsharding_reducer.task import Run, Source
-    from harness.updates import Workload
 
 TIMEOUT_SECONDS = 900
 """Lambda's maximum, used for every function."""
@@ -34,7 +36,7 @@ def round_document(
     store: Mapping[str, str],
     bucket: str,
     output: Mapping[str, str],
-    memory_mib: int,
+    memory_mib: int | None,
     shards: int | None,
     aggregation: Mapping[str, Any] | None = None,
     function: Mapping[str, Any] | None = None,

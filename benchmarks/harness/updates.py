@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING, Any
 import ml_dtypes
 import numpy as np
 import urllib3
+from harness import layouts
 
 from gradsharding.store import Completion
-from harness import layouts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from harness.layouts import Layout
     from numpy.typing import NDArray
 
     from gradsharding.store.s3.s3_bucket import S3Bucket
-    from harness.layouts import Layout
 
 RANDOM_MODELS = 4
 NPY_HEADER = 128

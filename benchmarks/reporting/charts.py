@@ -13,10 +13,42 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from analysis.comparison import Cap
+    from analysis.table_rows import ModelRows
 
 _HIGHLIGHT = "#1f6f8b"
 _BASELINE = "#a9b3bc"
 _DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)), (0, (1, 3)))
+
+
+def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
+    """Draw the time and the cost of each system, with one pair of panels per model."""
+    figure = _figure(6.8, width=8)
+    panels = figure.subplots(len(models), 2, sharey="row")
+    for (time, cost), model in zip(panels, models.values(), strict=True):
+        _model_bars(time, model, "seconds", "{:.1f} s")
+        _model_bars(cost, model, "usd", "${:#.3g}")
+        time.set_title(f"{model.title}: time", loc="left", fontsize=10, weight="bold")
+        cost.set_title("Cost of 1,000 rounds", loc="left", fontsize=10, weight="bold")
+        time.invert_yaxis()
+    _write(figure, file)
+
+
+def _model_bars(axes: Any, model: ModelRows, field: str, caption: str) -> None:
+    for system in ("ours", "paper", "paper-our-shards", "lambda-fl", "lifl"):
+        name = label(system)
+        if row := model.rows.get(system):
+            name += f" ({row.functions} \N{MULTIPLICATION SIGN} {row.memory_mib:,} MiB)"
+            value = getattr(row, field)
+            text = caption.format(value)
+        else:
+            value = 0
+            text = model.absent[system]
+        bar = axes.barh(name, value, color=_HIGHLIGHT if system == "ours" else _BASELINE)
+        axes.bar_label(bar, [text], padding=4, fontsize=9)
+    axes.margins(x=0.28)  # Room for the longest bar's caption.
+    axes.set_xticks([])
+    axes.tick_params(length=0, labelsize=9)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
 
 
 def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:
@@ -76,10 +108,10 @@ def loss_by_bytes(file: Path, curves: Mapping[str, Sequence[Mapping[str, float]]
     _save(axes, file)
 
 
-def _figure(height: float) -> Any:
+def _figure(height: float, width: float = 7) -> Any:
     from matplotlib.figure import Figure  # Slow to import, and most commands draw nothing.
 
-    return Figure(figsize=(7, height), layout="tight")
+    return Figure(figsize=(width, height), layout="tight")
 
 
 def _axes() -> Any:

@@ -15,7 +15,11 @@ MISSING = "n/a"
 
 _LABELS = {
     "ours": "GradsSharding",
+    "ours-128": "GradsSharding, least memory",
     "paper": "Paper",
+    "paper-memory": "Paper, published memory",
+    "paper-our-shards": "Paper, our shard count",
+    "lambda-fl": "λ-FL",
     "tree": "λ-FL",
     "lifl": "LIFL",
     "server": "Parameter server",

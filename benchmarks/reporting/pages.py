@@ -14,6 +14,7 @@ from analysis import (
     option_costs,
     paper_model,
     summaries,
+    table_rows,
     whole_round,
 )
 from harness.results import (
@@ -22,6 +23,7 @@ from harness.results import (
     MICRO_RESULTS,
     RESULTS,
     SPEED,
+    TABLE_RESULTS,
     ResultFile,
     read_json,
 )
@@ -53,6 +55,7 @@ def write_pages(directory: Path = DOCS) -> None:
         LARGE_MODEL_GUIDE.write_text(render_large_model_guide(values), encoding="utf-8")
     for name, text in render_pages(values).items():
         (directory / name).write_text(text, encoding="utf-8")
+    charts.four_models(directory / "four-models.png", values["table"])
     if caps := values["caps"].get(_MEMORY_WORKLOAD):
         charts.memory_by_system(directory / "memory.png", _MEMORY_WORKLOAD, caps)
     for run in values["micro"].get("compressed_series", ()):
@@ -95,6 +98,7 @@ def context() -> dict[str, Any]:
         "speed": comparison.tables(main.trials, SPEED),
         "cost": comparison.tables(main.trials, COST),
         "caps": comparison.caps(main.trials),
+        "table": table_rows.models(read_json(TABLE_RESULTS)),
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "method_costs": estimates.method_costs(),
@@ -136,7 +140,6 @@ def _environment() -> Environment:
         "main_environment": lambda: ResultFile(RESULTS).environment,
         "option_costs": option_costs,
         "prices": PRICES,
-        "planned": estimates.planned,
         "summaries": summaries,
         "whole_round": whole_round,
     }

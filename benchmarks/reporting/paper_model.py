@@ -8,7 +8,6 @@ from __future__ import annotations
 from analysis.paper_model import summarize
 from baselines.models import agreement
 from harness.arguments import parser_for
-
 from reporting.pages import render, write_pages
 
 

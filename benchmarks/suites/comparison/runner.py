@@ -65,11 +65,6 @@ class Bench:
             UPLOAD, work.name, form, 0, 0, False, seconds, bytes_in=size, load=round(load, 1)
         )
 
-    def make_room(self, forms: set[str]) -> None:
-        """Empty the store unless it has all of ``forms``, so that unused formats do not fill the disk."""
-        if not forms <= self._forms:
-            self.clear()
-
     def clear(self) -> None:
         """Remove the bucket, which frees its disk space."""
         self._store.server.remove_bucket(BUCKET)

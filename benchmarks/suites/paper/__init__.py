@@ -1,1 +1,1 @@
-"""Run the comparison on the paper's larger workloads."""
+"""Measure the paper's main table: four models with 20 clients, under emulated Lambda limits."""

@@ -154,7 +154,6 @@ def test_each_format_is_uploaded_once():
         7,
     )
     bench.upload(work, "whole")
-    bench.make_room({"updates"})
     bench.garbage = bench.max_garbage
     assert bench.upload(work, "updates") is None
     bucket = store.server.create_bucket.return_value
@@ -162,17 +161,15 @@ def test_each_format_is_uploaded_once():
     store.server.remove_bucket.assert_not_called()
 
 
-@pytest.mark.parametrize("cause", ["workload", "garbage", "format"])
+@pytest.mark.parametrize("cause", ["workload", "garbage"])
 def test_bucket_is_recreated_to_free_disk(cause):
     store, work = Mock(), workload("first")
     bench = Bench(store, None, None, {})
     bench.upload(work, "updates")
     if cause == "workload":
         work = workload("second")
-    elif cause == "garbage":
-        bench.garbage = bench.max_garbage + 1
     else:
-        bench.make_room({"updates", "shards-8"})
+        bench.garbage = bench.max_garbage + 1
     assert bench.upload(work, "updates") is not None
     assert bench.upload(work, "updates") is None
     store.server.remove_bucket.assert_called_once()

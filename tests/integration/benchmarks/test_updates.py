@@ -26,10 +26,6 @@ def test_layouts_match_paper_parameter_counts():
     assert dict(resnet.tensors)["layer2.0.downsample.0.weight"] == (128, 64, 1, 1)
 
 
-def test_crossover_sizes_match_paper():
-    assert [one.mebibytes for one in layouts.crossover()] == [43, 85, 171, 256, 341, 512]
-
-
 def test_all_formats_hold_the_same_values():
     work = updates.Workload(layouts.small(), 3)
     values = work.model(1)

@@ -1,0 +1,84 @@
+"""Define the paper's table: its models, and each system's shards and memory."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import ceil
+from typing import NamedTuple
+
+from baselines.ours import GradsSharding
+from baselines.systems import Paper, Tree
+from harness import layouts
+from harness.functions import MIB
+from harness.updates import Workload
+
+CLIENTS = 20
+MIN_MIB = 128
+MAX_MIB = 10_240
+
+COPIES = 3
+"""A baseline's function holds the response body, the decoded array and the sum."""
+
+RUNTIME_MIB = 96
+"""Memory for Python, numpy, boto3 and socket buffers. The paper allows 450 MiB."""
+
+
+class Model(NamedTuple):
+    """A model, and the shards and function memory with which the paper ran it."""
+
+    layout: layouts.Layout
+    shards: int
+    memory_mib: int
+
+
+MODELS = {
+    "resnet18": Model(layouts.resnet18(), 4, 472),
+    "vgg16": Model(layouts.vgg16(), 4, 835),
+    "gpt2-large": Model(layouts.gpt2_large(), 4, 2665),
+    "5gb": Model(layouts.five_gigabytes(), 8, 2370),
+}
+
+SYSTEMS = ("ours", "ours-128", "paper", "paper-memory", "paper-our-shards", "lambda-fl", "lifl")
+
+
+@dataclass(frozen=True)
+class RepeatedUpdates(Workload):
+    """Clients alternate between two updates. A hard link also repeats the weight in the header."""
+
+    @property
+    def distinct(self) -> int:
+        """Return the number of different updates."""
+        return 2
+
+    @property
+    def weights(self) -> list[int]:
+        """Return each client's number of examples."""
+        return [100 + 37 * (client % self.distinct) for client in range(self.clients)]
+
+
+class Cell(NamedTuple):
+    """A system, and the memory that each of its functions gets and pays for."""
+
+    system: GradsSharding | Paper | Tree
+    memory_mib: int
+
+
+def needed_mib(model: Model, shards: int = 1) -> int:
+    """Return the memory that a baseline's function needs for one shard, or for the whole model."""
+    return max(MIN_MIB, ceil(COPIES * model.layout.size / shards / MIB) + RUNTIME_MIB)
+
+
+def cells(model: Model, our_shards: int, our_mib: int) -> dict[str, Cell]:
+    """Return the cells that fit into Lambda's largest function, by the names in ``SYSTEMS``."""
+    # With our shard count, the paper's functions also get at least our CPU share.
+    resharded_mib = max(our_mib, needed_mib(model, our_shards))
+    every = {
+        "ours": Cell(GradsSharding(None), our_mib),
+        "ours-128": Cell(GradsSharding(None), MIN_MIB),
+        "paper": Cell(Paper(model.shards), needed_mib(model, model.shards)),
+        "paper-memory": Cell(Paper(model.shards), model.memory_mib),
+        "paper-our-shards": Cell(Paper(our_shards), resharded_mib),
+        "lambda-fl": Cell(Tree("tree", "published"), needed_mib(model)),
+        "lifl": Cell(Tree("lifl", "published"), needed_mib(model)),
+    }
+    return {name: cell for name, cell in every.items() if cell.memory_mib <= MAX_MIB}

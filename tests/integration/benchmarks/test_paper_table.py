@@ -1,0 +1,78 @@
+"""Check the cells of the paper's table, their composed times, and resuming a run."""
+
+import shutil
+from unittest.mock import Mock
+
+import pytest
+from analysis import table_rows
+from analysis.table_cells import MODELS, SYSTEMS, Cell, RepeatedUpdates, cells
+from baselines.ours import GradsSharding
+from baselines.systems import Paper
+from harness import layouts
+from harness.backend import CallCost
+from harness.functions import Functions
+from harness.machine import machine
+from harness.native import Native
+from harness.results import write_json
+from suites.paper.main import measure_missing, parse
+from suites.paper.measure import Bench, critical_path
+from suites.paper.store import parse_requests, running
+
+
+def test_composed_time_adds_the_slowest_function_of_each_level():
+    calls = [CallCost(0, 3.0, 0), CallCost(0, 5.0, 0), CallCost(1, 2.0, 0)]
+    assert critical_path(calls) == 7.0
+
+
+def test_trees_fit_every_model_but_the_largest():
+    assert tuple(cells(MODELS["gpt2-large"], 16, 256)) == SYSTEMS
+    assert set(SYSTEMS) - set(cells(MODELS["5gb"], 16, 256)) == {"lambda-fl", "lifl"}
+
+
+@pytest.mark.parametrize(("model", "memory_mib"), [("vgg16", 256), ("5gb", 1056)])
+def test_paper_with_our_shards_gets_at_least_our_memory(model, memory_mib):
+    assert cells(MODELS[model], 16, 256)["paper-our-shards"] == (Paper(16), memory_mib)
+
+
+def test_cells_without_rounds_have_a_reason_and_no_figures():
+    models = table_rows.models({})
+    assert models["gpt2-large"].rows == {}
+    assert models["gpt2-large"].absent["lifl"] == table_rows.NOT_RUN
+    assert models["5gb"].absent["lifl"] == table_rows.TOO_LARGE
+
+
+def test_requests_are_counted_by_price_class():
+    counts = {"GetObject": 1, "HeadObject": 2, "ListObjectsV2": 4, "PutObject": 8}
+    counts["DeleteObject"] = 16
+    lines = [f'minio_api_requests_total{{name="{name}"}} {count}' for name, count in counts.items()]
+    traffic = parse_requests("\n".join(lines))
+    assert (traffic.gets, traffic.puts) == (3, 12)
+
+
+def test_interrupted_run_resumes_with_the_missing_cell(tmp_path):
+    file = tmp_path / "run.json"
+    plan = {"shards": 16, "memory_mib": 256}
+    write_json(file, {"surroundings": {"machine": machine()}, "plan": plan})
+    first = {"seconds": 1, "usd": 1, "idle_share": 0}
+    second = {**first, "seconds": 2}
+    bench = Mock()
+    bench.room_for.return_value = 4
+    bench.run.side_effect = [first, KeyboardInterrupt, second]
+    options = parse(["vgg16", "--systems", "ours", "paper"])
+    with pytest.raises(KeyboardInterrupt):
+        measure_missing(bench, file, options)
+    run = measure_missing(bench, file, options)
+    assert run["in_turns"] == {"ours": [first], "paper": [second]}
+
+
+@pytest.mark.skipif(not shutil.which("minio"), reason="needs the MinIO server on PATH")
+def test_rounds_on_linked_updates_give_the_mean(tmp_path, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", "")  # Restored after the store has set it.
+    work = RepeatedUpdates(layouts.small(), 5)
+    minio = shutil.which("minio")
+    with Native() as native, Functions() as functions, running(minio, tmp_path) as store:
+        bench = Bench(store, native, functions, work)
+        ours = bench.run(Cell(GradsSharding(None), 1769), at_once=1)
+        paper = bench.run(Cell(Paper(2), 1769), at_once=1)
+    assert ours["error"] < 1e-7
+    assert (paper["gets"], paper["puts"]) == (10, 2)
