@@ -70,15 +70,16 @@ def needed_mib(model: Model, shards: int = 1) -> int:
 
 def cells(model: Model, our_shards: int, our_mib: int) -> dict[str, Cell]:
     """Return the cells that fit into Lambda's largest function, by the names in ``SYSTEMS``."""
-    # With our shard count, the paper's functions also get at least our CPU share.
+    # These baselines get at least our memory, and thus our CPU share.
     resharded_mib = max(our_mib, needed_mib(model, our_shards))
+    tree_mib = max(our_mib, needed_mib(model))
     every = {
         "ours": Cell(GradsSharding(None), our_mib),
         "ours-128": Cell(GradsSharding(None), MIN_MIB),
         "paper": Cell(Paper(model.shards), needed_mib(model, model.shards)),
         "paper-memory": Cell(Paper(model.shards), model.memory_mib),
         "paper-our-shards": Cell(Paper(our_shards), resharded_mib),
-        "lambda-fl": Cell(Tree("tree", "published"), needed_mib(model)),
-        "lifl": Cell(Tree("lifl", "published"), needed_mib(model)),
+        "lambda-fl": Cell(Tree("tree", "published"), tree_mib),
+        "lifl": Cell(Tree("lifl", "published"), tree_mib),
     }
     return {name: cell for name, cell in every.items() if cell.memory_mib <= MAX_MIB}

@@ -31,6 +31,7 @@ class ModelRows(NamedTuple):
     """One model's rows by system. ``absent`` gives the reason for each system without a row."""
 
     title: str
+    size: int
     surroundings: Mapping[str, str]
     plan: Mapping[str, float]
     rows: dict[str, Row]
@@ -49,6 +50,7 @@ def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
             absent |= {"lambda-fl": TOO_LARGE, "lifl": TOO_LARGE}
         found[name] = ModelRows(
             title=f"{model.layout.name}, {model.layout.mebibytes:,} MiB",
+            size=model.layout.size,
             surroundings=run.get("surroundings", {}),
             plan=run.get("plan", {}),
             rows=rows,

@@ -127,6 +127,12 @@ static void *accept_all(void *argument) {
         }
         setsockopt(client, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
         setsockopt(server, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
+        if (is_shared) {
+            /* Hundreds of autotuned buffers would exhaust the kernel's TCP memory, and stall every connection. */
+            int buffer = 2 * CHUNK;
+            setsockopt(server, SOL_SOCKET, SO_RCVBUF, &buffer, sizeof buffer);
+            setsockopt(client, SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
+        }
         Pair *pair = malloc(sizeof *pair);
         if (!pair) die("malloc");
         pair->client = client, pair->server = server;

@@ -22,7 +22,7 @@ _DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)), (0, (1, 3)))
 
 def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
     """Draw the time and the cost of each system, with one pair of panels per model."""
-    figure = _figure(6.8, width=8)
+    figure = _figure(7.2, width=8)
     panels = figure.subplots(len(models), 2, sharey="row")
     for (time, cost), model in zip(panels, models.values(), strict=True):
         _model_bars(time, model, "seconds", "{:.1f} s")
@@ -34,7 +34,9 @@ def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
 
 
 def _model_bars(axes: Any, model: ModelRows, field: str, caption: str) -> None:
-    for system in ("ours", "paper", "paper-our-shards", "lambda-fl", "lifl"):
+    for system in ("ours", "paper-memory", "paper", "paper-our-shards", "lambda-fl", "lifl"):
+        if system == "paper-memory" and system in model.absent:
+            continue  # For a large model, it would only add cost to "paper".
         name = label(system)
         if row := model.rows.get(system):
             name += f" ({row.functions} \N{MULTIPLICATION SIGN} {row.memory_mib:,} MiB)"

@@ -15,9 +15,9 @@ from harness import measured_store
 from harness.backend import BUCKET, LocalBackend, gb_seconds, total_peak_bytes
 from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
 from harness.updates import TOLERANCE, download
+from suites.comparison.experiments import GARBAGE_BYTES
 
 from gradsharding.store.preflight import preflight
-from suites.comparison.experiments import GARBAGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from harness.native import Native
     from harness.results import ResultFile
     from harness.updates import Workload
-
     from suites.comparison.experiments import Experiment
 
 LAMBDA_BYTES_PER_SECOND = 75e6

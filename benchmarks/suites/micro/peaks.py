@@ -114,9 +114,7 @@ def main() -> int:
     parser.add_argument(
         "--clients", type=positive, default=8, help="number of updates (default: 8)"
     )
-    parser.add_argument(
-        "--mib", type=positive, default=64, help="model size in MiB (default: 64)"
-    )
+    parser.add_argument("--mib", type=positive, default=64, help="model size in MiB (default: 64)")
     parser.add_argument(
         "--cap", type=positive, default=256, help="function memory in MiB (default: 256)"
     )

@@ -98,8 +98,7 @@ def measure_missing(bench: Bench, file: Path, options: Namespace) -> dict[str, A
             continue
         cell = possible[name]
         room = bench.room_for(cell)
-        # No level has more functions than there are shards or clients.
-        at_once = max(CLIENTS, plan["shards"]) if options.concurrent else min(options.at_once, room)
+        at_once = bench.width(cell) if options.concurrent else min(options.at_once, room)
         if not 0 < at_once <= room:
             print(f"{name}: not run, because this machine has too little memory")
             continue

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from baselines.catalog import form_of
 from baselines.ours import GradsSharding
+from baselines.systems import Tree
 from harness.backend import BUCKET, LocalBackend, gb_seconds
 from harness.functions import MIB
 from harness.measured_store import EndpointPool, limited
@@ -66,6 +67,16 @@ class Bench:
             "clients_usd": clients_usd,
         }
 
+    def width(self, cell: Cell) -> int:
+        """Return the most functions that a concurrent round can run at once."""
+        system = cell.system
+        if isinstance(system, Tree):
+            return len(system.levels(self._work, "")[0])
+        if isinstance(system, GradsSharding):
+            spec = system.spec(self._backend, self._work, None, "out/plan.safetensors")
+            return spec.function.max_concurrency
+        return system.shards
+
     def room_for(self, cell: Cell) -> int:
         """Return how many functions fit into this machine's memory, beside the cached inputs."""
         total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
@@ -97,6 +108,10 @@ class Bench:
             raise SystemExit(f"{system.name} differs from the float64 mean by {error:.1e}.")
         self._store.remove("out")
         calls = outcome.calls
+        # Inputs repeat, so a system that skipped a pair of them would still return the mean.
+        transfer_seconds = self._work.clients * self._work.layout.size / LAMBDA_BYTES_PER_SECOND
+        if sum(call.seconds for call in calls) < transfer_seconds:
+            raise SystemExit(f"{system.name} ended too early to have read every update.")
         functions_usd = function_usd(gb_seconds(calls, cell.memory_mib), len(calls))
         return {
             # The baselines' coordinators only invoke functions, which counts as no time.
