@@ -36,7 +36,12 @@ def main(arguments: list[str]) -> int:
     # Usage messages and stored results take the command from here.
     sys.argv = [f"{COMMAND} {name}", *options]
     # Import only this suite, so that the others' libraries do not count toward its memory.
-    return importlib.import_module(SUITES[name].module).main()
+    suite = importlib.import_module(SUITES[name].module)
+    try:
+        return suite.main()
+    except KeyboardInterrupt:
+        print("Interrupted.", file=sys.stderr)
+        return 130
 
 
 if __name__ == "__main__":
