@@ -9,6 +9,8 @@ from collections.abc import Mapping
 
 from gradsharding.reason import AnyReason, Reason
 
+UNCAPPED_WARNING = "reducers run without a memory cap on macOS; only Linux enforces it"
+
 
 class GradsShardingError(Exception):
     """Base class for errors that the CLI reports as a message, without a traceback."""

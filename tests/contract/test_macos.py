@@ -135,7 +135,7 @@ def start_trial(mac):
     options = ("--sites", "2", "--rounds", "2", "--dir", "trial")
     mac.cli("simulate", "initial.npz", "--exec", "python train.py", *options)
     commands = mac.note_processes_when((mac.folder / "second-round").exists)
-    for name in ("weed", "gradsharding_reducer", "gradsharding run", "gradsharding join"):
+    for name in ("weed", "gradsharding_reducer", "gradsharding.trials.workers", "train.py"):
         assert name in commands
 
 

@@ -46,7 +46,7 @@ _PS = ["/bin/ps", "-A", "-E", "-ww", "-o", "pid=,ppid=,pgid=,stat=,command="]
 
 _PYTHON = """#!/bin/sh
 flags=-P
-while [ "$1" = -I ] || [ "$1" = -S ] || [ "$1" = -P ]; do
+while [ "$1" = -I ] || [ "$1" = -S ] || [ "$1" = -P ] || [ "$1" = -u ]; do
     flags="$flags $1"
     shift
 done

@@ -12,6 +12,7 @@ from typing import ParamSpec, TypeVar
 import typer
 
 from gradsharding.cli.ui.terminal import print_error
+from gradsharding.errors import UNCAPPED_WARNING
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,7 +45,7 @@ def unavailable_on(*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]
 def warn_if_uncapped() -> None:
     """Warn if local reducers run without a memory cap on this system."""
     if sys.platform == "darwin":
-        print_error("warning", "reducers run without a memory cap on macOS; only Linux enforces it")
+        print_error("warning", UNCAPPED_WARNING)
 
 
 def split_command(text: str) -> list[str]:

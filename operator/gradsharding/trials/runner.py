@@ -1,13 +1,14 @@
 """Run the series of a trial on a thread, with its messages in a log."""
 
 import asyncio
+import sys
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.errors import ModelWarning
+from gradsharding.errors import UNCAPPED_WARNING, ModelWarning
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
 from gradsharding.sdk.series_loop import SeriesEnd, ServeSites
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver
@@ -42,6 +43,8 @@ class Runner:
     @contextmanager
     def running(self, sites: ServeSites | None) -> Iterator[None]:
         """Run the series during the block. If it is unfinished by then, it stays resumable."""
+        if sys.platform == "darwin":
+            self._warn(UNCAPPED_WARNING)
         loop = asyncio.new_event_loop()
         thread = threading.Thread(
             target=self._serve, args=(loop, sites), name="gradsharding-trial", daemon=True
