@@ -13,7 +13,7 @@ from gradsharding.store import Bucket
 class Inviter:
     """Invites members of a series that is all in one bucket. Thread-safe.
 
-    ``sdk.invite`` also probes the store and reads the series anew, which takes dozens of requests.
+    ``sdk.invite`` also probes the store and reads the series again, which takes dozens of requests.
     """
 
     def __init__(self, series: SeriesSpec, bucket: Bucket) -> None:

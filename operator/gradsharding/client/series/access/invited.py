@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _CONFIRMATION_SECONDS = 360.0
-"""How long an upload waits for the runner's word on a multipart upload that has ended.
+"""How long an upload waits for the runner to confirm a multipart upload that has ended.
 
 The runner may take five minutes to notice that the store has removed one.
 """
