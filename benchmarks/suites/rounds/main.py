@@ -55,7 +55,7 @@ SMALL_BYTES, LARGE_MIB, MEGABITS = 100_000, 256, 100
 SYSTEMS, ENCODINGS = ("ours", "nvflare", "flower"), (UNCOMPRESSED, "Int8")
 STORES = ("embedded", "minio")
 ROUNDS = {
-    "small": {"ours": 10, "nvflare": 5, "flower": 1, "revision": 10},
+    "small": {"ours": 10, "nvflare": 5, "flower": 5, "revision": 10},
     "large": {"ours": 3, "nvflare": 3, "flower": 1, "revision": 3},
     "limited": {"ours": 3, "nvflare": 1, "flower": 1},
     "bare": {"ours": 3, "nvflare": 3},
