@@ -15,7 +15,7 @@ SUITES = {
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's, on its four models?",
-        "2 to 70 minutes a model; MinIO, and up to 40 GB of disk",
+        "3 to 50 minutes a model, resumable; MinIO, and up to 40 GB of disk",
     ),
     "side_by_side": Suite(
         "suites.comparison.main",
@@ -35,7 +35,7 @@ SUITES = {
     "peaks": Suite(
         "suites.micro.peaks",
         "Does `plan` predict each method's memory?",
-        "Minutes; 2 GB of disk",
+        "Minutes; 5 GB of disk",
     ),
     "many_clients": Suite(
         "suites.scaling.many_clients",

@@ -22,6 +22,18 @@ COPIES = 3
 RUNTIME_MIB = 96
 """Memory for Python, numpy, boto3 and socket buffers. The paper allows 450 MiB."""
 
+SYSTEMS = (
+    "ours",
+    "ours-1-shard",
+    "ours-8-shards",
+    "paper-memory",
+    "paper",
+    "paper-our-shards",
+    "lambda-fl",
+    "lifl",
+)
+COMMON_SYSTEMS = ("ours", "paper", "paper-our-shards", "lambda-fl", "lifl")
+
 
 class Model(NamedTuple):
     """A model, and the shards and function memory with which the paper ran it."""
@@ -29,16 +41,17 @@ class Model(NamedTuple):
     layout: layouts.Layout
     shards: int
     memory_mib: int
+    systems: tuple[str, ...] = COMMON_SYSTEMS
 
 
+# Only ResNet-18 is so small that its shard count trades time against cost. The paper's functions
+# for the large models need a whole core's memory anyway, so the published size would only add cost.
 MODELS = {
-    "resnet18": Model(layouts.resnet18(), 4, 472),
-    "vgg16": Model(layouts.vgg16(), 4, 835),
+    "resnet18": Model(layouts.resnet18(), 4, 472, SYSTEMS),
+    "vgg16": Model(layouts.vgg16(), 4, 835, (*COMMON_SYSTEMS, "paper-memory")),
     "gpt2-large": Model(layouts.gpt2_large(), 4, 2665),
     "5gb": Model(layouts.five_gigabytes(), 8, 2370),
 }
-
-SYSTEMS = ("ours", "ours-128", "paper", "paper-memory", "paper-our-shards", "lambda-fl", "lifl")
 
 
 @dataclass(frozen=True)
@@ -69,17 +82,31 @@ def needed_mib(model: Model, shards: int = 1) -> int:
 
 
 def cells(model: Model, our_shards: int, our_mib: int) -> dict[str, Cell]:
-    """Return the cells that fit into Lambda's largest function, by the names in ``SYSTEMS``."""
+    """Return those of the model's cells that fit into Lambda's largest function, by name."""
     # These baselines get at least our memory, and thus our CPU share.
     resharded_mib = max(our_mib, needed_mib(model, our_shards))
     tree_mib = max(our_mib, needed_mib(model))
     every = {
         "ours": Cell(GradsSharding(None), our_mib),
-        "ours-128": Cell(GradsSharding(None), MIN_MIB),
+        "ours-1-shard": Cell(GradsSharding(1), our_mib),
+        "ours-8-shards": Cell(GradsSharding(8), our_mib),
         "paper": Cell(Paper(model.shards), needed_mib(model, model.shards)),
         "paper-memory": Cell(Paper(model.shards), model.memory_mib),
         "paper-our-shards": Cell(Paper(our_shards), resharded_mib),
         "lambda-fl": Cell(Tree("tree", "published"), tree_mib),
         "lifl": Cell(Tree("lifl", "published"), tree_mib),
     }
-    return {name: cell for name, cell in every.items() if cell.memory_mib <= MAX_MIB}
+    return {name: every[name] for name in model.systems if every[name].memory_mib <= MAX_MIB}
+
+
+def sequential_bytes(model: Model, cell: Cell, functions: int) -> float:
+    """Return the bytes that a round must transfer one after another, however fast its CPUs are."""
+    size = model.layout.size
+    system = cell.system
+    if isinstance(system, GradsSharding):  # Its uploads can overlap its downloads.
+        return CLIENTS * size / functions
+    if isinstance(system, Paper):
+        return (CLIENTS + 1) * size / functions
+    levels = system.levels(RepeatedUpdates(model.layout, CLIENTS), "")
+    downloads = [max(len(call.sources) for call in level) for level in levels]
+    return (sum(downloads) + len(levels)) * size

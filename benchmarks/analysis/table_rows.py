@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.table_cells import MAX_MIB, MODELS, SYSTEMS, needed_mib
+from analysis.table_cells import MAX_MIB, MODELS, SYSTEMS, cells, needed_mib, sequential_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,12 +31,12 @@ class ModelRows(NamedTuple):
     """One model's rows by system. ``absent`` gives the reason for each system without a row."""
 
     title: str
-    size: int
     surroundings: Mapping[str, str]
     plan: Mapping[str, float]
     rows: dict[str, Row]
     absent: dict[str, str]
     concurrent: dict[str, Row]
+    sequential_bytes: dict[str, float]
 
 
 def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
@@ -45,17 +45,22 @@ def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
     for name, model in MODELS.items():
         run = runs.get(name, {})
         rows = _rows(run.get("in_turns", {}))
-        absent = {system: NOT_RUN for system in SYSTEMS if system not in rows}
+        absent = {system: NOT_RUN for system in model.systems if system not in rows}
         if needed_mib(model) > MAX_MIB:
             absent |= {"lambda-fl": TOO_LARGE, "lifl": TOO_LARGE}
+        plan = run.get("plan", {})
+        possible = cells(model, plan["shards"], plan["memory_mib"]) if plan else {}
         found[name] = ModelRows(
             title=f"{model.layout.name}, {model.layout.mebibytes:,} MiB",
-            size=model.layout.size,
             surroundings=run.get("surroundings", {}),
-            plan=run.get("plan", {}),
+            plan=plan,
             rows=rows,
             absent=absent,
             concurrent=_rows(run.get("concurrent", {})),
+            sequential_bytes={
+                system: sequential_bytes(model, possible[system], row.functions)
+                for system, row in rows.items()
+            },
         )
     return found
 

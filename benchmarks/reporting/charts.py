@@ -35,13 +35,13 @@ def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
 
 def _model_bars(axes: Any, model: ModelRows, field: str, caption: str) -> None:
     for system in ("ours", "paper-memory", "paper", "paper-our-shards", "lambda-fl", "lifl"):
-        if system == "paper-memory" and system in model.absent:
+        if system == "paper-memory" and system not in model.rows:
             continue  # For a large model, it would only add cost to "paper".
         name = label(system)
         if row := model.rows.get(system):
             name += f" ({row.functions} \N{MULTIPLICATION SIGN} {row.memory_mib:,} MiB)"
             value = getattr(row, field)
-            text = caption.format(value)
+            text = caption.format(value).removesuffix(".")
         else:
             value = 0
             text = model.absent[system]

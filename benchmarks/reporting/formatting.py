@@ -15,7 +15,8 @@ MISSING = "n/a"
 
 _LABELS = {
     "ours": "GradsSharding",
-    "ours-128": "GradsSharding, least memory",
+    "ours-1-shard": "GradsSharding, `shards: 1`",
+    "ours-8-shards": "GradsSharding, `shards: 8`",
     "paper": "Paper",
     "paper-memory": "Paper, published memory",
     "paper-our-shards": "Paper, our shard count",
@@ -38,7 +39,10 @@ def number(value: float | Undefined | None, spec: str = ".3g", unit: float = 1) 
     """Format ``value / unit``. None gives an empty cell."""
     if isinstance(value, Undefined):
         return MISSING
-    return "" if value is None else format(value / unit, spec)
+    if value is None:
+        return ""
+    # The "#" flag keeps trailing zeros, but also leaves a point after a whole number.
+    return format(value / unit, spec).removesuffix(".")
 
 
 def median(values: Sequence[float] | Undefined) -> float | Undefined:

@@ -2,7 +2,7 @@
 
 Each round is saved under benchmarks/results/begun/, so repeating the command resumes a run. At the end,
 the run replaces this model's results in benchmarks/results/table.json, and the pages are rendered.
-The large models need up to 19 GiB of memory and 16 GB in the temporary directory, or 40 GB for the trees.
+The large models need up to 22 GiB of memory and 16 GB in the temporary directory, or 40 GB for the trees.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     add = parser.add_argument
     add("model", choices=MODELS)
     add("--minio", default="minio", metavar="PATH", help="the MinIO server (default: on PATH)")
-    add("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="default: all")
+    add("--systems", nargs="+", choices=SYSTEMS, help="default: all that the model's table has")
     add("--repeats", type=positive, default=1, metavar="K", help="rounds per system (default: 1)")
     add(
         "--at-once",
@@ -52,7 +52,13 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     )
     add("--anew", action="store_true", help="discard the saved rounds of this model")
     add("--no-publish", action="store_true", help="leave table.json and the pages unchanged")
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    systems = MODELS[options.model].systems
+    options.systems = options.systems or systems
+    for name in options.systems:
+        if name not in systems:
+            parser.error(f"{options.model} has no row {name}. Choose from: {', '.join(systems)}.")
+    return options
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -78,9 +78,9 @@ class Bench:
         return system.shards
 
     def room_for(self, cell: Cell) -> int:
-        """Return how many functions fit into this machine's memory, beside the cached inputs."""
+        """Return how many functions fit into this machine's memory."""
         total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-        free = total - self._work.distinct * self._work.layout.size - RESERVED_BYTES
+        free = total - RESERVED_BYTES
         return max(0, free // (cell.memory_mib * MIB))
 
     def run(self, cell: Cell, at_once: int) -> dict[str, Any]:

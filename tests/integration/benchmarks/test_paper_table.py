@@ -5,7 +5,14 @@ from unittest.mock import Mock
 
 import pytest
 from analysis import table_rows
-from analysis.table_cells import MODELS, SYSTEMS, Cell, RepeatedUpdates, cells
+from analysis.table_cells import (
+    COMMON_SYSTEMS,
+    MODELS,
+    Cell,
+    RepeatedUpdates,
+    cells,
+    sequential_bytes,
+)
 from baselines.ours import GradsSharding
 from baselines.systems import Paper
 from harness import layouts
@@ -25,13 +32,29 @@ def test_composed_time_adds_the_slowest_function_of_each_level():
 
 
 def test_trees_fit_every_model_but_the_largest():
-    assert tuple(cells(MODELS["gpt2-large"], 16, 256)) == SYSTEMS
-    assert set(SYSTEMS) - set(cells(MODELS["5gb"], 16, 256)) == {"lambda-fl", "lifl"}
+    assert tuple(cells(MODELS["gpt2-large"], 16, 256)) == COMMON_SYSTEMS
+    assert set(COMMON_SYSTEMS) - set(cells(MODELS["5gb"], 16, 256)) == {"lambda-fl", "lifl"}
 
 
 @pytest.mark.parametrize(("model", "memory_mib"), [("vgg16", 256), ("5gb", 1056)])
 def test_paper_with_our_shards_gets_at_least_our_memory(model, memory_mib):
     assert cells(MODELS[model], 16, 256)["paper-our-shards"] == (Paper(16), memory_mib)
+
+
+@pytest.mark.parametrize(
+    ("system", "functions", "models"),
+    [("ours", 16, 20 / 16), ("paper", 4, 21 / 4), ("lambda-fl", 5, 6 + 5), ("lifl", 11, 4 + 4 + 4)],
+)
+def test_sequential_bytes_follow_the_longest_path(system, functions, models):
+    model = MODELS["vgg16"]
+    cell = cells(model, 16, 256)[system]
+    assert sequential_bytes(model, cell, functions) == models * model.layout.size
+
+
+def test_row_of_another_model_is_rejected(capsys):
+    with pytest.raises(SystemExit):
+        parse(["5gb", "--systems", "ours-1-shard"])
+    assert "5gb has no row ours-1-shard" in capsys.readouterr().err
 
 
 def test_cells_without_rounds_have_a_reason_and_no_figures():
