@@ -3,9 +3,10 @@
 It runs in the site's own process, so it cannot be stopped when its round closes.
 """
 
+import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import chdir
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,8 @@ class Site:
         directory: A folder of this site alone, which outlasts rounds and restarts.
         deadline: When to return, as a time of ``time.time``, or None.
         reset_state: Whether to discard what earlier rounds left, such as an optimizer's state.
+        rng: A generator for this call alone. In a trial, it depends only on the seed, the site and
+            the round. At a real site it is unpredictable, as noise for privacy must be.
     """
 
     name: str
@@ -52,6 +55,9 @@ class Site:
     directory: Path
     deadline: float | None = None
     reset_state: bool = False
+    rng: np.random.Generator = field(
+        default_factory=np.random.default_rng, repr=False, compare=False
+    )
 
 
 Train = Callable[[Weights, Site], tuple[Any, ...]]
@@ -68,6 +74,8 @@ class FunctionTrainer:
     site: str
     index: int = 0
     count: int = 1
+    seed: int | None = None
+    """Makes ``site.rng`` reproducible."""
 
     def __str__(self) -> str:
         return _name_of(self.function)
@@ -108,6 +116,7 @@ class FunctionTrainer:
             directory=directory,
             deadline=assignment.deadline,
             reset_state=assignment.reset_state,
+            rng=_generator(self.seed, "train", self.site, assignment.round),
         )
 
 
@@ -130,6 +139,13 @@ class FunctionScorer:
         if not metrics:
             raise TrainerFailed(f"{invalid}: it has no metrics; expected {_METRICS}")
         return Scores(_valid_metrics(metrics, "evaluation", task), count)
+
+
+def _generator(seed: int | None, *identity: int | str) -> np.random.Generator:
+    if seed is None:
+        return np.random.default_rng()
+    digest = hashlib.sha256(repr((seed, *identity)).encode()).digest()
+    return np.random.default_rng(int.from_bytes(digest))
 
 
 def _model_of(task: Task) -> Weights:
