@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from analysis.table_cells import MODELS
 from harness.updates import workload_named
 
 from gradsharding.planning.estimates.compare import together
-from gradsharding.planning.estimates.cost import Work
-from gradsharding.platforms.aws_lambda.prices import estimate
+from gradsharding.planning.estimates.cost import Work, effort
+from gradsharding.platforms.aws_lambda.prices import RATES, egress_usd, estimate
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
+from gradsharding_reducer.encoding import stored_bytes
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of
@@ -48,6 +51,21 @@ def method_costs() -> dict[str, MethodCost]:
         "MultiKrum with `keep: 8`": _cost(distances, METHODS["MultiKrum"], selected=8),
         "Bulyan with `byzantine: 4`": _cost(distances, METHODS["Bulyan"], selected=12),
     }
+
+
+def egress_per_round(model: str, encoding: str = "F32") -> float:
+    """Return the charge if every client downloads a model of the paper's table, or its patch."""
+    elements = MODELS[model].layout.elements
+    return egress_usd(CLIENTS, stored_bytes(encoding, elements))
+
+
+def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
+    """Estimate a round on 16 functions of 256 MiB whose cores are this many times slower."""
+    platform = RATES.platform
+    assert platform.mib_per_processor is not None
+    slower = replace(platform, mib_per_processor=platform.mib_per_processor * cpu_slowdown)
+    work = Work(MODELS[model].layout.size, 8_000, CLIENTS, 300)
+    return effort(work, 256, 16, 16, replace(RATES, platform=slower)).seconds
 
 
 def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> WaitingCost:

@@ -4,7 +4,7 @@ import re
 from dataclasses import replace
 
 import pytest
-from analysis import comparison, summaries
+from analysis import comparison, estimates, summaries
 from analysis.memory import likely_mib, models_held
 from harness.results import (
     COST,
@@ -56,6 +56,12 @@ def test_large_model_guide_matches_template(context):
     assert pages.render("_large_model_guide.md", **context) in text
     assert formatting.MISSING not in text
     assert pages.LARGE_MODEL_GUIDE.read_text() == text, "run: make generate"
+
+
+@pytest.mark.parametrize(("encoding", "block_bytes"), [("F32", 1024), ("int8", 260), ("int4", 132)])
+def test_egress_prices_one_download_per_site(encoding, block_bytes):
+    gigabytes = (5 << 30) / 1024 * block_bytes / 1e9
+    assert estimates.egress_per_round("5gb", encoding) == pytest.approx(20 * gigabytes * 0.09)
 
 
 def test_pages_render_every_planned_trial(context):
