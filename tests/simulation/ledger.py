@@ -58,6 +58,8 @@ class Ledger:
         self.summaries = []
         self.writes = 0
         self.trainings = []
+        self.scores = {}
+        """What each site has last measured on its test set."""
         self.specs = []
         self.dropped = frozenset()
         self.deleted_by_user = set()

@@ -26,6 +26,10 @@ class Site:
         self.name = name
         self.weight = 10 + ascii_lowercase.index(name)
         self.training_seconds = 1.0
+        """An evaluator takes as long to score a model."""
+        self.test_examples = self.weight
+        self.test_offset = 0
+        """How much harder than the others its test set is."""
         self.empty_rounds = set()
         """The rounds in which it has no examples."""
         self.downloads = []
@@ -37,8 +41,6 @@ class Site:
         self.invitation = self.folder / "invitation.json"
         self._world = world
         self._federation = None
-        self._busy_until = 0.0
-        """When an evaluator is ready for its next model."""
 
     def start(self):
         """Start a new process, which has only the files of the previous one."""
@@ -52,6 +54,8 @@ class Site:
         self.is_removed = False
         self.final_model = None
         self._trained = None
+        self._scoring = None
+        """The pointer and the number of the model that an evaluator is working on."""
         self.process = Process(self.name, self.start)
         self._actor = world.scheduler.spawn(self.process, self._move)
 
@@ -62,13 +66,13 @@ class Site:
 
     def notice_pointer(self):
         scheduler = self._world.scheduler
-        if scheduler.now < self._busy_until:
-            return
-        if self._federation is not None and self._trained is None:
+        if self._federation is not None and self._trained is None and self._scoring is None:
             scheduler.wake(self._actor, scheduler.random.choice([0.1, 0.5]))
 
     def _move(self):
         try:
+            if self._scoring is not None:
+                return self._finish_scoring()
             return self._begin_round() if self._trained is None else self._upload()
         except TimeoutError:
             return POLL_SECONDS
@@ -90,18 +94,34 @@ class Site:
         if pointer.state is SeriesState.FAILED:
             return inf
         number, model = self._download()
+        if self.name in (pointer.evaluators or ()) and pointer.evaluation is not None:
+            self._scoring = (pointer, number)
+            return self.training_seconds
         if pointer.evaluation is not None:
-            federation.submit_evaluation(self._world.metrics(number), self.weight)
+            self._submit_scores(number)
         if pointer.has_ended:
             self.final_model = number
             return inf
-        if self.name in (pointer.evaluators or ()):
-            self._busy_until = self._world.scheduler.now + self.training_seconds
-            return self.training_seconds
         if not federation.poll().accepts(federation.assignment.round):
             return 0.0  # as ``join`` does, instead of training in vain
         self._train(number, model)
         return self.training_seconds
+
+    def _finish_scoring(self):
+        pointer, number = self._scoring
+        self._submit_scores(number)
+        self._scoring = None
+        if pointer.has_ended:
+            self.final_model = number
+            return inf
+        return 0.0
+
+    def _submit_scores(self, number):
+        world = self._world
+        loss = world.losses[number] + self.test_offset + world.test_noise(self.name, number)
+        metrics = {"loss": loss, "accuracy": 1 / loss}
+        world.ledger.scores[self.name] = {"metrics": metrics, "num_examples": self.test_examples}
+        return self._federation.submit_evaluation(metrics, self.test_examples)
 
     def _download(self):
         done = self._federation.download(self.folder / "model.safetensors", tell=_ignore)

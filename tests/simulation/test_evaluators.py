@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 from simulation.features import DEADLINE_SECONDS, members
-from simulation.ledger import model_key
+from simulation.ledger import POINTER, model_key
 
 from gradsharding.client import Federation
 from gradsharding.errors import UpdateError
@@ -43,7 +43,7 @@ def test_slow_evaluator_scores_every_model_and_delays_no_round(start, compressio
 def test_restarted_evaluator_continues_with_a_long_backlog(start):
     world = start(rounds=13, members=members("a", "e"))
     evaluator = world.sites["e"]
-    world.run_until(lambda: evaluator.downloads == [0, 1])
+    world.run_until(lambda: f"{POINTER}.evaluations/1/e.json" in world.ledger.objects)
     evaluator.stop()
     world.run_until(lambda: world.pointer.has_ended)
     evaluator.start()

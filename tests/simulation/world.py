@@ -84,7 +84,9 @@ class World:
         self.status = None
         """The position that the user was last shown for the current spec."""
         self.losses = list(range(100, 0, -1))
-        """What every site reports for the model of each round."""
+        """What every site reports in its updates for the model of each round."""
+        self.test_noise = lambda _site, _number: 0
+        """By how much a site's evaluation of a model differs from that."""
         self.platform_returns = 0.0
         self.has_expired = False
         self.lost_outputs = set()
