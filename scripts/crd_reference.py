@@ -120,7 +120,10 @@ def items(path: str, field: Schema, required: bool) -> Iterator[str]:
 def describe(name: str, field: Schema) -> str:
     """Return a description without the field's name, with which Kubernetes starts it."""
     text = re.sub(rf"^{name} (is )?", "", field["description"])
-    return escape(text[0].upper() + text[1:].replace("Unset means", "Default:"))
+    # A default is either a whole clause or a value.
+    text = text.replace("Unset means that", "By default,")
+    text = text.replace("Unset means", "Default:")
+    return escape(text[0].upper() + text[1:])
 
 
 def type_of(field: Schema) -> str:

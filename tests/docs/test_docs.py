@@ -137,6 +137,17 @@ def test_crd_reference_is_current(page):
     assert text(page) == made, "run: make generate"
 
 
+@pytest.mark.parametrize(
+    ("description", "shown"),
+    [
+        ("size is a limit. Unset means 8.", "A limit. Default: 8."),
+        ("size is a limit. Unset means that all count.", "A limit. By default, all count."),
+    ],
+)
+def test_crd_reference_words_a_default(description, shown):
+    assert CRD_REFERENCE.describe("size", {"description": description}) == shown
+
+
 def test_series_template_matches_round_spec():
     documented = SERIES_CRD.SERIES.read_text()
     crd = yaml.safe_load(SERIES_CRD.ROUNDS.read_text())
