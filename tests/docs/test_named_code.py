@@ -62,11 +62,15 @@ def test_pages_cite_code():
     assert all(any(name for _, name in named(page)) for page in CODE_GUIDES)
 
 
-def test_layer_diagram_matches_import_contract():
+def test_layer_table_matches_import_contract():
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"][
         "contracts"
     ]
     (layers,) = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
-    picture = (ROOT / "CONTRIBUTING.md").read_text().partition("```\ncli ")[2].partition("```")[0]
-    drawn = [re.split(" {2,}", line)[0].strip() for line in f"cli {picture}".splitlines()]
+    page = (ROOT / "CONTRIBUTING.md").read_text()
+    packages_by_layer = {}
+    for layer, package in re.findall(r"^\| (\d+) \| `(\w+)` \|", page, re.MULTILINE):
+        packages_by_layer.setdefault(int(layer), []).append(package)
+    from_the_top = sorted(packages_by_layer, reverse=True)
+    drawn = [" | ".join(packages_by_layer[layer]) for layer in from_the_top]
     assert drawn == [layer.replace("gradsharding.", "") for layer in layers]
