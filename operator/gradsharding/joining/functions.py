@@ -4,39 +4,66 @@ It runs in the site's own process, so it cannot be stopped when its round closes
 """
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
 from gradsharding.formats.metadata.metrics import validated
 from gradsharding.formats.metadata.num_examples import split_num_examples
+from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.errors import SetupError, TrainerCrashed, TrainerFailed
 from gradsharding.joining.events import Problem
 from gradsharding.joining.finished_update import FinishedUpdate
 from gradsharding.joining.trainer import NoUpdate, Scores, Task
-from gradsharding.joining.weights import Weights, as_arrays, read_weights, write_weights
+from gradsharding.joining.weights import (
+    Weights,
+    as_arrays,
+    in_order,
+    may_mix_up,
+    read_weights,
+    split_ties,
+    value_samples,
+    write_weights,
+)
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
 
 _DIRECTORY = "trainer"
 """A subfolder, because the site replaces files such as ``model.safetensors`` in its own."""
 _METRICS = 'a mapping such as {"loss": 0.31}'
+_READS_INDEX = (
+    "reads site.index, which is 0 at every site that has not set it, so all would choose the same "
+    "share of the data. Load this site's own data, or set GRADSHARDING_SITE_INDEX and "
+    "GRADSHARDING_SITE_COUNT"
+)
+_READS_COUNT = (
+    "reads site.count, which is 1 unless you set GRADSHARDING_SITE_COUNT to the number of sites"
+)
+_TAKES_BY_POSITION = (
+    "takes the weights by position, but outside a trial they are not in the initial model's "
+    "order, so tensors of the same shape may be swapped. Look them up by name, or name them "
+    '"0", "1" and so on'
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """The second argument of ``train(weights, site)``.
+    """The second argument of ``train(weights, site)`` and ``evaluate(weights, site)``.
 
     Attributes:
         name: The site's name.
         index: Its position among a trial's sites, from 0, by which to choose its data.
         count: The number of those sites. A real site has its own data, and is site 0 of 1.
-        round: The number of the round, from 1.
+        round: The number of the round, from 1. For ``evaluate``, that of the round that made the
+            model, which is 0 for the initial one.
         rounds: The number of the last round.
         settings: The round's ``spec.trainerSettings``.
         directory: A folder of this site alone, which outlasts rounds and restarts.
@@ -64,21 +91,94 @@ Train = Callable[[Weights, Site], tuple[Any, ...]]
 """Returns the new weights, the number of examples and, optionally, metrics."""
 Score = Callable[[Weights], Mapping[str, Any]]
 """Returns metrics, which may include ``num_examples``."""
+Evaluate = Callable[[Weights, Site], Mapping[str, Any]]
+"""Returns the same for one site's data."""
+
+
+class _WatchedSite(Site):
+    """Reports which attributes the user's function reads. A copy reports nothing."""
+
+    on_read: Callable[[str], None] | None = None
+
+    def __getattribute__(self, name: str) -> Any:
+        on_read = object.__getattribute__(self, "on_read")
+        if on_read is not None:
+            on_read(name)
+        return object.__getattribute__(self, name)
+
+    def __repr__(self) -> str:
+        # Logging the site is no use of its index.
+        values = {item.name: object.__getattribute__(self, item.name) for item in fields(Site)}
+        return repr(Site(**values))
 
 
 @dataclass(frozen=True, slots=True)
-class FunctionTrainer:
-    """A training function at the named site."""
+class _SiteFunction:
+    """One of the user's functions at the named site.
 
-    function: Train
+    Attributes:
+        index: The value of ``site.index``, or None if nobody has set it.
+        count: The value of ``site.count``, likewise.
+        seed: Makes ``site.rng`` reproducible.
+        order: The initial model's names in its order, which only a trial knows.
+    """
+
+    function: Callable[..., object]
     site: str
-    index: int = 0
-    count: int = 1
+    index: int | None = None
+    count: int | None = None
     seed: int | None = None
-    """Makes ``site.rng`` reproducible."""
+    order: Sequence[str] | None = None
+    _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
         return _name_of(self.function)
+
+    def _weights_for(self, task: Task) -> Weights:
+        model = task.assignment.model
+        weights = {} if model is None else read_weights(model)
+        if self.order is not None:
+            return in_order(weights, self.order)
+        if may_mix_up(self.function, weights):
+            self._warn_once(task, f"{self} {_TAKES_BY_POSITION}")
+        return weights
+
+    def _site_for(self, task: Task, purpose: str, number: int) -> Site:
+        assignment = task.assignment
+        directory = task.workspace.folder.absolute() / _DIRECTORY
+        directory.mkdir(exist_ok=True)
+        is_placed = self.index is not None and self.count is not None
+        site_type = Site if is_placed else _WatchedSite
+        site = site_type(
+            name=self.site,
+            index=self.index or 0,
+            count=self.count or 1,
+            round=number,
+            rounds=assignment.rounds,
+            settings=assignment.settings,
+            directory=directory,
+            deadline=assignment.deadline,
+            reset_state=assignment.reset_state,
+            rng=_generator(self.seed, purpose, self.site, number),
+        )
+        if isinstance(site, _WatchedSite):
+            site.on_read = partial(self._warn_if_unset, task)
+        return site
+
+    def _warn_if_unset(self, task: Task, attribute: str) -> None:
+        if attribute == "index" and self.index is None:
+            self._warn_once(task, f"{self} {_READS_INDEX}")
+        elif attribute == "count" and self.count is None:
+            self._warn_once(task, f"{self} {_READS_COUNT}")
+
+    def _warn_once(self, task: Task, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            task.on_event(Problem(message))
+
+
+class FunctionTrainer(_SiteFunction):
+    """Calls ``train(weights, site)``."""
 
     def train(self, task: Task) -> FinishedUpdate | NoUpdate:
         """Call the function, and write what it returns as the update."""
@@ -88,51 +188,49 @@ class FunctionTrainer:
             )
         path = task.workspace.update
         remove_path(path)
-        given = _model_of(task)
+        given = self._weights_for(task)
         # Before the call, which may replace the entries.
         dtypes = {name: array.dtype for name, array in given.items()}
-        place = f"at {self.site} in round {task.assignment.round}"
-        result = _call(self.function, place, given, self._site_for(task))
+        samples = value_samples(given)
+        number = task.assignment.round
+        place = f"at {self.site} in round {number}"
+        result = _call(self.function, place, given, self._site_for(task, "train", number))
         try:
             weights, num_examples, metrics = _parse_result(result)
         except UpdateError as error:
             raise TrainerFailed(f"{self} returned an invalid result {place}: {error}") from None
         if num_examples == 0:
             return NoUpdate.NO_EXAMPLES
-        write_weights(path, _without_promotion(weights, dtypes), num_examples)
+        weights = _without_promotion(weights, dtypes)
+        self._warn_of_ties(task, weights, samples)
+        write_weights(path, weights, num_examples)
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
 
-    def _site_for(self, task: Task) -> Site:
-        assignment = task.assignment
-        directory = task.workspace.folder.absolute() / _DIRECTORY
-        directory.mkdir(exist_ok=True)
-        return Site(
-            name=self.site,
-            index=self.index,
-            count=self.count,
-            round=assignment.round,
-            rounds=assignment.rounds,
-            settings=assignment.settings,
-            directory=directory,
-            deadline=assignment.deadline,
-            reset_state=assignment.reset_state,
-            rng=_generator(self.seed, "train", self.site, assignment.round),
-        )
+    def _warn_of_ties(self, task: Task, weights: Weights, before: Mapping[str, bytes]) -> None:
+        rules = task.pointer.validation
+        if rules is None or not (rules.include or rules.exclude):
+            return
+        for local, shared in split_ties(
+            weights, before, TensorPatterns(rules.include, rules.exclude)
+        ):
+            self._warn_once(
+                task,
+                f"{shown(local)} is excluded, but seems tied to the aggregated {shown(shared)}: "
+                f"{self} trained both to the same values. Loading the weights into one tensor "
+                "overwrites either the average or the site's own values. Exclude both or neither, "
+                "or untie them",
+            )
 
 
-@dataclass(frozen=True, slots=True)
-class FunctionScorer:
-    """A scoring function at the named site."""
-
-    function: Score
-    site: str
+class FunctionScorer(_SiteFunction):
+    """Calls ``test(weights)``."""
 
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
         """Call the function, however long it takes."""
         moment = "after" if task.pointer.has_ended else "before"
         place = f"at {self.site} {moment} round {task.assignment.round}"
-        result = _call(self.function, place, _model_of(task))
-        invalid = f"{_name_of(self.function)} returned an invalid result {place}"
+        result = _call(self.function, place, *self._arguments(task))
+        invalid = f"{self} returned an invalid result {place}"
         if not isinstance(result, Mapping):
             raise TrainerFailed(f"{invalid}: expected {_METRICS}, not {_kind_of(result)}")
         metrics, count = split_num_examples(result)
@@ -140,17 +238,25 @@ class FunctionScorer:
             raise TrainerFailed(f"{invalid}: it has no metrics; expected {_METRICS}")
         return Scores(_valid_metrics(metrics, "evaluation", task), count)
 
+    def _arguments(self, task: Task) -> tuple[object, ...]:
+        return (self._weights_for(task),)
+
+
+class SiteScorer(FunctionScorer):
+    """Calls ``evaluate(weights, site)``."""
+
+    def _arguments(self, task: Task) -> tuple[object, ...]:
+        assert task.pointer.evaluation is not None  # or no score would be due
+        # The open round would be the same for the last two models.
+        number = evaluated_model(task.pointer.evaluation)
+        return self._weights_for(task), self._site_for(task, "evaluate", number)
+
 
 def _generator(seed: int | None, *identity: int | str) -> np.random.Generator:
     if seed is None:
         return np.random.default_rng()
     digest = hashlib.sha256(repr((seed, *identity)).encode()).digest()
     return np.random.default_rng(int.from_bytes(digest))
-
-
-def _model_of(task: Task) -> Weights:
-    model = task.assignment.model
-    return {} if model is None else read_weights(model)
 
 
 def _call(function: Callable[..., object], place: str, *arguments: object) -> object:

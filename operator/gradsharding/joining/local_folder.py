@@ -6,6 +6,8 @@ Every change is one rename or deletion, so a crash leaves either the old values 
 from __future__ import annotations
 
 import json
+import os
+import shutil
 from dataclasses import asdict, dataclass, replace
 from itertools import count
 from typing import TYPE_CHECKING
@@ -84,15 +86,20 @@ class LocalFolder:
     def values(self) -> dict[str, StoredTensor]:
         """List the latest values by name. Raises UpdateError if their file is damaged."""
         file = self._unconfirmed if self._unconfirmed.exists() else self._kept
+        return _read(file) if file.exists() else {}
+
+    def values_before(self, number: int) -> dict[str, StoredTensor]:
+        """List the values that were stored at the first call for this round. Raises UpdateError."""
+        file = self.path / f"before-{number}.safetensors"
         if not file.exists():
-            return {}
-        try:
-            return stored_tensors(locate(file, safetensors).headers)
-        except UpdateError as error:
-            raise UpdateError(
-                f"the site's local tensors in {file} are damaged ({error}): restore that file, or "
-                "delete it to continue without them"
-            ) from None
+            for earlier in self.path.glob("before-*"):
+                earlier.unlink()
+            try:
+                os.link(self._kept, file)  # New values replace the other name's file.
+            except OSError:  # FAT and some network file systems have no hard links
+                with self._kept.open("rb") as source, replacing(file) as target:
+                    shutil.copyfileobj(source, target)
+        return _read(file)
 
     def store(self, tensors: Iterable[StoredTensor], *, is_confirmed: bool) -> None:
         """Store new values. Unconfirmed ones leave the earlier values in place."""
@@ -117,3 +124,13 @@ class LocalFolder:
         parent = next(path for path in parents if not path.exists())
         parent.mkdir()
         return self.path.rename(parent / "local")
+
+
+def _read(file: Path) -> dict[str, StoredTensor]:
+    try:
+        return stored_tensors(locate(file, safetensors).headers)
+    except UpdateError as error:
+        raise UpdateError(
+            f"the site's local tensors in {file} are damaged ({error}): restore that file, or "
+            "delete it to continue without them"
+        ) from None

@@ -71,6 +71,8 @@ class LocalTensors:
         keeps: Whether ``--keep-local`` was given.
         is_secure: Whether the site has pinned a roster.
         state_dict: The value of ``--state-dict``.
+        initial_values: In a trial, the file with the first values. The site starts from them in any
+            round, and repeats an interrupted round with the values that it first had in it.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class LocalTensors:
         keeps: bool,
         is_secure: bool,
         state_dict: str | None,
+        initial_values: Path | None = None,
     ) -> None:
         self._workspace = workspace
         self._folder = LocalFolder(workspace.folder)
@@ -88,6 +91,7 @@ class LocalTensors:
         self._keeps = keeps
         self._is_secure = is_secure
         self._state_dict = state_dict
+        self._initial_values = initial_values
         self._has_warned = False
         self._has_reported_state = False
         self._reported_restart: int | None = None
@@ -125,7 +129,7 @@ class LocalTensors:
         self._model = done.path / done.files[-1] if done.path.is_dir() else done.path
         if not self._keeps:
             return done
-        values = self._folder.values()
+        values = self._values_for(pointer)
         if not values:
             self._store_initial(pointer)
             return done
@@ -167,6 +171,16 @@ class LocalTensors:
     def confirm(self) -> None:
         """Call this once the site has completed its part in a round."""
         self._folder.confirm()
+
+    def _values_for(self, pointer: Pointer) -> dict[str, StoredTensor]:
+        folder = self._folder
+        if self._initial_values is None or not self._initial_values.exists():
+            return folder.values()
+        if not folder.has_values:
+            initial = stored_tensors(locate(self._initial_values, safetensors).headers)
+            self._record(pointer.round, pointer.validation or Validation(), None)
+            folder.store(initial.values(), is_confirmed=True)
+        return folder.values() if pointer.has_ended else folder.values_before(pointer.round)
 
     def _leave_other_series(self, pointer: Pointer) -> None:
         folder = self._folder

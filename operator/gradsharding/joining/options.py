@@ -1,6 +1,7 @@
 """What a site runs, and how."""
 
 from dataclasses import dataclass
+from pathlib import Path
 
 from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
 from gradsharding.joining.trainer import Scorer, Trainer
@@ -16,6 +17,8 @@ class JoinOptions:
     weighted: bool = True
     state_dict: str | None = None
     keeps_local: bool = False
+    initial_values: Path | None = None
+    """In a trial, the file with the first values of the local tensors, which later models lack."""
     is_secure: bool = False
     """Whether the site has pinned a roster."""
     parallel: int = 4

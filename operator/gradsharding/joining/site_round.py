@@ -71,6 +71,7 @@ class SiteRound:
             keeps=options.keeps_local,
             is_secure=options.is_secure,
             state_dict=options.state_dict,
+            initial_values=options.initial_values,
         )
         self._warnings: set[str] = set()
         """The warnings of the last download, which are not repeated in every round."""

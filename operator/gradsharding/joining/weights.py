@@ -1,6 +1,8 @@
-"""Convert between model files and the weights that a function takes and returns."""
+"""Read, write and check the weights that a function takes and returns."""
 
-from collections.abc import Mapping
+import inspect
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -9,16 +11,81 @@ from numpy.typing import NDArray
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
+from gradsharding.formats.selection import TensorPatterns
 from gradsharding.formats.serialize import safetensors_layout, to_buffers
 from gradsharding.model_files.filesystem import explain_full_disk, replacing
-from gradsharding.model_files.mapped import load, numpy_dtype
+from gradsharding.model_files.mapped import POSITION, load, numpy_dtype
 
 Weights = dict[str, NDArray[Any]]
+
+_SAMPLE_SIZE = 1024
 
 
 def read_weights(path: Path) -> Weights:
     """Read a model into writable arrays that do not depend on its file."""
     return {name: np.array(mapped) for name, mapped in load(path).items()}
+
+
+def in_order(weights: Weights, order: Sequence[str]) -> Weights:
+    """Put the named weights first, in this order. Files are ordered by dtype and name."""
+    known = {name: weights[name] for name in order if name in weights}
+    return known | weights
+
+
+def may_mix_up(function: Callable[..., object], weights: Weights) -> bool:
+    """Check whether a function lists the weights, and a wrong order could go unnoticed.
+
+    This reads its source, because JAX would not accept a subclass of dict that records its use.
+    """
+    shapes = {array.shape for array in weights.values()}
+    if len(shapes) == len(weights) or all(map(POSITION.fullmatch, weights)):
+        return False
+    try:
+        source = inspect.getsource(function)
+        parameter = next(iter(inspect.signature(function).parameters), "")
+    except (OSError, TypeError, ValueError):
+        return False
+    listing = rf"\b(list|tuple|zip)\(.*\b{parameter}\.values\(\)"
+    return re.search(listing, source) is not None
+
+
+def value_samples(weights: Weights) -> dict[str, bytes]:
+    """Return evenly spaced values of each array, by which to compare it without a whole copy."""
+    samples = {}
+    for name, array in weights.items():
+        step = array.size // _SAMPLE_SIZE + 1
+        samples[name] = array.reshape(-1)[::step].tobytes()
+    return samples
+
+
+def split_ties(
+    trained: Weights, before: Mapping[str, bytes], patterns: TensorPatterns
+) -> Iterator[tuple[str, str]]:
+    """Yield each excluded and aggregated name that seem to be one tensor in the user's model.
+
+    It compares values, because a copy from a GPU no longer shares memory. ``before`` has the
+    ``value_samples`` of what the function was given.
+    """
+    samples = value_samples(trained)
+    aggregated: dict[bytes, list[str]] = {}
+    for name in filter(patterns.takes, trained):
+        aggregated.setdefault(samples[name], []).append(name)
+    for local, array in trained.items():
+        if patterns.takes(local):
+            continue
+        for shared in aggregated.get(samples[local], ()):
+            # Methods such as MOON keep a copy on purpose, under a name such as previous.fc.weight.
+            is_copy = shared in local
+            # Frozen tensors and counters are equal without a tie.
+            is_frozen = before.get(local) == before.get(shared) == samples[local]
+            if is_copy or is_frozen or _is_constant(array):
+                continue
+            if np.array_equal(array, trained[shared]):
+                yield local, shared
+
+
+def _is_constant(array: NDArray[Any]) -> bool:
+    return array.size == 0 or bool((array == array.flat[0]).all())
 
 
 def write_weights(path: Path, weights: Weights, num_examples: int) -> None:

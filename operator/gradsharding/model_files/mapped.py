@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-_POSITION = re.compile(r"(arr_)?[0-9]{1,9}(\.[0-9]{1,9})*")
+POSITION = re.compile(r"(arr_)?[0-9]{1,9}(\.[0-9]{1,9})*")
 """The name of an array in a list or in nested lists, from ``save_update`` or ``numpy.savez``."""
 
 
@@ -51,7 +51,7 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
             values = decoded.get(tensor.name, data[tensor.start : tensor.end])
             values.flags.writeable = False
             arrays[tensor.name] = values.view(numpy_dtype(tensor.dtype)).reshape(tensor.shape)
-    if all(_POSITION.fullmatch(name) for name in arrays):
+    if all(POSITION.fullmatch(name) for name in arrays):
         # Files are ordered by dtype and by name as text, which puts 10 before 2.
         return {name: arrays[name] for name in sorted(arrays, key=_indexes)}
     return arrays

@@ -19,6 +19,10 @@ def check_job(job: Job, directory: Path) -> None:
             "--secure cannot be used with --function or --test, because each secure site needs "
             "its own process. Use --exec and --evaluate, or --script."
         )
+    if job.test is not None and job.evaluate is not None:
+        raise UsageError(
+            "give either --test or --evaluate, because a series keeps one set of scores per model."
+        )
     if job.model.is_dir() and directory.resolve().is_relative_to(job.model.resolve()):
         raise UsageError(
             f"{directory} is inside the model's folder {job.model}. Choose another with --dir."

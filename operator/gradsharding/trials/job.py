@@ -6,7 +6,7 @@ from pathlib import Path
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.joining.functions import Score, Train
+from gradsharding.joining.functions import Evaluate, Score, Train
 from gradsharding.parallel import usable_cores
 from gradsharding.trials.assignments import spell_assignments
 from gradsharding_reducer.methods import METHODS
@@ -27,10 +27,12 @@ class Job:
 
     Attributes:
         has_temporary_model: Whether the user gave arrays, and has never seen the path ``model``.
+        tensor_names: The names of those arrays, in their order.
         series: The settings of a new series, without its keys and its store's address.
         sets_rounds: Whether ``series.rounds`` was given, and is not the default.
         function: Trains one round. It may be a reference, such as ``train.py:train``.
         test: The function with which the member ``EVALUATOR`` scores every model, likewise.
+        evaluate: The function with which the sites themselves score every model.
         trainer: The command that trains one round, as typed.
         evaluator: The command with which the sites themselves score every model.
     """
@@ -39,9 +41,11 @@ class Job:
     series: SeriesTemplate
     sets_rounds: bool
     has_temporary_model: bool = False
+    tensor_names: tuple[str, ...] | None = None
     is_secure: bool = False
     function: Train | str | None = None
     test: Score | str | None = None
+    evaluate: Evaluate | None = None
     trainer: str | None = None
     script: str | None = None
     evaluator: str | None = None
@@ -51,7 +55,8 @@ class Job:
     @property
     def can_score(self) -> bool:
         """Whether anything would answer the series' requests for evaluations."""
-        return any(given is not None for given in (self.script, self.test, self.evaluator))
+        scorers = (self.script, self.test, self.evaluate, self.evaluator)
+        return any(given is not None for given in scorers)
 
     @property
     def uses_workers(self) -> bool:

@@ -23,6 +23,7 @@ from gradsharding.trials.events import (
     OnEvent,
     Polled,
     Started,
+    Warned,
 )
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.following import Follower
@@ -36,11 +37,17 @@ from gradsharding.trials.resuming import (
 from gradsharding.trials.runner import Runner
 from gradsharding.trials.sites.as_processes import process_sites
 from gradsharding.trials.sites.base import invite
+from gradsharding.trials.sites.initial_model import write_initial_values
 from gradsharding.trials.sites.on_workers import worker_sites
 from gradsharding.trials.trial_store import client_for, runtime_for, start_store
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 POLL_SECONDS = 0.5
+_TEST_LACKS_LOCAL_TENSORS = (
+    "--test scores every model with the untrained initial values of the tensors in --exclude "
+    "because only the sites have trained ones. To score each site's own model, use --evaluate "
+    "instead"
+)
 
 
 def run_trial(
@@ -101,6 +108,10 @@ def _finish(
     follower = Follower(folder, store, watcher, on_event)
     for warning in _early_warnings(folder):
         follower.warn_early(warning)
+    if job.series.exclude and job.test is not None:
+        on_event(Warned(_TEST_LACKS_LOCAL_TENSORS))
+    if job.series.exclude and job.uses_workers:
+        write_initial_values(job, folder, series, client_for(store))
     runner = Runner(folder, series, runtime)
     start_sites = worker_sites if job.uses_workers else partial(process_sites, runner=runner)
     invite_site = partial(invite, folder, Inviter(series, bucket))

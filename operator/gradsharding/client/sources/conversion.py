@@ -82,6 +82,29 @@ def listed_files(index: Path) -> dict[str, set[str]]:
     return files
 
 
+def names_before_conversion(source: Path) -> list[str]:
+    """List the names in a valid source in their order, which ``converted`` does not keep.
+
+    A checkpoint's list also has the names of its other entries.
+    """
+    if source.name.lower().endswith(".npz"):
+        import zipfile  # imported here, so that importing the client stays fast
+
+        with zipfile.ZipFile(source) as archive:
+            return [name.removesuffix(".npy") for name in archive.namelist()]
+    is_index = source.name.endswith(PICKLE_INDEX)
+    state = _load_shards(_shards(source)) if is_index else _load(source)
+    from gradsharding.torch.state import ALL, nested_mappings
+
+    names: list[str] = []
+    for mapping in (state, *nested_mappings(state).values()):
+        spelled = [str(name) for name in mapping]
+        # Conversion removes the names of some wrappers, and keeps those of others.
+        for name, unwrapped in ALL.strip(spelled).items():
+            names += [name, unwrapped]
+    return names
+
+
 @contextmanager
 def converted(
     source: Path, num_examples: int | None

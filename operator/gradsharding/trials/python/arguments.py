@@ -13,7 +13,7 @@ import numpy as np
 from gradsharding.api.fields import shown
 from gradsharding.errors import GradsShardingError
 from gradsharding.joining.errors import SetupError
-from gradsharding.joining.functions import Score, Train
+from gradsharding.joining.functions import Evaluate, Score, Train
 from gradsharding.joining.loading import check_parameters
 from gradsharding.sdk.session.arguments import UsageError, check_callback, check_range
 from gradsharding.trials.assignments import parse_value
@@ -27,6 +27,7 @@ _ARGUMENTS = {
     "--setting": "settings",
     "--evaluators": "test",
     "--test": "test",
+    "--evaluate": "evaluate",
     "--sample": "sample",
     "--seed": "seed",
     "--rounds": "rounds",
@@ -76,12 +77,14 @@ def check_functions(**values: object) -> None:
         check_callback(name, value)
 
 
-def check_signatures(train: Train, test: Score | None) -> None:
+def check_signatures(train: Train, test: Score | None, evaluate: Evaluate | None) -> None:
     """Raise UsageError if a function does not take what it will be called with."""
     try:
         check_parameters(train, ("weights", "site"), "train")
         if test is not None:
             check_parameters(test, ("weights",), "test")
+        if evaluate is not None:
+            check_parameters(evaluate, ("weights", "site"), "evaluate")
     except SetupError as error:
         raise UsageError(f"{error}.") from None
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.joining.functions import Score, Train
+from gradsharding.joining.functions import Evaluate, Score, Train
 from gradsharding.joining.weights import as_arrays
 from gradsharding.numpy import save_update
 from gradsharding.sdk.inspection.report import SeriesReport
@@ -43,7 +43,8 @@ class Trial:
         best_model: The path of the best model, or None without `best`.
         history: One flat dict per round: `round`, `state`, `sites` (the number of updates used),
             `train_NAME` for the weighted mean of each training metric, and `test_NAME` for each
-            score of the round's model. With `test`, it starts with the initial model as round 0.
+            score of the round's model. With `test` or `evaluate`, it starts with the initial model
+            as round 0.
         report: Everything that `report_series` returns.
     """
 
@@ -60,6 +61,7 @@ def simulate(
     train: Train,
     sites: int | Sequence[str],
     test: Score | None = None,
+    evaluate: Evaluate | None = None,
     sample: int | None = None,
     seed: int = 0,
     rounds: int | None = None,
@@ -91,12 +93,16 @@ def simulate(
 
     Args:
         initial: The initial model: a path, a mapping of names to arrays, or a PyTorch state dict.
+            Every call gets the weights in its order.
         train: Called in a worker process as `train(weights, site)`. Returns the new weights, the
             number of examples and a dict of metrics.
         sites: The number of sites, or their names.
         test: Called as `test(weights)` for every model. Returns a dict of metrics.
+        evaluate: Replaces `test`. Called as `evaluate(weights, site)` for every model, at each
+            sampled site and with its excluded tensors. Returns a dict of metrics, in which
+            `num_examples` weights the site in the mean.
         sample: The number of sites that train in each round. Defaults to all.
-        seed: Seeds the sample, and the random generators of `train` and `test`.
+        seed: Seeds the sample, and `site.rng` and the global random generators of the functions.
         rounds: The number of rounds, 10 for a new trial. Raise it to continue a finished one.
         method: The aggregation method.
         parameters: The method's parameters, such as `{"serverMomentum": 0.9}`.
@@ -126,8 +132,8 @@ def simulate(
     """
     require_posix("simulate")
     arguments.check_required(train=train, directory=directory, method=method)
-    arguments.check_functions(train=train, test=test, progress=progress)
-    arguments.check_signatures(train, test)
+    arguments.check_functions(train=train, test=test, evaluate=evaluate, progress=progress)
+    arguments.check_signatures(train, test, evaluate)
     arguments.check_kind(Mapping, "a dict", parameters=parameters, settings=settings)
     arguments.check_kind(str | os.PathLike, "a path", directory=directory)
     arguments.check_kind(
@@ -138,6 +144,7 @@ def simulate(
         prefix=PREFIX,
         members=arguments.site_names(sites),
         evaluators=() if test is None else (EVALUATOR,),
+        has_evaluation=evaluate is not None,
         sample=arguments.integer("sample", sample),
         seed=arguments.integer("seed", seed, minimum=0),
         rounds=arguments.integer("rounds", rounds) or _DEFAULT_ROUNDS,
@@ -159,10 +166,12 @@ def simulate(
         job = Job(
             model=model,
             has_temporary_model=isinstance(initial, Mapping),
+            tensor_names=tuple(initial) if isinstance(initial, Mapping) else None,
             series=series,
             sets_rounds=rounds is not None,
             function=train,
             test=test,
+            evaluate=evaluate,
             max_trainers=arguments.integer("workers", workers),
         )
         results, has_trained = run_trial(

@@ -12,6 +12,7 @@ from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.trials.errors import TrialFailed
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
+from gradsharding.trials.sites.initial_model import initial_values_path, tensor_order
 from gradsharding.trials.sites.launch import own_variables, shared_environment
 from gradsharding.trials.workers.dispatch import dispatching
 from gradsharding.trials.workers.site_round import TrialSite, Work
@@ -55,7 +56,7 @@ def worker_sites(
     warnings: deque[tuple[str, str]] = deque()
     invite_once = cache(invite)
     with dispatching(
-        _work(job),
+        _work(job, folder),
         sites,
         workers=job.trainers_at_once,
         environment=shared_environment(job),
@@ -71,17 +72,22 @@ def worker_sites(
         yield WorkerSites(serve, folder, warnings)
 
 
-def _work(job: Job) -> Work:
+def _work(job: Job, folder: TrialFolder) -> Work:
     train = job.function if job.trainer is None else shlex.split(job.trainer)
     assert train is not None
+    score = job.test if job.evaluate is None else job.evaluate
+    has_functions = job.function is not None or score is not None
     return Work(
         train=train,
-        score=job.test if job.evaluator is None else shlex.split(job.evaluator),
+        score=score if job.evaluator is None else shlex.split(job.evaluator),
         count=len(job.sites),
         seed=job.series.seed or 0,
         num_examples=job.num_examples,
         weighted=job.series.is_weighted,
         keeps_local=bool(job.series.exclude),
+        scores_with_site=job.evaluate is not None,
+        order=tensor_order(job) if has_functions else (),
+        initial_values=initial_values_path(folder) if job.series.exclude else None,
     )
 
 

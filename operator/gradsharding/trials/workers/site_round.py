@@ -26,7 +26,14 @@ from gradsharding.joining.events import (
     TrainingStarted,
     UpdateUploaded,
 )
-from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, Score, Train
+from gradsharding.joining.functions import (
+    Evaluate,
+    FunctionScorer,
+    FunctionTrainer,
+    Score,
+    SiteScorer,
+    Train,
+)
 from gradsharding.joining.loading import load_function
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
@@ -42,12 +49,17 @@ class Work:
     """What all sites share. ``train`` and ``score`` may also be ``FILE.py:NAME``, or a command."""
 
     train: Train | str | Sequence[str]
-    score: Score | str | Sequence[str] | None
+    score: Score | Evaluate | str | Sequence[str] | None
     count: int
     seed: int = 0
     num_examples: int | None = None
     weighted: bool = True
     keeps_local: bool = False
+    scores_with_site: bool = False
+    """Whether ``score`` is the user's ``evaluate``, and not ``test``."""
+    order: Sequence[str] = ()
+    """The order in which functions get the weights."""
+    initial_values: Path | None = None
 
     @property
     def leaves_final_model(self) -> bool:
@@ -153,6 +165,7 @@ def _options(work: Work, trainer: Trainer | None, scorer: Scorer | None) -> Join
         num_examples=work.num_examples,
         weighted=work.weighted,
         keeps_local=work.keeps_local,
+        initial_values=work.initial_values,
     )
 
 
@@ -161,7 +174,8 @@ def _trainer(work: Work, task: Task) -> Trainer:
     if not callable(train):
         return CommandTrainer(shlex.join(train), train)
     site = task.site
-    return FunctionTrainer(_seeded(train, work.seed, task), site.name, site.index or 0, work.count)
+    seeded = _seeded(train, work.seed, task)
+    return FunctionTrainer(seeded, site.name, site.index or 0, work.count, work.seed, work.order)
 
 
 def _scorer(work: Work, task: Task) -> Scorer | None:
@@ -170,7 +184,10 @@ def _scorer(work: Work, task: Task) -> Scorer | None:
         return None
     if not callable(score):
         return CommandScorer(score)
-    return FunctionScorer(_seeded(score, work.seed, task), task.site.name)
+    site = task.site
+    seeded = _seeded(score, work.seed, task)
+    scorer_type = SiteScorer if work.scores_with_site else FunctionScorer
+    return scorer_type(seeded, site.name, site.index or 0, work.count, work.seed, work.order)
 
 
 def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[..., Any]:

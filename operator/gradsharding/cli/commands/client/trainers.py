@@ -48,13 +48,15 @@ def setup_errors() -> Iterator[None]:
         raise typer.BadParameter(str(error)) from None
 
 
-def _position() -> tuple[int, int]:
+def _position() -> tuple[int | None, int | None]:
     """Read the variables that tell a trial's commands which share of a data set is theirs."""
-    index = os.environ.get("GRADSHARDING_SITE_INDEX") or "0"
-    count = os.environ.get("GRADSHARDING_SITE_COUNT") or "1"
+    given_index = os.environ.get("GRADSHARDING_SITE_INDEX")
+    given_count = os.environ.get("GRADSHARDING_SITE_COUNT")
+    index = given_index or "0"
+    count = given_count or "1"
     if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
         raise typer.BadParameter(
             f"GRADSHARDING_SITE_INDEX is {index!r} and GRADSHARDING_SITE_COUNT is {count!r}: "
             "expected whole numbers, with the index below the count."
         )
-    return int(index), int(count)
+    return int(index) if given_index else None, int(count) if given_count else None

@@ -1,0 +1,49 @@
+"""Recover what later models have lost of the initial one: its order, and the excluded tensors."""
+
+from pathlib import Path
+
+from gradsharding.api.series import SeriesSpec
+from gradsharding.client import download
+from gradsharding.client.connection.store import Store
+from gradsharding.client.sources.conversion import names_before_conversion, needs_conversion
+from gradsharding.client.sources.model_folder import find_model
+from gradsharding.formats.selection import TensorPatterns
+from gradsharding.model_files.locating import locate
+from gradsharding.model_files.mapped import POSITION
+from gradsharding.model_files.overlay import write_tensors
+from gradsharding.model_files.reading import stored_tensors
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job
+
+
+def tensor_order(job: Job) -> tuple[str, ...]:
+    """Return the names of the initial model in the order in which the user's own code gets them."""
+    if job.tensor_names is not None:
+        return job.tensor_names
+    file = find_model(job.model).weights if job.model.is_dir() else job.model
+    if needs_conversion(file):
+        return tuple(names_before_conversion(file))
+    names: list[str] = []
+    for header in locate(file).headers.values():
+        names += [tensor.name for tensor in header.tensors]
+    # Every model is loaded with numbered names in the order of their numbers.
+    return () if all(map(POSITION.fullmatch, names)) else tuple(names)
+
+
+def initial_values_path(folder: TrialFolder) -> Path:
+    """Return where the sites find the initial values of the excluded tensors."""
+    return folder.completed_series.with_name("local.safetensors").absolute()
+
+
+def write_initial_values(job: Job, folder: TrialFolder, series: SeriesSpec, store: Store) -> None:
+    """Take them from the stored initial model, since the user's own file may have any format."""
+    assert series.initial_model is not None
+    path = initial_values_path(folder)
+    model = path.with_name("initial.safetensors")
+    download(store, series.initial_model, model)
+    patterns = TensorPatterns(exclude=job.series.exclude)
+    tensors = stored_tensors(locate(model).headers)
+    excluded = [tensor for name, tensor in tensors.items() if not patterns.takes(name)]
+    if any(tensor.bytes for tensor in excluded):  # a file with only empty tensors is invalid
+        write_tensors(path, excluded, {})
+    model.unlink()
