@@ -13,6 +13,11 @@ def spell_assignments(values: Mapping[str, object]) -> list[str]:
     return [f"{name}={_spell_value(values[name])}" for name in sorted(values)]
 
 
+def names_in(assignments: list[str]) -> set[str]:
+    """Return the names that are assigned."""
+    return {assignment.partition("=")[0] for assignment in assignments}
+
+
 def repeats_untrimmed(spelled: list[str], recorded: list[str]) -> bool:
     """Whether the assignments repeat those of a release that kept the spaces around ``=``."""
     readings = set()

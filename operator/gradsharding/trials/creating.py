@@ -4,6 +4,7 @@ from dataclasses import replace
 from urllib.parse import urlsplit
 
 from gradsharding.client.secure.identity_file import create_identity, read_identity
+from gradsharding.model_files.filesystem import remove_path
 from gradsharding.sdk.new_series import init_series
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.events import (
@@ -23,6 +24,7 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
     store.create_bucket(BUCKET)
     folder.series.unlink(missing_ok=True)
     folder.completed_series.unlink(missing_ok=True)
+    folder.functions.unlink(missing_ok=True)
     wanted = job.series
     if wanted.evaluators:
         # The rounds' deadline would otherwise apply, and a slow test would leave gaps.
@@ -46,6 +48,7 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
     assert port is not None
     record = TrialRecord(port, list(job.sites), wanted.rounds, job.series_options, wanted.patience)
     folder.write_record(record)
+    remove_path(folder.overwritten)
 
 
 def _public_key(site: SiteFiles) -> str:

@@ -39,6 +39,8 @@ class SiteFiles:
         self.invitation = self.folder / "invitation.json"
         self.key = self.folder / "site.key"
         self.state = self.folder / "state"
+        self.trainer = self.folder / "trainer"
+        """A function's ``site.directory``."""
         self.evaluator_failure = self.folder / "evaluator-failed"
         self.log = trial / "logs" / f"{name}.log"
 
@@ -60,13 +62,17 @@ class TrialFolder:
         self.runner_log = path / "run.log"
         self.workers_log = path / "workers.log"
         self.store = path / "store"
+        self.sites = path / "sites"
         self._own = path / ".simulate"
         """Marks the folder as a trial, whose files may be replaced."""
         self.completed_series = self._own / "completed.yaml"
         """The series file with which the runner and all sites last ran to their end."""
         self.best_marker = self._own / "wrote-best"
         """Holds the name of the best model that was written. Any other is the user's own."""
-        self._record = self._own / "trial.json"
+        self.record = self._own / "trial.json"
+        self.functions = self._own / "functions.json"
+        self.overwritten = self._own / "overwritten"
+        """Holds the previous trial until the one that overwrites it is set up."""
 
     def site(self, name: str) -> SiteFiles:
         """Return the paths of a site."""
@@ -112,10 +118,10 @@ class TrialFolder:
 
     def read_record(self) -> TrialRecord | None:
         """Return the record, or None if no series was set up yet. Raises UsageError."""
-        if not self._record.exists():
+        if not self.record.exists():
             return None
         try:
-            match json.loads(self._record.read_bytes()):
+            match json.loads(self.record.read_bytes()):
                 case {
                     "version": version,
                     "port": int(port),
@@ -130,13 +136,13 @@ class TrialFolder:
         except ValueError:
             pass
         raise UsageError(
-            f"{self._record} is damaged or from a later release, so this trial cannot be used. "
+            f"{self.record} is damaged or from a later release, so this trial cannot be used. "
             "Start another with --dir."
         )
 
     def write_record(self, record: TrialRecord) -> None:
         """Replace the record atomically."""
-        with replacing(self._record) as file:
+        with replacing(self.record) as file:
             file.write(json.dumps({"version": _VERSION, **asdict(record)}).encode())
 
     def _is_empty(self) -> bool:

@@ -30,6 +30,7 @@ class Job:
         tensor_names: The names of those arrays, in their order.
         series: The settings of a new series, without its keys and its store's address.
         sets_rounds: Whether ``series.rounds`` was given, and is not the default.
+        overwrites: Whether to replace the trial in the folder, instead of resuming it.
         function: Trains one round. It may be a reference, such as ``train.py:train``.
         test: The function with which the member ``EVALUATOR`` scores every model, likewise.
         evaluate: The function with which the sites themselves score every model.
@@ -40,6 +41,7 @@ class Job:
     model: Path
     series: SeriesTemplate
     sets_rounds: bool
+    overwrites: bool = False
     has_temporary_model: bool = False
     tensor_names: tuple[str, ...] | None = None
     is_secure: bool = False

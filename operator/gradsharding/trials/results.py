@@ -40,7 +40,7 @@ def remove_results(folder: TrialFolder) -> None:
     for file in (folder.completed_series, folder.report_json, folder.report, folder.commands):
         file.unlink(missing_ok=True)
     for path in (folder.best_file, folder.best_folder):
-        if _wrote_best(folder, path):
+        if wrote_best(folder, path):
             remove_path(path)
     folder.best_marker.unlink(missing_ok=True)
 
@@ -54,15 +54,20 @@ def write_results(
     assert pointer is not None
     model = pointer.model  # not the newest one if rounds were discarded
     assert model is not None  # a trial has an initial model
-    has_config = "configFrom" in series.template["output"]
-    final_path = folder.model_folder if has_config else folder.model_file
+    final_path = final_model_path(folder, series)
     final = _download(store, model.key, final_path, pointer.config, on_event, model)
-    best_path = folder.best_folder if has_config else folder.best_file
+    best_path = folder.best_folder if final_path == folder.model_folder else folder.best_file
     has_best = _download_best(folder, store, report, best_path, final.config, on_event)
     on_event(Finished(series, report))
     # Last, so that a script can take this file as the sign of complete results.
     _write_text(folder.report_json, json.dumps(report.to_dict()))
     return Results(report, final_path, best_path if has_best else None)
+
+
+def final_model_path(folder: TrialFolder, series: SeriesSpec) -> Path:
+    """Return a folder if the model has config files, and otherwise a file."""
+    has_config = "configFrom" in series.template["output"]
+    return folder.model_folder if has_config else folder.model_file
 
 
 def _download_best(
@@ -76,7 +81,7 @@ def _download_best(
     """Return whether it was written. ``config`` serves the initial model, which has no manifest."""
     if report.best is None:
         return False
-    if path.exists() and not _wrote_best(folder, path):
+    if path.exists() and not wrote_best(folder, path):
         message = (
             f"the best model is not saved, because simulate did not create {path}. Move that "
             "away, and run the same command again"
@@ -92,7 +97,8 @@ def _download_best(
     return True
 
 
-def _wrote_best(folder: TrialFolder, path: Path) -> bool:
+def wrote_best(folder: TrialFolder, path: Path) -> bool:
+    """Whether this path is the trial's best model, and not the user's own."""
     marker = folder.best_marker
     return marker.exists() and marker.read_text().strip() == path.name
 

@@ -20,7 +20,7 @@ from gradsharding.sdk.session.resources import read_series, read_text
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
 from gradsharding.store.embedded.seaweedfs import HOST
-from gradsharding.trials.assignments import repeats_untrimmed
+from gradsharding.trials.assignments import names_in, repeats_untrimmed
 from gradsharding.trials.events import (
     OnEvent,
     Warned,
@@ -34,7 +34,7 @@ from gradsharding.trials.job import (
 )
 from gradsharding.watching.watcher import Snapshot
 
-_START_ANOTHER = "start another trial with --dir"
+_START_ANOTHER = "start another trial with --dir or --overwrite"
 _FORMER_DEADLINE_SECONDS = 3600
 
 
@@ -113,12 +113,13 @@ def _check_repeated_options(
         if option == "--deadline" and value is None and recorded == _FORMER_DEADLINE_SECONDS:
             continue  # Earlier releases recorded this value when the option was omitted.
         outdated = []
-        if option in in_file and isinstance(value, list):
-            outdated = [assignment for assignment in value if assignment not in in_file[option]]
-            if not outdated:
+        if option in in_file:
+            given = _assignments(value)
+            outdated = [assignment for assignment in given if assignment not in in_file[option]]
+            omitted = names_in(_assignments(recorded)) - names_in(given)
+            if not outdated and omitted.isdisjoint(names_in(in_file[option])):
                 continue  # The command agrees with the file, whether or not that was edited.
-            differs = value != recorded
-            if differs and isinstance(recorded, list) and repeats_untrimmed(value, recorded):
+            if value != recorded and repeats_untrimmed(given, _assignments(recorded)):
                 message = (
                     f"{folder.path} was started {_describe(option, recorded)}, including the "
                     f"spaces. Its trainers get the settings in {folder.series}."
@@ -134,6 +135,10 @@ def _check_repeated_options(
         if outdated:
             arguments = shlex.join(option_arguments({option: outdated}))
             on_event(Warned(f"your edit of {folder.series} overrides {arguments}"))
+
+
+def _assignments(value: OptionValue) -> list[str]:
+    return value if isinstance(value, list) else []
 
 
 def _describe(option: str, value: OptionValue) -> str:

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 from gradsharding.api.aggregation import momentum_warnings
-from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.sdk.session.inviter import Inviter
 from gradsharding.sdk.session.resources import read_series
@@ -25,9 +24,12 @@ from gradsharding.trials.events import (
     Started,
     Warned,
 )
+from gradsharding.trials.fingerprints.changes import adopt_functions, warn_of_outdated_results
+from gradsharding.trials.fingerprints.of_job import job_fingerprints
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.following import Follower
 from gradsharding.trials.job import Job
+from gradsharding.trials.overwriting import overwriting
 from gradsharding.trials.results import Results, remove_results, write_results
 from gradsharding.trials.resuming import (
     check_options,
@@ -65,9 +67,7 @@ def run_trial(
         GradsShardingError: The model or the series file is invalid, or the store has failed.
     """
     check_job(job, folder.path)
-    with folder.claimed(), warnings.catch_warnings():
-        # The series file is read many times, but its warnings are reported once.
-        warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
+    with folder.claimed(), _reading_quietly(), overwriting(job, folder):
         record = folder.read_record()
         if record is not None:
             check_options(job, folder, record, on_event)
@@ -79,6 +79,14 @@ def run_trial(
             else:
                 resume_series(job, folder, record, client_for(store), runtime)
             return _finish(job, folder, store, runtime, on_event, poll_seconds)
+
+
+@contextmanager
+def _reading_quietly() -> Iterator[None]:
+    """The series file is read many times, but its warnings are reported once."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
+        yield
 
 
 def _finish(
@@ -98,11 +106,16 @@ def _finish(
     )
     watcher = Watcher(file, runtime)
     first = watcher.poll()
+    functions = job_fingerprints(job, folder)
     if first.has_ended and _holds(folder.completed_series, content):
+        if functions is not None:
+            warn_of_outdated_results(folder, functions, on_event)
         return write_results(folder, client_for(store), series, first, on_event), False
     bucket, _ = runtime.buckets(series.round(series.first_round, None))
     restart_deadlines(bucket, series, first.report, time.time())
     remove_rejected_updates(bucket, folder, series, first)
+    if functions is not None:
+        adopt_functions(folder, functions, bucket, series, first.report, on_event)
     remove_results(folder)
     on_event(Polled(first))
     follower = Follower(folder, store, watcher, on_event)
@@ -116,7 +129,7 @@ def _finish(
     start_sites = worker_sites if job.uses_workers else partial(process_sites, runner=runner)
     invite_site = partial(invite, folder, Inviter(series, bucket))
     with (
-        _compacting(store, series),
+        _compacting(store, file),
         start_sites(job, folder, series, invite_site) as sites,
         runner.running(sites.serve),
     ):
@@ -151,11 +164,17 @@ def _early_warnings(folder: TrialFolder) -> Iterator[str]:
 
 
 @contextmanager
-def _compacting(store: EmbeddedStore, series: SeriesSpec) -> Iterator[None]:
+def _compacting(store: EmbeddedStore, file: SeriesFile) -> Iterator[None]:
     """Free the space of what retention deletes. After an error, stopping the store ends this."""
-    if series.retention is None:
-        yield
-        return
-    store.compaction.start()
+    had_retention = file.series.retention is not None
+
+    def is_needed() -> bool:
+        # An edit may add retention at any time, and one that removes it leaves its deletions.
+        return had_retention or file.series.retention is not None
+
+    store.compaction.start(is_needed=is_needed)
     yield
-    store.compaction.finish()
+    # The runner may have applied an edit that has not settled here yet.
+    if is_needed() or not file.is_settled:
+        store.compaction.finish()
+    store.compaction.stop()

@@ -46,8 +46,6 @@ apply as they do for run.
 [bold]Exit status[/bold]  0 series finished · 2 invalid model or option · 3 series, trainer or evaluation failed · \
 4 the store cannot run · 130 interrupted"""
 
-_RESUME = "run the same command again to resume"
-
 
 def simulate(
     context: typer.Context,
@@ -118,6 +116,10 @@ def simulate(
             "--dir", metavar="DIR", help="Folder for the store, the logs and the results."
         ),
     ] = Path("trial"),
+    overwrite: Annotated[
+        bool,
+        typer.Option("--overwrite", help="Delete the trial in DIR, instead of resuming it."),
+    ] = False,
     rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
     sample: series_options.Sample = None,
     seed: Annotated[
@@ -159,7 +161,7 @@ def simulate(
     name: series_options.Name = None,
 ) -> int:
     """Try a federation on this machine: run a store, a series and its sites with your trainer."""
-    with handle_interrupts(_RESUME):
+    with handle_interrupts(_resume_hint(overwrite)):
         require_store("simulate")
         from gradsharding.api.series_template import SeriesTemplate
         from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
@@ -190,6 +192,7 @@ def simulate(
             model=model,
             series=series,
             sets_rounds=_is_given(context, "rounds"),
+            overwrites=overwrite,
             is_secure=secure,
             function=function,
             test=test,
@@ -204,6 +207,12 @@ def simulate(
         for warning in misread_settings(trainer_settings):
             print_error("warning", warning.message)
         return _run(context, job, directory)
+
+
+def _resume_hint(overwrites: bool) -> str:
+    if overwrites:
+        return "run the same command without --overwrite to resume"
+    return "run the same command again to resume"
 
 
 def _is_given(context: typer.Context, parameter: str) -> bool:
@@ -225,7 +234,7 @@ def _run(context: typer.Context, job: "Job", directory: Path) -> int:
             results, has_trained = run_trial(job, folder, runtime, view.show)
     except TrialFailed as failure:
         print_error("error", str(failure))
-        print_message(f"fix the cause, then {_RESUME}")
+        print_message(f"fix the cause, then {_resume_hint(job.overwrites)}")
         return FAILED
     typer.echo()
     print_table(ending_rows(folder, results, has_trained))

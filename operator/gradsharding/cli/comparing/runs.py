@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import typer
 
 from gradsharding.api.series import SeriesSpec
+from gradsharding.cli.comparing.functions import FunctionNames
 from gradsharding.cli.sources import opened_source
 from gradsharding.cli.ui.evaluations import evaluation_names
 from gradsharding.cli.ui.series_table import metric_names
@@ -79,7 +80,8 @@ def read_runs(paths: Sequence[Path], runtime: Runtime) -> list[Run]:
         if real_path in seen:
             raise typer.BadParameter(f"{path} is given twice. Name each trial or series once.")
         seen.add(real_path)
-    return [_read_run(path, runtime) for path in paths]
+    names = FunctionNames()
+    return [_read_run(path, runtime, names) for path in paths]
 
 
 def metrics_of(runs: Sequence[Run]) -> list[Metric]:
@@ -110,7 +112,7 @@ def comparison_document(runs: Sequence[Run]) -> dict[str, Any]:
     }
 
 
-def _read_run(path: Path, runtime: Runtime) -> Run:
+def _read_run(path: Path, runtime: Runtime, names: FunctionNames) -> Run:
     with opened_source(path, runtime) as source:
         series = source.resource
         if not isinstance(series, SeriesSpec):
@@ -122,6 +124,8 @@ def _read_run(path: Path, runtime: Runtime) -> Run:
         settings = read_settings(series, source.runtime, report.ancestry)
     if source.trial is not None and series.sampling is None:
         settings = _with_trial_seed(settings, TrialFolder(path))
+    if source.trial is not None:
+        settings = names.add_to(settings, TrialFolder(path), report.rounds[-1].round)
     return Run(str(path), replace(report, trial=source.trial), settings)
 
 

@@ -9,6 +9,7 @@ start either finishes that replacement or discards the copy.
 import logging
 import threading
 import time
+from collections.abc import Callable
 
 import urllib3
 from urllib3.exceptions import HTTPError
@@ -36,10 +37,14 @@ class Compaction:
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def start(self, interval_seconds: float = _INTERVAL_SECONDS) -> None:
-        """Compact in a thread, until ``finish`` or ``stop``."""
+    def start(
+        self,
+        interval_seconds: float = _INTERVAL_SECONDS,
+        is_needed: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Compact in a thread whenever ``is_needed`` says so, until ``finish`` or ``stop``."""
         self._thread = threading.Thread(
-            target=self._repeat, args=(interval_seconds,), name="compaction", daemon=True
+            target=self._repeat, args=(interval_seconds, is_needed), name="compaction", daemon=True
         )
         self._thread.start()
 
@@ -55,9 +60,10 @@ class Compaction:
         if self._thread is not None:
             self._thread.join()
 
-    def _repeat(self, interval_seconds: float) -> None:
+    def _repeat(self, interval_seconds: float, is_needed: Callable[[], bool]) -> None:
         while not self._stopping.wait(interval_seconds):
-            self._compact(_BUSY_SHARE)
+            if is_needed():
+                self._compact(_BUSY_SHARE)
 
     def _compact(self, deleted_share: float) -> None:
         url = f"{self._master}/vol/vacuum?garbageThreshold={deleted_share}"

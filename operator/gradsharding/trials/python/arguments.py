@@ -23,6 +23,7 @@ _ARGUMENTS = {
     "--sites or --members": "sites",
     "--members": "sites",
     "--dir": "directory",
+    "--overwrite": "overwrite",
     "--parameter": "parameters",
     "--setting": "settings",
     "--evaluators": "test",
@@ -133,6 +134,19 @@ def json_values(name: str, values: Mapping[str, Any] | None) -> dict[str, Any]:
     except (TypeError, ValueError) as error:
         raise UsageError(f"{name} must have only JSON values: {error}.") from None
     return cast("dict[str, Any]", parse_value(text))
+
+
+def keys_that_become_text(name: str, value: object) -> Iterator[str]:
+    """Yield each entry whose key JSON turns into a string, such as ``settings['epochs'][0]``."""
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            entry = f"{name}[{key!r}]"
+            if not isinstance(key, str):
+                yield entry
+            yield from keys_that_become_text(entry, item)
+    elif isinstance(value, list | tuple):
+        for index, item in enumerate(value):
+            yield from keys_that_become_text(f"{name}[{index}]", item)
 
 
 def _from_numpy(value: object) -> object:

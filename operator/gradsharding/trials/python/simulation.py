@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.joining.functions import Evaluate, Score, Train
 from gradsharding.joining.weights import as_arrays
@@ -78,6 +79,7 @@ def simulate(
     keep_rounds: int | None = None,
     workers: int | None = None,
     directory: str | os.PathLike[str] = "trial",
+    overwrite: bool = False,
     progress: Callable[[list[Row]], object] | None = None,
 ) -> Trial:
     """Run a federation on this machine, or resume the one in `directory`.
@@ -106,7 +108,7 @@ def simulate(
         rounds: The number of rounds, 10 for a new trial. Raise it to continue a finished one.
         method: The aggregation method.
         parameters: The method's parameters, such as `{"serverMomentum": 0.9}`.
-        settings: JSON values that `train` gets as `site.settings`.
+        settings: JSON values that `train` gets as `site.settings`. Keys become strings.
         compression: `Int8` or `Int4`, to quantize uploads and downloads.
         exclude: Patterns of the tensors that each site keeps to itself.
         best: The metric by which to track the best model.
@@ -118,6 +120,8 @@ def simulate(
         keep_rounds: Keep the updates and models of only this many rounds. Defaults to all.
         workers: The number of worker processes. Defaults to the number of cores.
         directory: The folder for the store, the logs and the results.
+        overwrite: Delete the trial in `directory` and start again, instead of resuming it. Other
+            files in that folder stay.
         progress: Called on the calling thread with the history so far, when that has changed.
 
     Returns:
@@ -139,6 +143,7 @@ def simulate(
     arguments.check_kind(
         str, "a string", method=method, compression=compression, best=best, best_mode=best_mode
     )
+    arguments.check_kind(bool, "True or False", overwrite=overwrite)
     series = SeriesTemplate(
         bucket=BUCKET,
         prefix=PREFIX,
@@ -160,6 +165,7 @@ def simulate(
         deadline_seconds=arguments.integer("deadline", deadline) or NO_DEADLINE,
         keep_rounds=arguments.integer("keep_rounds", keep_rounds),
     )
+    _warn_of_text_keys(settings)
     folder = TrialFolder(Path(directory))
     poll_seconds = _UNWATCHED_POLL_SECONDS if progress is None else _WATCHED_POLL_SECONDS
     with _model_path(initial) as model, arguments.naming_arguments():
@@ -169,6 +175,7 @@ def simulate(
             tensor_names=tuple(initial) if isinstance(initial, Mapping) else None,
             series=series,
             sets_rounds=rounds is not None,
+            overwrites=overwrite,
             function=train,
             test=test,
             evaluate=evaluate,
@@ -179,14 +186,24 @@ def simulate(
         )
     if not has_trained:
         _log.warning(
-            "nothing was trained, because %s has no round left. Raise %s to continue, or choose "
-            "another directory to start again",
+            "nothing was trained, because %s has no round left. Raise %s to continue, or pass "
+            "overwrite=True to start again",
             folder.path,
             "patience" if results.report.early_finish else "rounds",
         )
     _warn_of_skipped_rounds(results.report)
     history = history_rows(results.report)
     return Trial(folder.path, results.final_model, results.best_model, history, results.report)
+
+
+def _warn_of_text_keys(settings: Mapping[str, Any] | None) -> None:
+    entries = list(arguments.keys_that_become_text("settings", settings))
+    if entries:
+        _log.warning(
+            "the keys of %s reach the functions as strings, because settings are stored as JSON. "
+            "Use strings such as str(site.index), or a list",
+            abbreviate(entries, 3),
+        )
 
 
 def _warn_of_skipped_rounds(report: SeriesReport) -> None:

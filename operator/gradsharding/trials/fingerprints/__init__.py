@@ -1,0 +1,1 @@
+"""Recognize that a trial's functions have changed. Start reading at ``fingerprint.py``."""

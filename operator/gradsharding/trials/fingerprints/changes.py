@@ -1,0 +1,96 @@
+"""Warn when a trial resumes with other functions, and keep two versions out of one round."""
+
+from collections.abc import Iterator, Mapping
+
+from gradsharding.abbreviation import abbreviate
+from gradsharding.api.series import SeriesSpec
+from gradsharding.documents.keys import ROUND_STORE_SUFFIX
+from gradsharding.joining.finished_update import forget_update
+from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.store import Bucket
+from gradsharding.trials.events import OnEvent, Warned
+from gradsharding.trials.fingerprints.fingerprint import Fingerprint
+from gradsharding.trials.fingerprints.versions import TRAIN, Version, add_version, read_versions
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.local_backup import restore_local_tensors
+
+_NAMED_PARTS = 4
+_START_AGAIN = "To start again, pass --overwrite or choose another --dir"
+
+
+def warn_of_outdated_results(
+    folder: TrialFolder, functions: Mapping[str, Fingerprint], on_event: OnEvent
+) -> None:
+    """Warn if a trial that has no round left ran with other functions. Raises UsageError."""
+    for _, change in _changes(folder, read_versions(folder), functions):
+        on_event(Warned(f"{change}. The results are those of the earlier version. {_START_AGAIN}"))
+
+
+def adopt_functions(
+    folder: TrialFolder,
+    functions: Mapping[str, Fingerprint],
+    bucket: Bucket,
+    series: SeriesSpec,
+    report: SeriesReport,
+    on_event: OnEvent,
+) -> None:
+    """Record the functions with which the trial continues. No runner or site may be running."""
+    versions = read_versions(folder)
+    changes = dict(_changes(folder, versions, functions))
+    if versions and not changes:
+        return
+    current = report.rounds[-1]
+    is_collecting = _is_collecting(bucket, current)
+    from_round = current.round if is_collecting else current.round + 1
+    for role, change in changes.items():
+        if role == TRAIN:
+            effects = _effects(folder, series, from_round, is_collecting)
+            if is_collecting:
+                _discard_updates(folder, bucket, series, current.round)
+        else:
+            effects = "The models that it has scored keep their scores"
+        on_event(Warned(f"{change}. {effects}. {_START_AGAIN}"))
+    # Last, so that a run that is killed before this discards the updates again.
+    add_version(folder, versions, Version(from_round, dict(functions)))
+
+
+def _changes(
+    folder: TrialFolder, versions: list[Version], functions: Mapping[str, Fingerprint]
+) -> Iterator[tuple[str, str]]:
+    """Yield the role of each changed function, and a description."""
+    if not versions:
+        return
+    recorded = versions[-1].functions
+    for role in dict.fromkeys([*recorded, *functions]):
+        parts = recorded.get(role, Fingerprint()).differences(functions.get(role, Fingerprint()))
+        if parts:
+            named = abbreviate(parts, _NAMED_PARTS)
+            yield role, f"the {role} function has changed since {folder.path} last ran ({named})"
+
+
+def _is_collecting(bucket: Bucket, current: RoundSummary) -> bool:
+    """Whether the round can still use new updates. Once it has a plan, it keeps those it has."""
+    if current.state != "Open":
+        return current.state == "Failed"
+    stored = bucket.list(current.key + ROUND_STORE_SUFFIX)
+    return not any(info.key.endswith("/plan.json") for info in stored)
+
+
+def _effects(folder: TrialFolder, series: SeriesSpec, from_round: int, is_collecting: bool) -> str:
+    effects = f"It applies from round {from_round}"
+    if is_collecting:
+        effects += ", which every site trains anew"
+    if from_round > series.first_round:
+        effects += "; the earlier rounds stay as they are"
+    if any(any(folder.site(name).trainer.glob("*")) for name in series.trainer_names):
+        effects += ". The files that the earlier version saved in site.directory stay too"
+    return effects
+
+
+def _discard_updates(folder: TrialFolder, bucket: Bucket, series: SeriesSpec, number: int) -> None:
+    _, prefix = series.updates_location(number)
+    bucket.delete([info.key for info in bucket.list(prefix)])
+    for name in series.trainer_names:
+        site = folder.site(name)
+        forget_update(site.folder)
+        restore_local_tensors(site.folder, number)

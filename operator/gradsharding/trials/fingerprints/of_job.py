@@ -1,0 +1,44 @@
+"""Take the fingerprints of a job's functions."""
+
+from concurrent.futures import wait
+from typing import Any
+
+from gradsharding.joining.loading import load_function
+from gradsharding.trials.fingerprints.fingerprint import Fingerprint
+from gradsharding.trials.fingerprints.taking import take_fingerprint
+from gradsharding.trials.fingerprints.versions import TRAIN
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job
+from gradsharding.trials.sites.launch import shared_environment
+from gradsharding.trials.workers.pool import TaskFailed, worker_pool
+
+_OPTIONS = {TRAIN: "--function", "test": "--test"}
+_INTERRUPT_SECONDS = 0.1
+"""A signal that another thread receives does not wake this one, so its waits are this short."""
+
+
+def job_fingerprints(job: Job, folder: TrialFolder) -> dict[str, Fingerprint] | None:
+    """Return them by role, or None if a file cannot be imported, which the sites will report."""
+    given = {TRAIN: job.function, "test": job.test, "evaluate": job.evaluate}
+    functions = {role: function for role, function in given.items() if function is not None}
+    if not any(isinstance(function, str) for function in functions.values()):
+        return _take_all(functions)
+    # Only workers import the user's files, which may exit, hang or take much memory.
+    environment = shared_environment(job)
+    seed = job.series.seed or 0
+    with worker_pool(_take_all, 1, environment, folder.workers_log, seed) as submit:
+        future = submit(functions)
+        while not future.done():
+            wait([future], _INTERRUPT_SECONDS)
+        try:
+            return future.result()
+        except TaskFailed:
+            return None
+
+
+def _take_all(functions: dict[str, Any]) -> dict[str, Fingerprint]:
+    fingerprints = {}
+    for role, given in functions.items():
+        function = load_function(given, _OPTIONS[role]) if isinstance(given, str) else given
+        fingerprints[role] = take_fingerprint(function)
+    return fingerprints

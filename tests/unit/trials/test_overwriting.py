@@ -1,0 +1,96 @@
+"""``overwrite`` deletes one trial, and nothing else."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.sdk import UsageError
+from gradsharding.trials import simulate
+from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.overwriting import overwriting
+
+
+@pytest.fixture
+def folder(tmp_path):
+    folder = TrialFolder(tmp_path / "trial")
+    series = SeriesTemplate(
+        bucket="simulation",
+        prefix="trial/",
+        name="trial",
+        rounds=1,
+        deadline_seconds=60,
+        method="FedAvg",
+        members=("a",),
+        min_clients=1,
+        endpoint="http://127.0.0.1:12345",
+        region="us-east-1",
+        addressing_style="Path",
+        model_name="model.safetensors",
+    )
+    with folder.claimed():
+        folder.record.write_text("damaged")
+        folder.series.write_text(series.render())
+    for name in ("store/1.dat", "sites/a/state", "logs/a.log", "model.safetensors"):
+        write(folder.path / name)
+    return folder
+
+
+def write(path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(path.name)
+
+
+def files(path):
+    found = (file for file in path.rglob("*") if file.is_file())
+    return {file.relative_to(path).as_posix(): file.read_text() for file in found}
+
+
+def overwrite(path, initial=None):
+    initial = initial or {"w": np.zeros(2)}
+    simulate(initial, train=lambda w, _: (w, 1), sites=1, directory=path, overwrite=True)
+
+
+def test_users_own_files_stay(folder, tmp_path):
+    own = ("notes.txt", "best.safetensors", "model/config.json")
+    for name in own:
+        write(folder.path / name)
+    with overwriting(SimpleNamespace(overwrites=True, model=tmp_path / "initial"), folder):
+        folder.write_record(TrialRecord(1, [], 1, {}))
+    assert set(files(folder.path)) == {*own, ".simulate/trial.json"}
+
+
+def test_trial_returns_if_no_new_one_is_set_up(folder, tmp_path):
+    before = files(folder.path)
+    job = SimpleNamespace(overwrites=True, model=tmp_path / "initial")
+
+    def fail():
+        with overwriting(job, folder):
+            write(folder.store / "2.dat")
+            raise UsageError("no such method")
+
+    with pytest.raises(UsageError):
+        fail()
+    assert files(folder.path) == before
+
+
+def test_other_folder_is_rejected(tmp_path):
+    write(tmp_path / "store/data")
+    with pytest.raises(UsageError, match="neither a trial"):
+        overwrite(tmp_path)
+    assert files(tmp_path) == {"store/data": "data"}
+
+
+def test_trial_in_use_is_rejected(folder):
+    before = files(folder.path)
+    with folder.locked(""), pytest.raises(UsageError, match="is using"):
+        overwrite(folder.path)
+    assert files(folder.path) == before
+
+
+def test_initial_model_is_never_deleted(folder):
+    before = files(folder.path)
+    with pytest.raises(UsageError, match=r"`overwrite`.*model\.safetensors"):
+        overwrite(folder.path, initial=folder.model_file)
+    assert files(folder.path) == before
