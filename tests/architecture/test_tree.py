@@ -16,6 +16,8 @@ MODULES = [path for package in PACKAGES for path in sorted(package.rglob("*.py")
 
 VAGUE = {"utils", "util", "helpers", "common", "manager", "misc"}
 SHADOWING = {"http", "types", "select", "queue", "round"}
+# These send a user's functions to a trial's workers, over a pipe and never through a store.
+SENDERS = tuple(f"trials/workers/{name}.py" for name in ("packing", "pickler", "process_settings"))
 
 
 @pytest.fixture(scope="module")
@@ -64,14 +66,14 @@ def test_modules_have_docstrings(trees):
 
 
 def test_no_dynamic_imports(trees):
-    """The import contracts cannot see them. Only the loader of a user's function needs them."""
+    """The import contracts cannot see them. Only loading a user's function needs them."""
     importers = ("import_module", "__import__", "spec_from_file_location")
     assert_none(
         f"{file}:{node.lineno}"
         for file, tree in trees.items()
         for node in ast.walk(tree)
         if getattr(node, "id", getattr(node, "attr", "")) in importers
-        and not str(file).endswith("joining/loading.py")
+        and not str(file).endswith(("joining/loading.py", *SENDERS))
     )
 
 
@@ -82,6 +84,7 @@ def test_no_imports_of_unsafe_serializers(imports):
         if {"pickle", "shelve", "marshal"} & set(name.split("."))
         # PyTorch's restricted loader raises this error. Importing it loads no pickle.
         and name != "pickle.UnpicklingError"
+        and not place.partition(":")[0].endswith(SENDERS)
     )
 
 

@@ -1,9 +1,8 @@
 """Send captured tensors to a trial's workers."""
 
-import cloudpickle
 import pytest
 
-from gradsharding.trials.workers.packing import pack
+from gradsharding.trials.workers.packing import pack, unpack
 
 torch = pytest.importorskip("torch")
 
@@ -13,4 +12,4 @@ def test_views_of_one_tensor_are_sent_once():
     shares = [*images.chunk(100), torch.ones(3)]
     packed = pack(lambda: shares)
     assert len(packed) < 2 * images.nbytes
-    assert torch.equal(torch.cat(cloudpickle.loads(packed)()), torch.cat(shares))
+    assert torch.equal(torch.cat(unpack(packed).value()), torch.cat(shares))

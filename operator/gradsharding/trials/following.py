@@ -65,11 +65,11 @@ class Follower:
                 sites.follow(snapshot)
             if has_runner_ended and have_sites_ended:
                 return snapshot
-            self._wait(runner, poll_seconds)
+            self._wait(runner, sites, poll_seconds)
 
-    def _wait(self, runner: Runner, seconds: float) -> None:
+    def _wait(self, runner: Runner, sites: Sites, seconds: float) -> None:
         end = time.monotonic() + seconds
-        while time.monotonic() < end and not runner.has_news.wait(_INTERRUPT_SECONDS):
+        while time.monotonic() < end and not sites.wait(runner.has_news, _INTERRUPT_SECONDS):
             # Under asyncio.run, Ctrl-C only cancels the calling task.
             if pending_cancellations() > self._cancellations:
                 raise asyncio.CancelledError

@@ -1,11 +1,8 @@
 """A trial in a real notebook kernel."""
 
-import asyncio
-
 import pytest
-from jupyter_client import KernelManager
-from jupyter_client.kernelspec import KernelSpecManager
 from safetensors.numpy import load_file
+from support.notebook import notebook_kernel
 from support.trials import PATIENCE, Desk
 
 CELL = """
@@ -23,8 +20,8 @@ def train(weights, site):
         time.sleep(600)
     return {"w": weights["w"] + steps[site.index]}, 1
 
-def run():
-    return simulate({"w": np.zeros(4, "f4")}, train=train, sites=3, rounds=2, workers=1)
+def run(rounds=2):
+    return simulate({"w": np.zeros(4, "f4")}, train=train, sites=3, rounds=rounds, workers=1)
 
 run()
 """
@@ -32,27 +29,13 @@ run()
 
 @pytest.fixture
 def desk(tmp_path):
-    return Desk(tmp_path, IPYTHONDIR=str(tmp_path / "ipython"))
+    return Desk(tmp_path)
 
 
 @pytest.fixture
 def kernel(desk):
-    file = desk.folder / "kernel.json"
-    manager = KernelManager(connection_file=str(file), ip="127.0.0.1")
-    # Without the user's kernels, the default one is this interpreter.
-    manager.kernel_spec_manager = KernelSpecManager(kernel_dirs=[])
-    with (desk.folder / "output").open("w") as output:
-        manager.start_kernel(cwd=desk.folder, env=desk.environment, stdout=output, stderr=output)
-    client = manager.client()
-    client.start_channels(hb=False)
-    try:
-        yield manager, client
-    finally:
-        client.stop_channels()
-        manager.shutdown_kernel(now=True)
-        # jupyter_client sets a loop for its blocking calls, and leaves it open.
-        asyncio.get_event_loop().close()
-        asyncio.set_event_loop(None)
+    with notebook_kernel(desk) as started:
+        yield started
 
 
 def test_interrupted_cell_leaves_no_process_and_resumes(desk, kernel):
@@ -70,3 +53,8 @@ def test_interrupted_cell_leaves_no_process_and_resumes(desk, kernel):
     reply = client.get_shell_msg(timeout=PATIENCE)["content"]
     assert reply["status"] == "ok", reply
     assert load_file(desk.folder / "final.safetensors")["w"].tolist() == [8] * 4
+
+    client.execute("def train(weights, site):\n    return weights['no such tensor']\nrun(3)")
+
+    message = client.get_shell_msg(timeout=PATIENCE)["content"]["evalue"]
+    assert "in train\n    return weights['no such tensor']" in message

@@ -51,7 +51,8 @@ def test_exception_arrives_with_its_traceback(pool):
     def handle(_task):
         raise KeyError("label", threading.Lock())
 
-    with pool(handle) as submit, pytest.raises(TaskFailed, match=r"(?s)in handle.*KeyError.*label"):
+    message = r'(?s)test_pool\.py", line \d+, in handle\s+raise KeyError.*label'
+    with pool(handle) as submit, pytest.raises(TaskFailed, match=message):
         submit(None).result()
 
 
@@ -76,7 +77,15 @@ def test_worker_that_cannot_start_shows_its_output(pool):
 
 def test_function_that_cannot_be_sent_is_rejected(pool):
     lock = threading.Lock()
-    with pytest.raises(UsageError, match=r"_thread\.lock"), pool(lambda _task: lock.locked()):
+
+    def load():
+        return lock.locked()
+
+    def score():
+        return load()
+
+    message = r"score\(\).*`lock` through `load`.*_thread\.lock"
+    with pytest.raises(UsageError, match=message), pool(print, functions=[print, score]):
         pass
 
 
@@ -85,7 +94,9 @@ def test_function_that_cannot_be_loaded_is_reported(pool):
         def __reduce__(self):
             return open, ("no-such-data",)
 
-    with pool(partial(print, Data())) as submit, pytest.raises(TaskFailed, match="no-such-data"):
+    handle = partial(print, Data())
+    message = r"(?s)load print\(\).*no-such-data"
+    with pool(handle, functions=[handle]) as submit, pytest.raises(TaskFailed, match=message):
         submit(None).result()
 
 
@@ -102,6 +113,17 @@ def test_closing_stops_running_and_queued_tasks(pool, desk):
         desk.wait_until(started.exists)
     assert isinstance(running.exception(), TaskFailed)
     assert queued.cancelled()
+
+
+def test_method_of_a_global_generator_is_not_a_copy(pool):
+    methods = [random.random, np.random.random]
+
+    def draw(identity):
+        seed_generators(identity)
+        return [method() for method in methods]
+
+    with pool(draw) as submit:
+        assert submit("a").result() == submit("a").result()
 
 
 def test_generators_are_seeded_even_if_torch_is_imported_late(pool, tmp_path):

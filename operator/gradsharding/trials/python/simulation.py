@@ -96,7 +96,7 @@ def simulate(
     Args:
         initial: The initial model: a path, a mapping of names to arrays, or a PyTorch state dict.
             Every call gets the weights in its order.
-        train: Called in a worker process as `train(weights, site)`. Returns the new weights, the
+        train: Called as `train(weights, site)`. Returns the new weights, the
             number of examples and a dict of metrics.
         sites: The number of sites, or their names.
         test: Called as `test(weights)` for every model. Returns a dict of metrics.
@@ -118,7 +118,8 @@ def simulate(
             Lower it if many sites have no examples.
         deadline: The seconds that a round waits. By default, it waits for every site.
         keep_rounds: Keep the updates and models of only this many rounds. Defaults to all.
-        workers: The number of worker processes. Defaults to the number of cores.
+        workers: The number of worker processes. Defaults to the number of cores. With 0, the
+            functions run in the calling thread and are not copied, so a debugger works.
         directory: The folder for the store, the logs and the results.
         overwrite: Delete the trial in `directory` and start again, instead of resuming it. Other
             files in that folder stay.
@@ -179,7 +180,7 @@ def simulate(
             function=train,
             test=test,
             evaluate=evaluate,
-            max_trainers=arguments.integer("workers", workers),
+            max_trainers=arguments.integer("workers", workers, minimum=0),
         )
         results, has_trained = run_trial(
             job, folder, Runtime(), _Listener(progress).receive, poll_seconds

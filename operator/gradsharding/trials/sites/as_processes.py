@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from threading import Event
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import SeriesSpec
@@ -69,6 +70,10 @@ class ProcessSites:
         is_current = self._runner.has_opened_round or self._runner.has_ended
         if is_current or not misleads_sites(snapshot, self._discards):
             self._sites = {name: self._start(launch) for name, launch in self._launches.items()}
+
+    def wait(self, event: Event, seconds: float) -> bool:
+        """Wait for the event."""
+        return event.wait(seconds)
 
     def new_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield the new warnings in the sites' logs, and one about a round that may never end."""

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from threading import Event
 from typing import Protocol
 
 from gradsharding.sdk.series_loop import ServeSites
@@ -21,6 +22,9 @@ class Sites(Protocol):
 
     def follow(self, snapshot: Snapshot) -> None:
         """Act on a snapshot that was read after ``poll``. Raises TrialFailed."""
+
+    def wait(self, event: Event, seconds: float) -> bool:
+        """Like ``event.wait``, but sites may use the thread meanwhile. Raises TrialFailed."""
 
     def new_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield the name of a site and its warning, for those since the last call."""

@@ -3,9 +3,10 @@
 import shlex
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
+from threading import Event
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.sdk.series_loop import ServeSites
@@ -14,7 +15,8 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 from gradsharding.trials.sites.initial_model import initial_values_path, tensor_order
 from gradsharding.trials.sites.launch import own_variables, shared_environment
-from gradsharding.trials.workers.dispatch import dispatching
+from gradsharding.trials.workers.dispatch import Dispatcher, dispatching
+from gradsharding.trials.workers.in_caller import CallerTasks
 from gradsharding.trials.workers.site_round import TrialSite, Work
 from gradsharding.watching.watcher import Snapshot
 
@@ -26,6 +28,7 @@ class WorkerSites:
     serve: ServeSites | None
     _folder: TrialFolder
     _warnings: deque[tuple[str, str]]
+    _caller: CallerTasks | None = None
 
     def poll(self) -> bool:
         """Return True, because the runner ends only after its sites."""
@@ -33,6 +36,13 @@ class WorkerSites:
 
     def follow(self, snapshot: Snapshot) -> None:
         """Do nothing, because the failure of a site ends the runner."""
+
+    def wait(self, event: Event, seconds: float) -> bool:
+        """Wait for the event. Without workers, run a task instead. Raises TrialFailed."""
+        if self._caller is None:
+            return event.wait(seconds)
+        self._caller.run_next(seconds)
+        return event.is_set()
 
     def new_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield the warnings that the workers have sent."""
@@ -55,21 +65,33 @@ def worker_sites(
     sites = [_site(job, folder, member.name) for member in series.members or ()]
     warnings: deque[tuple[str, str]] = deque()
     invite_once = cache(invite)
-    with dispatching(
-        _work(job, folder),
-        sites,
-        workers=job.trainers_at_once,
-        environment=shared_environment(job),
-        log=folder.workers_log,
-        invite=invite_once,
-        warn=lambda name, message: warnings.append((name, message)),
-    ) as serve:
+    work = _work(job, folder)
+
+    def warn(name: str, message: str) -> None:
+        warnings.append((name, message))
+
+    caller = None
+    serving: AbstractContextManager[ServeSites]
+    if job.max_trainers == 0:
+        caller = CallerTasks(work)
+        serving = nullcontext(Dispatcher(work, sites, caller.submit, invite_once, warn).serve)
+    else:
+        serving = dispatching(
+            work,
+            sites,
+            workers=job.trainers_at_once,
+            environment=shared_environment(job),
+            log=folder.workers_log,
+            invite=invite_once,
+            warn=warn,
+        )
+    with serving as serve:
         for site in sites:
             # Most sites are invited once they are sampled. But an evaluator needs the first model,
             # and a round would not start for sites whose earlier invitations have expired.
             if site.name in series.evaluators or site.invitation.exists():
                 invite_once(site.name)
-        yield WorkerSites(serve, folder, warnings)
+        yield WorkerSites(serve, folder, warnings, caller)
 
 
 def _work(job: Job, folder: TrialFolder) -> Work:

@@ -5,6 +5,7 @@ scored before the next one exists, so patience stops a trial at the same round o
 """
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
@@ -37,8 +38,30 @@ def dispatching(
     ``invite`` receives a site's name before its first task, and ``warn`` a name and a warning. Both
     are called from other threads. Raises UsageError if the functions cannot be serialized.
     """
-    with worker_pool(partial(run_task, work), workers, environment, log, work.seed) as submit:
+    with worker_pool(
+        partial(_run_in_worker, work),
+        workers,
+        environment,
+        log,
+        work.seed,
+        functions=[function for function in (work.train, work.score) if callable(function)],
+        warn=lambda task, warning: warn(task.site.name, warning),
+    ) as submit:
         yield Dispatcher(work, sites, submit, invite, warn).serve
+
+
+def site_failure(task: Task, error: TaskFailed) -> TrialFailed:
+    """Name the site, the round and the log of a failed task."""
+    message = f"{task.site.name} failed in round {task.round}: {error}"
+    return TrialFailed(f"{message}\nIts output is in {task.site.log}.")
+
+
+def _run_in_worker(work: Work, task: Task) -> list[str]:
+    """Append all output to the site's log, even that of native code."""
+    with task.site.log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    return run_task(work, task)
 
 
 class Dispatcher:
@@ -139,8 +162,7 @@ class Dispatcher:
         try:
             warnings = [] if future.cancelled() else await asyncio.wrap_future(future)
         except TaskFailed as error:
-            message = f"{name} failed in round {task.round}: {error}"
-            raise TrialFailed(f"{message}\nIts output is in {task.site.log}.") from None
+            raise site_failure(task, error) from None
         del self._latest[name]
         for warning in warnings:
             self._warn(name, warning)

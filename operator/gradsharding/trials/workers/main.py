@@ -1,7 +1,7 @@
 """A worker process. Its argument is the descriptor of its connection to the pool.
 
 It receives the parent's import path and a handler. It then responds to each task with the handler's
-result, or with a ``TaskFailed``.
+result and its own warnings, or with a ``TaskFailed``.
 """
 
 import gc
@@ -11,6 +11,8 @@ import traceback
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
+from gradsharding.trials.workers.child_processes import stand_in_for_script
+from gradsharding.trials.workers.packing import LoadFailed, unpack
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators
 
@@ -20,18 +22,19 @@ def serve(connection: Connection) -> None:
     sys.path[:], sys.argv[:], seed = connection.recv()
     # The user's modules may draw numbers when imported, as for a partition. All workers must agree.
     seed_generators(seed)
+    stand_in_for_script()
     try:
-        handle = connection.recv()
-    except (Exception, SystemExit):  # noqa: BLE001 - this imports the user's modules
-        cause = traceback.format_exc().rstrip()
+        handler = unpack(connection.recv_bytes())
+    except LoadFailed as error:
         connection.recv()
-        connection.send(TaskFailed(f"its worker cannot load the functions\n{cause}"))
+        connection.send(TaskFailed(str(error)))
         return
     gc.freeze()  # or each full collection would walk through all of PyTorch
     while True:
         task = connection.recv()
+        response: object
         try:
-            response = handle(task)
+            response = handler.value(task), handler.new_warnings()
         except TaskFailed as error:
             response = error
         except (Exception, SystemExit):  # noqa: BLE001 - as text, since it may not be picklable

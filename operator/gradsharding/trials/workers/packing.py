@@ -1,61 +1,189 @@
-"""Serialize the user's functions for the workers, together with the data that they capture.
+"""Send the user's functions to a worker, with the state of the caller that they depend on.
 
 cloudpickle sends the functions of a notebook or script by value, so a worker never runs that script.
+A package is a series of pickles with one memo, so a model and its optimizer stay connected, wherever
+each is kept. The user's modules come last: the functions still work if those fail to load.
 """
 
+import inspect
 import io
+import pickle
 import sys
-from collections.abc import Callable
-from functools import cache, lru_cache
+import traceback
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from types import ModuleType
 from typing import Any
 
-import cloudpickle
-
 from gradsharding.sdk.session.arguments import UsageError
+from gradsharding.trials.workers.generators import CopiedGenerators
+from gradsharding.trials.workers.own_modules import OwnModules, assign
+from gradsharding.trials.workers.pickler import Pickler
+from gradsharding.trials.workers.process_settings import ProcessSettings
 
-_CACHED_FUNCTION = type(cache(int))
+_ALL_FUNCTIONS = "the trial's functions"
 
 
-def pack(value: object) -> bytes:
-    """Serialize a value for ``Connection.recv``. Raises UsageError."""
-    buffer = io.BytesIO()
+class LoadFailed(Exception):
+    """A function cannot be rebuilt. The message names it, and has the traceback."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unpacked:
+    """A value, and what its process should tell the user."""
+
+    value: Any
+    _warnings: list[str]
+    _generators: CopiedGenerators
+
+    def new_warnings(self) -> list[str]:
+        """Return those since the last call."""
+        warnings = [*self._warnings, *self._generators.new_warnings()]
+        self._warnings.clear()
+        return warnings
+
+
+class Packer:
+    """Serializes values for one receiver, which gets the state of each module once."""
+
+    def __init__(self) -> None:
+        self.own = OwnModules()
+        self._sent: set[str] = set()
+
+    def pack(self, value: object, functions: Collection[object] = ()) -> bytes:
+        """Serialize a value. If one of the ``functions`` in it fails, the UsageError names it."""
+        buffer = io.BytesIO()
+        pickler = Pickler(buffer, self.own)
+        labels = [*map(_label, functions), _ALL_FUNCTIONS]
+        pickler.dump(labels)
+        for label, part in zip(labels, [*functions, value], strict=True):
+            try:
+                pickler.dump(part)
+            except Exception as error:
+                raise UsageError(self._explain(label, part, error)) from error
+        self._dump_additions(pickler, [])
+        for module in pickler.modules:  # The list grows, as modules refer to others.
+            if module.__name__ not in self._sent:
+                self._sent.add(module.__name__)
+                self._dump_module(pickler, module)
+        pickler.dump(None)
+        # Outside the shared memo, so that it can be read before the rest.
+        names = [module.__name__ for module in pickler.modules]
+        main_file = getattr(sys.modules["__main__"], "__file__", None)
+        header = pickle.dumps((ProcessSettings.read(), names, main_file))
+        return header + buffer.getbuffer()
+
+    def _dump_module(self, pickler: Pickler, module: ModuleType) -> None:
+        """Send all of a module's state or none, or a copied model would part from its trainer."""
+        name = module.__name__
+        probe = Pickler(_Discard(), self.own)
+        state = []
+        current = name
+        warnings = []
+        try:
+            for assignment in self.own.state(module):
+                current = ".".join((name, *assignment.path))
+                probe.dump(assignment)
+                state.append(assignment)
+        except Exception as error:  # noqa: BLE001 - the user's objects may raise anything
+            state = []
+            warnings.append(_not_updated(name, f"`{current}` cannot be sent ({error})"))
+        pickler.dump(name)
+        pickler.dump(state)
+        self._dump_additions(pickler, warnings)
+
+    def _dump_additions(self, pickler: Pickler, warnings: list[str]) -> None:
+        pickler.dump((dict(pickler.definitions), list(pickler.generators), warnings))
+
+    def _explain(self, label: str, part: object, error: Exception) -> str:
+        names = " through ".join(f"`{name}`" for name in reversed(self._path_to_fault(part, [])))
+        cause = f", because it uses {names}" if names else ""
+        return (
+            f"cannot send {label} to the workers{cause}: {error}. Create open files, connections "
+            "and locks inside the function that uses them, or pass workers=0"
+        )
+
+    def _path_to_fault(self, function: object, visited: list[object]) -> list[str]:
+        """List the variables that lead from a function to what cannot be serialized."""
+        visited.append(function)
+        for name, value in _captured_by(function):
+            if any(value is earlier for earlier in visited):
+                continue
+            try:
+                Pickler(_Discard(), self.own).dump(value)
+            except Exception:  # noqa: BLE001
+                return [name, *self._path_to_fault(value, visited)]
+        return []
+
+
+def pack(value: object, functions: Collection[object] = ()) -> bytes:
+    """Serialize a value for ``unpack``. Raises UsageError."""
+    return Packer().pack(value, functions)
+
+
+def unpack(packed: bytes) -> Unpacked:
+    """Rebuild a value, and give this process the caller's state. Raises LoadFailed."""
+    buffer = io.BytesIO(packed)
+    settings, modules, main_file = pickle.load(buffer)  # noqa: S301 - from the user's own process
+    main = sys.modules["__main__"]
+    if main_file is not None:
+        main.__file__ = main_file
+    load = pickle.Unpickler(buffer).load  # noqa: S301
+    for label in load():
+        try:
+            value = load()
+        except (Exception, SystemExit):  # noqa: BLE001 - this imports the user's modules
+            cause = traceback.format_exc().rstrip()
+            raise LoadFailed(f"its worker cannot load {label}\n{cause}") from None
+    definitions, generators, warnings = load()
+    pending = list(modules)
     try:
-        _Pickler(buffer).dump(value)
-    except Exception as error:
-        raise UsageError(
-            f"cannot send the trial's functions to its workers: {error}. Create open files, "
-            "connections and locks inside the function that uses them"
-        ) from error
-    return buffer.getvalue()
+        while (name := load()) is not None:
+            state = load()
+            definitions, generators, new_warnings = load()
+            warnings += new_warnings
+            assign(import_module(name), state)
+            pending.remove(name)
+    except (Exception, SystemExit) as error:  # noqa: BLE001
+        cause = f"loading the values of {pending[0]} raised {type(error).__name__} ({error})"
+        warnings.append(_not_updated(", ".join(pending), cause))
+    # Under their names, torch.save and pickle find them.
+    vars(main).update(definitions)
+    settings.apply()  # last, because importing the user's modules may have made earlier settings
+    copied = CopiedGenerators()
+    imported = [vars(sys.modules[name]) for name in modules if name in sys.modules]
+    copied.watch(generators, [*imported, vars(main)])
+    return Unpacked(value, warnings, copied)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Also handles cached functions, and tensors that share memory."""
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file)
-        self._storage_type = getattr(sys.modules.get("torch"), "TypedStorage", None)
-        self._storages: dict[object, object] = {}
-
-    def reducer_override(self, value: Any) -> Any:
-        if type(value) is _CACHED_FUNCTION and not _is_importable(value):
-            return _cached, (value.__wrapped__, value.cache_parameters())
-        if type(value) is self._storage_type:
-            # Each view wraps its storage in a new object, so ``images.chunk(100)`` would be sent
-            # as 100 whole copies. torch.save also identifies a storage by _cdata.
-            first = self._storages.setdefault((value._cdata, value.dtype), value)
-            if first is not value:
-                return _identity, (first,)
-        return super().reducer_override(value)
+class _Discard:
+    def write(self, _data: object) -> None:
+        pass
 
 
-def _identity(value: object) -> object:
-    return value
+def _not_updated(modules: str, cause: str) -> str:
+    return (
+        f"the workers import {modules} anew, without the values that your program has changed or "
+        f"drawn at random there, because {cause}. Create that object inside a function, or pass "
+        "workers=0"
+    )
 
 
-def _is_importable(function: Any) -> bool:
-    return function.__module__ != "__main__" and "<locals>" not in function.__qualname__
+def _label(function: object) -> str:
+    function = getattr(function, "func", function)  # of functools.partial
+    return f"{getattr(function, '__name__', type(function).__name__)}()"
 
 
-def _cached(function: Callable[..., object], parameters: dict[str, Any]) -> object:
-    return lru_cache(**parameters)(function)
+def _captured_by(function: object) -> Iterator[tuple[str, object]]:
+    variables: Mapping[str, object] = {}
+    if isinstance(function, partial):
+        variables = {_label(function).removesuffix("()"): function.func, **function.keywords}
+    elif inspect.isfunction(function):
+        try:
+            found = inspect.getclosurevars(function)
+        except ValueError:  # A variable has no value yet.
+            return
+        variables = {**found.globals, **found.nonlocals}
+    yield from variables.items()

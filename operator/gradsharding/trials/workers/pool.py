@@ -7,7 +7,7 @@ a resource tracker running until the interpreter exits, and do not say which tas
 import secrets
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -42,10 +42,14 @@ def worker_pool(
     environment: Mapping[str, str],
     log: Path,
     seed: int,
+    *,
+    functions: Collection[object] = (),
+    warn: Callable[[Task, str], object] = lambda _task, _warning: None,
 ) -> Iterator[Callable[[Task], Future[Result]]]:
     """Start workers, and yield a function that queues a task. Its future may raise TaskFailed.
 
-    ``handle`` is sent to each worker once. Raises UsageError if it cannot be serialized.
+    ``handle`` is sent to each worker once. Raises UsageError if it cannot be serialized, naming the
+    one of its ``functions`` that is at fault. ``warn`` is told how a worker differs from the caller.
     """
     pool_id = secrets.token_hex(16)
     environment = {**environment, _POOL_VARIABLE: pool_id}
@@ -60,11 +64,14 @@ def worker_pool(
     def run(task: Task) -> Any:
         worker = idle.get()
         try:
-            return worker.run(task)
+            result, warnings = worker.run(task)
         finally:
             idle.put(worker)
+        for warning in warnings:
+            warn(task, warning)
+        return result
 
-    packed = pack(handle)
+    packed = pack(handle, functions)
     with guarding(None, pool_id, _POOL_VARIABLE):
         try:
             for _ in range(count):
@@ -103,7 +110,7 @@ class _Worker:
             self.connection.send((sys.path, sys.argv, seed))
             self.connection.send_bytes(packed_handler)
 
-    def run(self, task: object) -> object:
+    def run(self, task: object) -> Any:
         try:
             self.connection.send(task)
             response = self.connection.recv()

@@ -3,7 +3,8 @@
 import hashlib
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
@@ -17,11 +18,29 @@ def seed_generators(*identity: int | str) -> None:
     np.random.seed(int.from_bytes(digest[:4]))
     torch_seed = int.from_bytes(digest[4:8])
     random.seed(digest)
-    sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _TorchSeeder)]
+    _remove_torch_seeder()
     if torch := sys.modules.get("torch"):
         torch.manual_seed(torch_seed)
     else:
         sys.meta_path.insert(0, _TorchSeeder(torch_seed))
+
+
+@contextmanager
+def preserving_generators() -> Iterator[None]:
+    """Undo a block's seeding, which would fix the numbers that the caller draws afterwards."""
+    with ExitStack() as stack:
+        stack.callback(_remove_torch_seeder)
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
+        if torch := sys.modules.get("torch"):
+            stack.callback(torch.set_rng_state, torch.get_rng_state())
+            if torch.cuda.is_initialized():
+                stack.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
+        yield
+
+
+def _remove_torch_seeder() -> None:
+    sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, _TorchSeeder)]
 
 
 class _TorchSeeder:

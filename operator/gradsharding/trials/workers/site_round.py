@@ -1,14 +1,14 @@
-"""Act as one site for one round, in a worker. Between rounds, a site exists only as its folder."""
+"""Act as one site for one round. Between rounds, a site exists only as its folder."""
 
+import inspect
 import os
 import shlex
-import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import wraps
+from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +41,11 @@ from gradsharding.joining.trainer import Scorer, Trainer
 from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.trials.local_backup import back_up_local_tensors
 from gradsharding.trials.logs import read_tail
+from gradsharding.trials.workers.generators import CopiedGenerators
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators
+
+_imported_generators = CopiedGenerators()
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,21 +104,26 @@ def run_task(work: Work, task: Task) -> list[str]:
     """Carry out a task, and return its warnings. Raises TaskFailed."""
     problems = []
 
+    def log(text: str) -> None:
+        with task.site.log.open("a", errors="backslashreplace") as file:
+            file.write(text)
+
     def on_event(event: Event) -> None:
         match event:
             case Problem(message):
                 problems.append(message)
-                sys.stderr.write(f"warning: {message}\n")
+                log(f"warning: {message}\n")
             case Notice(message):
-                sys.stderr.write(f"{message}\n")
+                log(f"{message}\n")
             case UpdateUploaded():
                 # Before the site deletes its update, without which it would have to train again.
                 task.site.unfinished.unlink()
             case TrainingStarted(number, rounds, trainer):
-                sys.stderr.write(f"round {number} of {rounds}: {trainer}\n")
+                log(f"round {number} of {rounds}: {trainer}\n")
 
     warnings.simplefilter("ignore", ModelWarning)  # They arrive as events too.
-    log_start = _redirect_output(task.site.log)
+    task.site.log.touch()
+    log_start = task.site.log.stat().st_size
     try:
         _take_part(work, task, on_event)
     except MemberRemoved:
@@ -123,11 +131,11 @@ def run_task(work: Work, task: Task) -> list[str]:
     except GradsShardingError as error:
         if isinstance(error, TrainerFailed | SetupError) and error.__cause__ is not None:
             details = "".join(traceback.format_exception(error.__cause__))
-            sys.stderr.write(details)
+            log(details)
         else:
             details = read_tail(task.site.log, log_start)
-        raise TaskFailed(f"{error}\n{details}".rstrip()) from None
-    return problems
+        raise TaskFailed(f"{error}\n{details}".rstrip()) from error.__cause__
+    return problems + _imported_generators.new_warnings()
 
 
 def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
@@ -173,7 +181,7 @@ def _options(work: Work, trainer: Trainer | None, scorer: Scorer | None) -> Join
 
 
 def _trainer(work: Work, task: Task) -> Trainer:
-    train = load_function(work.train) if isinstance(work.train, str) else work.train
+    train = _load(work.train, "--function") if isinstance(work.train, str) else work.train
     if not callable(train):
         return CommandTrainer(shlex.join(train), train)
     site = task.site
@@ -182,7 +190,7 @@ def _trainer(work: Work, task: Task) -> Trainer:
 
 
 def _scorer(work: Work, task: Task) -> Scorer | None:
-    score = load_function(work.score, "--test") if isinstance(work.score, str) else work.score
+    score = _load(work.score, "--test") if isinstance(work.score, str) else work.score
     if score is None:
         return None
     if not callable(score):
@@ -204,12 +212,13 @@ def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[...
     return seeded
 
 
-def _redirect_output(log: Path) -> int:
-    """Append all output to a log, even that of native code. Return the offset where it starts."""
-    with log.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-        return file.tell()
+@cache
+def _load(reference: str, option: str) -> Callable[..., Any]:
+    """Import a function, and watch the generators that its file has created."""
+    function = load_function(reference, option)
+    variables = getattr(inspect.unwrap(function), "__globals__", {})
+    _imported_generators.watch(variables.values(), [variables])
+    return function
 
 
 @contextmanager

@@ -1,0 +1,176 @@
+"""Give the user's own modules in a worker the state that they have in the caller.
+
+A worker imports such a module, so that what it registers with libraries exists there too. It then
+assigns the caller's values. Sending the module by value instead would lose those registrations, and
+fail on every class that cloudpickle cannot rebuild.
+"""
+
+import io
+import os
+import site
+import sys
+import sysconfig
+import threading
+from abc import ABCMeta
+from collections.abc import Iterator
+from functools import cache, cached_property
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+CACHED_FUNCTION = type(cache(int))
+
+_WRAPPERS = (FunctionType, staticmethod, classmethod, CACHED_FUNCTION)
+_HANDLES = (io.IOBase, type(threading.Lock()), type(threading.RLock()))
+_CONSTANTS = (type(None), int, float, str, bytes, tuple, frozenset)
+_SENT_BY_NAME = (type, FunctionType, CACHED_FUNCTION, ModuleType)
+
+
+class Assignment(NamedTuple):
+    """A value, and the attributes that lead to it from its module, such as ``Config.lr``."""
+
+    path: tuple[str, ...]
+    value: object
+
+
+class OwnModules:
+    """Tells the user's modules from installed ones, and reads their state."""
+
+    def __init__(self) -> None:
+        self._folders = _own_folders()
+
+    def includes(self, module: object) -> bool:
+        """Whether a module was imported from one of the user's folders."""
+        if type(module) is not ModuleType:
+            return False
+        package = module.__name__.partition(".")[0]
+        if package in ("__main__", "gradsharding", "gradsharding_reducer"):
+            return False
+        # A namespace package has no file.
+        file = vars(module).get("__file__")
+        locations = [file] if file else vars(module).get("__path__", ())
+        homes = [f"{folder}{os.sep}{package}" for folder in self._folders]
+        return any(_is_source(location, home) for location in locations for home in homes)
+
+    def state(self, module: ModuleType) -> Iterator[Assignment]:
+        """Yield a module's globals, its classes' attributes, and its functions' code and defaults."""
+        for name, value in list(vars(module).items()):
+            if _is_special(name) or _is_made_by_import(name, value):
+                continue
+            yield Assignment((name,), self._portable(value))
+            yield from self._parts(module, (name,), value)
+
+    def _parts(self, module: ModuleType, path: tuple[str, ...], value: Any) -> Iterator[Assignment]:
+        if type(value) in (type, ABCMeta):  # Other metaclasses, such as Enum's, manage their own.
+            if value.__module__ == module.__name__ and value.__qualname__ == ".".join(path):
+                yield from self._class_parts(module, path, value)
+        elif _is_written_in(module, value):
+            # A notebook keeps running the code that it imported, although the file has been edited.
+            yield Assignment((*path, "__code__"), value.__code__)
+            if value.__defaults__:
+                defaults = tuple(map(self._portable, value.__defaults__))
+                yield Assignment((*path, "__defaults__"), defaults)
+            if value.__kwdefaults__:
+                keywords = {key: self._portable(item) for key, item in value.__kwdefaults__.items()}
+                yield Assignment((*path, "__kwdefaults__"), keywords)
+        if type(value) in _WRAPPERS and hasattr(value, "__wrapped__"):
+            yield from self._parts(module, (*path, "__wrapped__"), value.__wrapped__)
+
+    def _class_parts(
+        self, module: ModuleType, path: tuple[str, ...], cls: type
+    ) -> Iterator[Assignment]:
+        for name, value in list(vars(cls).items()):
+            is_descriptor = hasattr(type(value), "__get__") and type(value) is not FunctionType
+            is_internal = is_descriptor or _is_special(name) or name == "_abc_impl"
+            if not is_internal and not _is_made_by_import(name, value):
+                yield Assignment((*path, name), self._portable(value))
+            yield from self._parts(module, (*path, name), value)
+
+    def _portable(self, value: object) -> object:
+        """Keep ``from os import environ`` the library's own object, instead of a copy."""
+        if issubclass(type(value), _CONSTANTS + _SENT_BY_NAME):
+            return value
+        return self._library_objects.get(id(value), value)
+
+    @cached_property
+    def _library_objects(self) -> dict[int, "_LibraryObject"]:
+        found: dict[int, _LibraryObject] = {}
+        for module in list(sys.modules.values()):
+            # Subclasses may be lazy, and would be loaded by a look at them.
+            if type(module) is not ModuleType or module.__name__ in ("__main__", "builtins"):
+                continue
+            if self.includes(module):
+                continue
+            for name, value in list(vars(module).items()):
+                if not name.startswith("_") and id(value) not in found:
+                    found[id(value)] = _LibraryObject(module, name)
+        return found
+
+
+def assign(module: ModuleType, state: list[Assignment]) -> None:
+    """Give a freshly imported module the state that ``OwnModules.state`` has read."""
+    for (*owners, name), value in state:
+        owner: object = module
+        for attribute in owners:
+            # getattr would bind a class's methods.
+            owner = vars(owner)[attribute] if isinstance(owner, type) else getattr(owner, attribute)
+        setattr(owner, name, value)
+
+
+class _LibraryObject:
+    def __init__(self, module: ModuleType, name: str) -> None:
+        self._location = (module, name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, self._location
+
+
+def _is_source(location: str, home: str) -> bool:
+    """Whether a file or folder is Python source of the module or package at ``home``."""
+    location = os.path.abspath(location)  # noqa: PTH100 - a Path is too slow for every module
+    if location in (home, f"{home}.py"):
+        return True
+    return location.startswith(home + os.sep) and Path(location).suffix in (".py", "")
+
+
+def _is_written_in(module: ModuleType, value: Any) -> bool:
+    """Whether this is a function from the module's file, unlike the methods of a dataclass."""
+    return type(value) is FunctionType and value.__code__.co_filename == module.__file__
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _is_made_by_import(name: str, value: object) -> bool:
+    """Whether a worker keeps its own: a file, a lock, or a compiled function such as TorchScript's."""
+    if issubclass(type(value), _HANDLES):
+        return True
+    if issubclass(type(value), _SENT_BY_NAME) or not callable(value):
+        return False
+    return getattr(value, "__name__", None) == name
+
+
+def _own_folders() -> list[str]:
+    """List the folders of the import path into which nothing was installed."""
+    editable = set(_editable_folders())
+    # A script's neighbors are the user's own, even if its project is installed too.
+    nearby = {Path.cwd(), Path(sys.path[0]).resolve()}
+    standard = Path(sysconfig.get_path("stdlib")).resolve()
+    folders = []
+    for entry in sys.path:
+        folder = Path(entry).resolve()
+        if folder.is_relative_to(standard) or folder.name in ("site-packages", "dist-packages"):
+            continue
+        is_installed = folder in editable or any(folder.glob("*.dist-info"))
+        if folder in nearby or not is_installed:
+            folders.append(os.path.abspath(entry))  # noqa: PTH100 - as in __file__, with its links
+    return folders
+
+
+def _editable_folders() -> Iterator[Path]:
+    for packages in map(Path, [*site.getsitepackages(), site.getusersitepackages()]):
+        for file in packages.glob("*.pth"):
+            for line in file.read_text(errors="replace").splitlines():
+                if not line.startswith(("#", "import ")):
+                    yield (packages / line).resolve()

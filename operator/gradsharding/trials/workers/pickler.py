@@ -1,0 +1,168 @@
+"""Extend cloudpickle, so that a function finds in a worker what it has in the caller."""
+
+import dis
+import linecache
+import marshal
+import sys
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from importlib import import_module
+from mmap import mmap
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+import numpy as np
+
+from gradsharding.trials.workers import generators
+from gradsharding.trials.workers.own_modules import CACHED_FUNCTION, OwnModules
+
+DEFINITIONS = (type, FunctionType, CACHED_FUNCTION)
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Also notes what must follow the values that it has written.
+
+    Attributes:
+        modules: The user's own modules that the receiver will import.
+        definitions: The classes and functions of the script or notebook, by name.
+        generators: The random generators that were copied.
+    """
+
+    def __init__(self, file: object, own: OwnModules) -> None:
+        super().__init__(file)
+        self.modules: list[ModuleType] = []
+        self.definitions: dict[str, object] = {}
+        self.generators: list[object] = []
+        self._own = own
+        self._storage_type = getattr(sys.modules.get("torch"), "TypedStorage", None)
+        self._storages: dict[object, object] = {}
+        self._seen_modules: set[str] = set()
+        self._generator_types = generators.types()
+        self._global_generators = generators.global_names()
+        self._share_globals(sys.modules["__main__"])
+
+    def reducer_override(self, value: Any) -> Any:
+        """Return how to rebuild a value, or NotImplemented for the usual way."""
+        kind = type(value)
+        if issubclass(kind, DEFINITIONS):
+            self._note_definition(value)
+        if kind is CACHED_FUNCTION and (value.__module__ == "__main__" or not is_named(value)):
+            return _cached, (value.__wrapped__, value.cache_parameters())
+        if issubclass(kind, ModuleType) and sys.modules.get(value.__name__) is value:
+            # cloudpickle rejects subclasses, such as torch.backends.
+            self._note_module(value.__name__)
+            return import_module, (value.__name__,)
+        if kind is CodeType:
+            return self._reduce_code(value)
+        if kind is self._storage_type:
+            # Each view wraps its storage in a new object, so ``images.chunk(100)`` would be sent
+            # as 100 whole copies. torch.save also identifies a storage by _cdata.
+            first = self._storages.setdefault((value._cdata, value.dtype), value)
+            if first is not value:
+                return _identity, (first,)
+        if kind is np.memmap and value.mode == "r":
+            return _reduce_mapped(value)
+        if id(value) in self._global_generators:
+            # ``from random import shuffle`` must draw from the generator that the worker seeds.
+            return _attribute, self._global_generators[id(value)]
+        if issubclass(kind, self._generator_types):
+            self.generators.append(value)
+        reduced = super().reducer_override(value)
+        if kind is FunctionType and reduced is not NotImplemented and self._is_in_module(value):
+            # The state of its module follows as a whole, so it must not bring a part of it.
+            _, slots = reduced[2]
+            slots["__globals__"] = {}
+        return reduced
+
+    def _is_in_module(self, function: FunctionType) -> bool:
+        return any(function.__globals__ is vars(module) for module in self.modules)
+
+    def _note_definition(self, value: Any) -> None:
+        if not is_named(value):
+            return
+        if value.__module__ != "__main__":
+            self._note_module(value.__module__)
+        elif "." not in value.__qualname__:
+            self.definitions[value.__qualname__] = value
+
+    def _note_module(self, name: str) -> None:
+        if name in self._seen_modules:
+            return
+        self._seen_modules.add(name)
+        module = sys.modules.get(name)
+        if module is not None and self._own.includes(module):
+            self.modules.append(module)
+            self._share_globals(module)
+
+    def _share_globals(self, module: ModuleType) -> None:
+        """Let a module's functions that go by value use its globals, and not a copy."""
+        self.globals_ref[id(vars(module))] = _Globals(module.__name__)
+
+    def _reduce_code(self, code: CodeType) -> tuple[Any, ...]:
+        """Keep the file's name, which cloudpickle drops, and the text of a notebook's cell."""
+        for name in _imported_by(code):
+            self._note_module(name)
+        file = code.co_filename
+        lines = [] if Path(file).is_file() else linecache.getlines(file)
+        return _code, (marshal.dumps(code), lines)
+
+
+class _Globals:
+    def __init__(self, module: str) -> None:
+        self._module = module
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _attribute, (self._module, "__dict__")
+
+
+def is_named(value: Any) -> bool:
+    """Whether pickle would find a class or function under its name."""
+    found: object = sys.modules.get(getattr(value, "__module__", ""))
+    for name in getattr(value, "__qualname__", "").split("."):
+        found = getattr(found, name, None)
+    return found is value
+
+
+def _imported_by(code: CodeType) -> Iterator[str]:
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            yield instruction.argval
+        elif isinstance(instruction.argval, CodeType):
+            yield from _imported_by(instruction.argval)
+
+
+def _reduce_mapped(array: Any) -> Any:
+    """Let the receiver map the same file, which may be larger than the memory."""
+    whole = array
+    while isinstance(whole.base, np.memmap):
+        whole = whole.base
+    if not isinstance(whole.base, mmap) or whole.filename is None:
+        return NotImplemented
+    offset = whole.offset + array.ctypes.data - whole.ctypes.data
+    return _mapped, (whole.filename, array.shape, array.dtype, offset, array.strides)
+
+
+def _mapped(file: str, shape: Any, dtype: Any, offset: int, strides: Any) -> object:
+    return np.ndarray(shape, dtype, np.memmap(file, mode="r"), offset, strides)
+
+
+def _code(marshalled: bytes, lines: list[str]) -> object:
+    code = marshal.loads(marshalled)  # noqa: S302 - from the caller, which runs the same interpreter
+    if lines:
+        # Without a time of modification, linecache does not look for the file.
+        linecache.cache[code.co_filename] = (0, None, lines, code.co_filename)
+    return code
+
+
+def _attribute(module: str, name: str) -> object:
+    return getattr(import_module(module), name)
+
+
+def _identity(value: object) -> object:
+    return value
+
+
+def _cached(function: Callable[..., object], parameters: dict[str, Any]) -> object:
+    return lru_cache(**parameters)(function)

@@ -1,0 +1,89 @@
+"""Carry the settings that a script makes once for its whole process, such as cuDNN's."""
+
+import multiprocessing
+import sys
+import warnings
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import reduce
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+
+_TORCH_DEFAULTS = {
+    "default_dtype": "torch.float32",
+    "default_device": "cpu",
+    "float32_matmul_precision": "highest",
+    "deterministic_debug_mode": "0",  # use_deterministic_algorithms, with its warn_only
+    "backends.cudnn.enabled": "True",
+    "backends.cudnn.benchmark": "False",
+    "backends.cudnn.deterministic": "False",
+    "backends.cudnn.allow_tf32": "True",
+    "backends.mkldnn.enabled": "True",
+    "backends.mkldnn.deterministic": "False",
+    "backends.cuda.matmul.allow_fp16_reduced_precision_reduction": "True",
+    "backends.cuda.matmul.allow_bf16_reduced_precision_reduction": "True",
+    # Since PyTorch 2.9. The older settings above also write these, so these come last.
+    "backends.fp32_precision": "none",
+    "backends.cuda.matmul.fp32_precision": "none",
+    "backends.cudnn.conv.fp32_precision": "tf32",
+    "backends.cudnn.rnn.fp32_precision": "tf32",
+}
+"""Attributes of ``torch``, or the names after its ``get_`` and ``set_``, with defaults as text."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessSettings:
+    """PyTorch's values are text, so that loading them does not import it."""
+
+    start_method: str | None
+    numpy_errors: Any
+    torch: dict[str, str]
+
+    @classmethod
+    def read(cls) -> "ProcessSettings":
+        """Return those of this process."""
+        start_method = multiprocessing.get_start_method(allow_none=True)
+        return cls(start_method, np.geterr(), _read_torch())
+
+    def apply(self) -> None:
+        """Make them those of this process."""
+        if self.start_method is not None:
+            multiprocessing.set_start_method(self.start_method, force=True)
+        np.seterr(**self.numpy_errors)
+        # Importing PyTorch takes seconds, and the functions may not need it.
+        if any(value != _TORCH_DEFAULTS[name] for name, value in self.torch.items()):
+            import_module("torch")
+        if "torch" not in sys.modules:
+            return
+        for name, value in self.torch.items():
+            if _read_torch_setting(name) != value:
+                _write_torch_setting(name, value)
+
+
+def _read_torch() -> dict[str, str]:
+    values = {name: _read_torch_setting(name) for name in _TORCH_DEFAULTS}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _read_torch_setting(name: str) -> str | None:
+    """Return None if PyTorch is absent or too old, or if a newer setting has replaced this one."""
+    torch: Any = sys.modules.get("torch")
+    with suppress(AttributeError, RuntimeError), warnings.catch_warnings(action="ignore"):
+        if "." in name:
+            return str(reduce(getattr, name.split("."), torch))
+        return str(getattr(torch, f"get_{name}")())
+    return None
+
+
+def _write_torch_setting(name: str, text: str) -> None:
+    torch = sys.modules["torch"]
+    value: object = {"True": True, "False": False, "0": 0, "1": 1, "2": 2}.get(text, text)
+    if name == "default_dtype":
+        value = getattr(torch, text.removeprefix("torch."))
+    *owners, attribute = name.split(".")
+    if owners:
+        setattr(reduce(getattr, owners, torch), attribute, value)
+    else:
+        getattr(torch, f"set_{name}")(value)

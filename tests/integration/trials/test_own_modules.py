@@ -1,0 +1,169 @@
+"""A worker sees the user's own modules as the caller has left them."""
+
+import os
+import sys
+from importlib import import_module, invalidate_caches
+from textwrap import dedent
+
+import numpy as np
+import pytest
+
+from gradsharding.trials.workers.own_modules import OwnModules
+from gradsharding.trials.workers.pool import worker_pool
+
+HELPERS = """
+import dataclasses, enum, functools, threading
+from os import environ
+from random import shuffle
+import numpy as np
+
+STEP = 1
+LOCK = threading.Lock()
+MISSING = object()
+RNG = np.random.default_rng()
+SPLIT = RNG.permutation(200)
+MODEL = [0]
+TRAINER = {"model": MODEL}
+SCALED = {"step": lambda: LOCK.locked() or STEP}
+
+class Mode(enum.Enum):
+    FAST = 1
+
+@dataclasses.dataclass
+class Config:
+    lr = 1
+    layers: list = dataclasses.field(default_factory=list)
+
+    @classmethod
+    def is_unset(cls, value=MISSING):
+        return value is MISSING
+
+    @functools.cached_property
+    def depth(self):
+        return len(self.layers)
+
+def loss():
+    return "original"
+
+def rescale():
+    global STEP
+    STEP = 7
+    return SCALED["step"]()
+
+def read(expression):
+    return eval(expression)
+"""
+
+
+@pytest.fixture
+def write(tmp_path, monkeypatch):
+    """Write a module into the user's folder, and import it."""
+    monkeypatch.syspath_prepend(tmp_path)
+    names = []
+
+    def write(name, source):
+        (tmp_path / f"{name}.py").write_text(dedent(source))
+        invalidate_caches()
+        names.append(name)
+        return import_module(name)
+
+    yield write
+    for name in names:
+        sys.modules.pop(name, None)
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a worker's results for some tasks, and its warnings by task."""
+
+    def run(handle, *tasks):
+        warnings = {}
+        environment = {**os.environ, "PLACE": "worker"}
+        log = tmp_path / "log"
+        with worker_pool(handle, 1, environment, log, 0, warn=warnings.__setitem__) as submit:
+            return [submit(task).result() for task in tasks], warnings
+
+    return run
+
+
+def test_worker_has_the_current_state_of_a_module(write, run, tmp_path):
+    helpers = write("helpers", HELPERS)
+    write("options", "depth = 1").depth = 9
+    helpers.STEP = 5
+    helpers.Config.lr = 3
+    helpers.loss = lambda: "patched"
+    helpers.late_import = write(
+        "late", "def depth():\n import options\n return options.depth"
+    ).depth
+    (tmp_path / "helpers.py").write_text(HELPERS.replace("STEP = 7", "STEP = 1000"))
+    expected = {
+        "STEP": 5,
+        "SPLIT.tolist()": helpers.SPLIT.tolist(),
+        "Config.lr": 3,
+        "loss()": "patched",
+        "late_import()": 9,
+        "TRAINER['model'] is MODEL": True,
+        "Config.is_unset()": True,
+        "Config().depth": 0,
+        "Mode(1).name": "FAST",
+        "LOCK.locked()": False,
+        "environ['PLACE']": "worker",
+        "shuffle([1, 2, 3])": None,
+        "rescale()": 7,
+    }
+
+    results, warnings = run(helpers.read, *expected)
+
+    assert dict(zip(expected, results, strict=True)) == expected
+    assert warnings == {}
+
+
+def test_generator_is_named_once_it_is_used(write, run):
+    helpers = write("helpers", HELPERS)
+    _, warnings = run(helpers.read, "STEP", "RNG.normal()", "RNG.random()")
+    assert list(warnings) == ["RNG.normal()"]
+    assert "`RNG`" in warnings["RNG.normal()"]
+    assert "site.rng" in warnings["RNG.normal()"]
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("TRAINER['lock'] = LOCK", "`helpers.TRAINER`"),
+        ("class Fragile:\n def __reduce__(self): return int, ('x',)\nf = Fragile()", "ValueError"),
+    ],
+)
+def test_module_that_cannot_be_sent_stays_whole_and_is_named(write, run, change, named):
+    helpers = write("helpers", HELPERS + change)
+    helpers.STEP = 5
+
+    results, warnings = run(helpers.read, "STEP", "TRAINER['model'] is MODEL")
+
+    assert results == [1, True]
+    assert list(warnings) == ["STEP"]
+    assert "import helpers" in warnings["STEP"]
+    assert named in warnings["STEP"]
+
+
+def test_mapped_file_is_mapped_again(run, tmp_path):
+    np.save(tmp_path / "data.npy", np.arange(12).reshape(4, 3))
+    view = np.load(tmp_path / "data.npy", mmap_mode="r")[:0:-2, 1:]
+    results, _ = run(lambda _: (view.tolist(), isinstance(view.base, np.memmap)), None)
+    assert results == [([[10, 11], [4, 5]], True)]
+
+
+def test_installed_libraries_are_not_the_users_own(write, tmp_path):
+    helpers = write("helpers", "")
+    libraries = [np, os, sys, import_module("gradsharding.trials")]
+    assert [one for one in [helpers, *libraries] if OwnModules().includes(one)] == [helpers]
+
+
+def test_editable_library_is_not_the_users_own(write, tmp_path, monkeypatch):
+    library = write("library", "")
+    packages = tmp_path / "site-packages"
+    packages.mkdir()
+    (packages / "library.pth").write_text(f"{tmp_path}\n")
+    monkeypatch.setattr("site.getsitepackages", lambda: [packages])
+    assert OwnModules().includes(library)  # as the neighbor of a script
+    monkeypatch.syspath_prepend(tmp_path / "scripts")
+    assert not OwnModules().includes(library)
