@@ -30,7 +30,7 @@ def stand_in_for_script() -> None:
             return NotImplemented
         return _reduce_definition(pickler, value)
 
-    ForkingPickler.reducer_override = reducer_override  # type: ignore[assignment,method-assign]
+    ForkingPickler.reducer_override = reducer_override  # type: ignore[method-assign]
 
 
 def _reduce_definition(pickler: Any, value: Any) -> Any:

@@ -79,6 +79,7 @@ class Packer:
         """Send all of a module's state or none, or a copied model would part from its trainer."""
         name = module.__name__
         probe = Pickler(_Discard(), self.own)
+        probe.dump(module)  # so that it treats the module's functions as the pickler does
         state = []
         current = name
         warnings = []

@@ -50,10 +50,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._note_definition(value)
         if kind is CACHED_FUNCTION and (value.__module__ == "__main__" or not is_named(value)):
             return _cached, (value.__wrapped__, value.cache_parameters())
-        if issubclass(kind, ModuleType) and sys.modules.get(value.__name__) is value:
-            # cloudpickle rejects subclasses, such as torch.backends.
-            self._note_module(value.__name__)
-            return import_module, (value.__name__,)
+        if issubclass(kind, ModuleType) and _is_imported(value):
+            return self._reduce_module(value)
         if kind is CodeType:
             return self._reduce_code(value)
         if kind is self._storage_type:
@@ -100,6 +98,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Let a module's functions that go by value use its globals, and not a copy."""
         self.globals_ref[id(vars(module))] = _Globals(module.__name__)
 
+    def _reduce_module(self, module: ModuleType) -> tuple[Any, ...]:
+        """Also accept subclasses, such as ``torch.backends``, which cloudpickle rejects."""
+        self._note_module(module.__name__)
+        return import_module, (module.__name__,)
+
     def _reduce_code(self, code: CodeType) -> tuple[Any, ...]:
         """Keep the file's name, which cloudpickle drops, and the text of a notebook's cell."""
         for name in _imported_by(code):
@@ -123,6 +126,10 @@ def is_named(value: Any) -> bool:
     for name in getattr(value, "__qualname__", "").split("."):
         found = getattr(found, name, None)
     return found is value
+
+
+def _is_imported(module: ModuleType) -> bool:
+    return sys.modules.get(module.__name__) is module
 
 
 def _imported_by(code: CodeType) -> Iterator[str]:
