@@ -27,6 +27,9 @@ _log = logging.getLogger(__name__)
 
 VERSION = 1
 
+_EVALUATION_RULES = 2
+"""The version of the ranking by evaluations. Raising it replays only the series that have any."""
+
 
 class Checkpoint(NamedTuple):
     """The states of the ``ranking`` and of ``retention``. Either is None if it is unknown."""
@@ -128,6 +131,8 @@ def _rules_digest(series: SeriesSpec) -> str:
     goal = series.best and [series.best.metric, series.best.mode]
     restarts = [asdict(restart) for restart in series.restarts.history]
     rules: list[object] = [goal, restarts, publishes_evaluations(series)]
+    if series.evaluation is not None:
+        rules.append(_EVALUATION_RULES)
     if series.evaluators:
         rules.append("evaluators")
     return _digest(rules)

@@ -13,9 +13,9 @@ from gradsharding.api.series import parse_series
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats.metadata.metrics import METRICS, encoded
 from gradsharding.series.history import committed, round_spec
-from gradsharding.series.housekeeping.best import Best
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.ranking.value import Best
 
 TEMPLATE = series()["spec"]["template"]
 FASTER = {"aggregation": {"method": "FedAdam", "serverLearningRate": 0.5}}

@@ -200,7 +200,7 @@ def test_patience_follows_the_evaluations_of_the_remaining_site(world):
         run.edit(members=series(members).members)
         run.play(9)
     assert run.session.progress.stop.round == 6
-    assert run.best() == 0
+    assert run.best() == 3
 
 
 @pytest.mark.parametrize(("losses", "stops"), [((5, 4), False), ((5, 6), True)])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.reason import AnyReason
     from gradsharding.rounds.state.step import Finished
-    from gradsharding.series.housekeeping.best import Best
+    from gradsharding.series.ranking.value import Best
 
 _MEMORY_BYTES = 256 << 10
 

@@ -1,13 +1,11 @@
-"""Track the best round of a series by a metric that its clients report.
+"""Track the best model of a series, and explain why another one may be better.
 
 A round's metrics describe the model that its clients started from, not the round's own output.
-Once a frozen evaluation has the metric, only evaluations count: they are measured on other data, so
-neither their values nor their weights compare with those of updates. Sites differ more than models do,
-so a mean over other sites proves nothing, and its model is kept next to the best one.
-In a series with evaluators, updates never count.
+Once a frozen evaluation has the metric, only evaluations name the best model: they are measured on
+other data, so neither their values nor their weights compare with those of updates. In a series
+with evaluators, updates never name it. They still protect a former best that no evaluation scored.
 
-Pure, apart from its callbacks. ``ranking`` reads the inputs from the store. Only values that can
-still matter are remembered. A change to the rules or to ``state`` needs a new ``checkpoint.VERSION``.
+Pure, apart from its callbacks. ``series/ranking`` compares the values, and ``replay`` reads them.
 """
 
 import copy
@@ -15,30 +13,21 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import Any, NamedTuple
+from dataclasses import asdict
+from typing import Any
 
 from gradsharding.api.series import MAX, MIN, SeriesSpec
-from gradsharding.documents.evaluation import ModelEvaluations, Score, weighted_mean
+from gradsharding.documents.evaluation import ModelEvaluations
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ModelWarning
 from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.formats.names import client_of
-from gradsharding.planning.inputs.metrics import (
-    MAX_ROUND_METRICS,
-    MemberCoverage,
-    format_coverage,
-    member_coverage,
-)
+from gradsharding.planning.inputs.metrics import MAX_ROUND_METRICS, member_coverage
 from gradsharding.reason import WarningCode
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
-
-MAX_DISPLACED = 8
-"""Former best models that are kept because other clients reported on them.
-
-Rounds that sample their clients never have the same ones, and retention must still free space.
-"""
-
+from gradsharding.series.ranking.evaluations import Evaluated, EvaluationRanking, evaluated_from
+from gradsharding.series.ranking.updates import Reported, UpdateRanking
+from gradsharding.series.ranking.value import Best, best_from, list_models
 
 MAX_DELETED = 8
 """The best of the deleted models, which are remembered to notice when one is restored."""
@@ -53,42 +42,6 @@ _USUAL_MODES = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Best:
-    """The best ``value``, the ``round`` that reported it, and the key of the ``model`` it describes.
-
-    ``member_coverage`` counts the members behind the value, and is None without members. An
-    ``evaluated`` value comes from evaluations. Its ``round`` is the one after the model's too, which
-    for the final model is beyond the last.
-    """
-
-    round: int
-    value: float
-    model: str
-    member_coverage: MemberCoverage | None = None
-    evaluated: bool = False
-
-    @property
-    def source(self) -> str:
-        """Where the value comes from, for display."""
-        return "in the members' evaluation" if self.evaluated else f"in round {self.round}"
-
-    def describe(self, metric: str) -> str:
-        """Format the value for display, such as ``loss 0.31 (2 of 3 members)``."""
-        return f"{metric} {self.value:.6g}{format_coverage(self.member_coverage)}"
-
-    def to_json(self, coverage_key: str = "member_coverage") -> dict[str, Any]:
-        """Serialize for ``--json``, or with the key ``memberCoverage`` for ``status.best``."""
-        coverage = {coverage_key: asdict(self.member_coverage)} if self.member_coverage else {}
-        return {"round": self.round, "value": self.value, "model": self.model, **coverage}
-
-
-def _best_from(state: Mapping[str, Any]) -> Best:
-    counts = state["member_coverage"]
-    coverage = None if counts is None else MemberCoverage(**counts)
-    return Best(state["round"], state["value"], state["model"], coverage, state["evaluated"])
-
-
 def usual_mode(metric: str) -> str | None:
     """Return the mode that the words of a metric's name suggest, if any."""
     words = re.sub("(?<=[a-z]{2})(?=[A-Z])", "_", metric).lower()
@@ -96,271 +49,6 @@ def usual_mode(metric: str) -> str | None:
         if re.search(f"(?<![a-z])({pattern})(?![a-z])", words):
             return mode
     return None
-
-
-@dataclass(slots=True)
-class _Losses:
-    """Counts the models that have lost a comparison since the last improvement."""
-
-    count: int = 0
-    latest: str | None = None
-
-    def add(self, model: str) -> None:
-        if model != self.latest:  # consecutive rounds may have started from the same model
-            self.count += 1
-        self.latest = model
-
-    def clear(self) -> None:
-        self.count = 0
-        self.latest = None
-
-
-class _Reported(NamedTuple):
-    """A mean of the metrics inside updates. ``reporters`` is a digest of the clients behind it."""
-
-    best: Best
-    weight: int
-    reporters: str
-    is_discarded: bool
-
-    def state(self) -> dict[str, Any]:
-        return self._asdict() | {"best": asdict(self.best)}
-
-
-def _reported_from(state: Mapping[str, Any] | None) -> _Reported | None:
-    if state is None:
-        return None
-    best = _best_from(state["best"])
-    return _Reported(best, state["weight"], state["reporters"], state["is_discarded"])
-
-
-class _UpdateRanking:
-    """The best mean in one direction. Of equal values, the earliest wins.
-
-    Two values are comparable only if each has at least half the weight of the other. Otherwise
-    the one with more weight wins, whichever came first.
-    """
-
-    def __init__(self, mode: str, max_groups: int) -> None:
-        self._max_groups = max_groups
-        self._sign = 1 if mode == MIN else -1
-        self._leader: _Reported | None = None
-        self._outweighed: Best | None = None
-        """A former best with a better value. Retention keeps it, since no value has beaten it."""
-        self._underweight: _Reported | None = None
-        """The latest better value that lost for its weight."""
-        self._displaced: dict[str, Best] = {}
-        """The best value of each group of clients that lost to another group's, oldest first."""
-        self._group_bests: dict[tuple[str, bool], Best] = {}
-        """The best value since the leader's, by its clients and whether its weight is comparable."""
-        self.unimproved = _Losses()
-
-    @property
-    def best(self) -> Best | None:
-        return None if self._leader is None else self._leader.best
-
-    @property
-    def kept(self) -> list[Best]:
-        found = (self.best, self._outweighed, *self._displaced.values())
-        return [best for best in found if best is not None]
-
-    def state(self) -> dict[str, Any]:
-        return {
-            "leader": self._leader and self._leader.state(),
-            "outweighed": self._outweighed and asdict(self._outweighed),
-            "underweight": self._underweight and self._underweight.state(),
-            "displaced": [[group, asdict(best)] for group, best in self._displaced.items()],
-            "groups": [[*group, asdict(best)] for group, best in self._group_bests.items()],
-            "unimproved": asdict(self.unimproved),
-        }
-
-    def restore(self, state: Mapping[str, Any]) -> None:
-        self._leader = _reported_from(state["leader"])
-        self._outweighed = state["outweighed"] and _best_from(state["outweighed"])
-        self._underweight = _reported_from(state["underweight"])
-        self._displaced = {group: _best_from(best) for group, best in state["displaced"]}
-        self._group_bests = {
-            (group, is_comparable): _best_from(best)
-            for group, is_comparable, best in state["groups"]
-        }
-        self.unimproved = _Losses(**state["unimproved"])
-
-    def add(self, candidate: _Reported) -> None:
-        self._rank(candidate)
-        self._note_progress(candidate)
-        if len(self._group_bests) > self._max_groups:
-            oldest = list(self._group_bests)[1]  # the first is the leader's
-            del self._group_bests[oldest]
-
-    def _note_progress(self, candidate: _Reported) -> None:
-        """Compare a value with those of the same clients, or else with the leader's."""
-        leader = self._leader
-        assert leader is not None
-        is_comparable = 2 * candidate.weight >= leader.weight
-        group = (candidate.reporters, is_comparable)
-        rival = self._group_bests.get(group)
-        if candidate is leader:
-            self._group_bests = {group: candidate.best}
-            self.unimproved.clear()
-        elif rival is not None and self._beats(candidate.best, rival):
-            self._group_bests[group] = candidate.best
-            self.unimproved.clear()
-        elif not candidate.is_discarded:  # going back must let the series continue
-            self._group_bests.setdefault(group, candidate.best)
-            has_lost = is_comparable or rival is not None
-            if has_lost and candidate.best.model != (rival or leader.best).model:
-                self.unimproved.add(candidate.best.model)
-
-    def _rank(self, candidate: _Reported) -> None:
-        rival = self._displaced.get(candidate.reporters)
-        if rival is not None and self._beats(candidate.best, rival):
-            self._displaced[candidate.reporters] = candidate.best
-        leader = self._leader
-        if leader is None:
-            self._lead(candidate)
-        elif self._beats(candidate.best, leader.best):
-            if 2 * candidate.weight < leader.weight:
-                self._underweight = candidate
-                return
-            self._underweight = None
-            self._lead(candidate)
-            if candidate.reporters != leader.reporters:
-                self._displace(leader)
-        elif candidate.weight > 2 * leader.weight:
-            self._underweight = leader
-            if self._outweighed is None or self._beats(leader.best, self._outweighed):
-                self._outweighed = leader.best
-            self._lead(candidate)
-
-    def doubts(self, metric: str) -> Iterator[str]:
-        """Explain why another model may be better than ``best``."""
-        leader = self._leader
-        if leader is None:
-            return
-        if (light := self._underweight) is not None:
-            yield (
-                f"round {light.best.round} is not the best: its {metric!r} of "
-                f"{light.best.value:.6g} covers a weight of {light.weight}, less than half of the "
-                f"{leader.weight} behind {leader.best.value:.6g} in round {leader.best.round}"
-            )
-        if self._displaced:
-            yield (
-                f"the best {metric!r}, in round {leader.best.round}, comes from other clients "
-                "than the values that it displaced, so retention also keeps "
-                f"{_list_models(list(self._displaced.values()))}"
-            )
-
-    def _lead(self, candidate: _Reported) -> None:
-        self._leader = candidate
-        if self._displaced.get(candidate.reporters) == candidate.best:
-            del self._displaced[candidate.reporters]
-        if self._outweighed is not None and self._beats(candidate.best, self._outweighed):
-            self._outweighed = None
-
-    def _displace(self, former: _Reported) -> None:
-        self._displaced.setdefault(former.reporters, former.best)
-        if len(self._displaced) > MAX_DISPLACED:
-            del self._displaced[next(iter(self._displaced))]
-
-    def _beats(self, candidate: Best, other: Best) -> bool:
-        return self._sign * candidate.value < self._sign * other.value
-
-
-class _Evaluated(NamedTuple):
-    """A model's mean over the sites that evaluated it, with their ``scores`` and total weight."""
-
-    best: Best
-    weight: int
-    scores: Mapping[str, Score]
-
-
-def _evaluated(frozen: ModelEvaluations, metric: str | None) -> _Evaluated | None:
-    if metric is None or (summary := frozen.summary(metric)) is None:
-        return None
-    coverage = MemberCoverage(len(summary.values), len(frozen.members))
-    best = Best(frozen.number + 1, summary.mean, frozen.model.key, coverage, evaluated=True)
-    return _Evaluated(best, summary.weight, frozen.scores(metric))
-
-
-class _EvaluationRanking:
-    """The evaluated models that no other has beaten, in one direction.
-
-    Two models are compared on their common sites, if those hold at least half of each one's weight.
-    Of equal values, the earliest wins. The models that remain cannot be compared with each other,
-    and the best is the one that was evaluated on the most data.
-    """
-
-    def __init__(self, mode: str) -> None:
-        self._sign = 1 if mode == MIN else -1
-        self._unbeaten: list[_Evaluated] = []
-        self.unimproved = _Losses()
-
-    @property
-    def best(self) -> Best | None:
-        if not self._unbeaten:
-            return None
-        return max(self._unbeaten, key=lambda model: model.weight).best
-
-    @property
-    def kept(self) -> list[Best]:
-        return [model.best for model in self._unbeaten]
-
-    def state(self) -> dict[str, Any]:
-        # The sites' own scores stay in their records, which fewer people may be allowed to read.
-        unbeaten = [asdict(best) for best in self.kept]
-        return {"unbeaten": unbeaten, "unimproved": asdict(self.unimproved)}
-
-    def restore(self, state: Mapping[str, Any], read: Callable[[Best], _Evaluated]) -> None:
-        self._unbeaten = [read(_best_from(best)) for best in state["unbeaten"]]
-        self.unimproved = _Losses(**state["unimproved"])
-
-    def add(self, candidate: _Evaluated) -> None:
-        remaining = []
-        has_lost = False
-        for earlier in self._unbeaten:
-            wins = self._beats(candidate, earlier)
-            if wins is None:
-                remaining.append(earlier)
-            elif not wins:
-                remaining.append(earlier)
-                has_lost = True
-        has_won = len(remaining) < len(self._unbeaten)
-        self._unbeaten = remaining if has_lost else [*remaining, candidate]
-        if has_won or self.best == candidate.best:
-            self.unimproved.clear()
-        elif has_lost:
-            self.unimproved.add(candidate.best.model)
-
-    def doubts(self, metric: str) -> Iterator[str]:
-        """Explain why another model may be better than ``best``."""
-        best = self.best
-        others = [other for other in self.kept if other != best]
-        if best is not None and others:
-            yield (
-                f"the {metric!r} of {best.model} cannot be compared with that of "
-                f"{_list_models(others)}, because the sites that evaluated both hold less than "
-                "half of an evaluation's weight. The model that was evaluated on the most data "
-                "counts as the best, and retention keeps them all"
-            )
-
-    def _beats(self, candidate: _Evaluated, earlier: _Evaluated) -> bool | None:
-        """Compare two models on their common sites. Return None if those hold too little weight."""
-        common = candidate.scores.keys() & earlier.scores.keys()
-        shared = []
-        for model in (candidate, earlier):
-            scores = [model.scores[name] for name in common]
-            if 2 * sum(score.weight for score in scores) < model.weight:
-                return None
-            shared.append(scores)
-        # Rounded like the published means, so that values that are shown as equal are equal.
-        new, old = (float(weighted_mean(scores)) for scores in shared)
-        return self._sign * new < self._sign * old
-
-
-def _list_models(models: list[Best]) -> str:
-    """Name the latest few models, so that a warning fits in a status."""
-    latest = ", ".join(best.model for best in models[-3:])
-    return latest if len(models) <= 3 else f"{len(models)} models, the latest being {latest}"
 
 
 class BestTracker:
@@ -392,11 +80,16 @@ class BestTracker:
         self._suggested_mode = None if usual == mode else usual
         modes = [mode] if self._suggested_mode is None else [mode, self._suggested_mode]
         self._sign = 1 if mode == MIN else -1
-        self._by_updates = [_UpdateRanking(mode, limits.max_groups) for mode in modes]
-        self._by_evaluations = [_EvaluationRanking(mode) for mode in modes]
+        self._by_updates = [UpdateRanking(mode, limits.max_groups) for mode in modes]
+        self._by_evaluations = [EvaluationRanking(mode) for mode in modes]
         self._awaits_evaluation = publishes_evaluations(series)
-        self.is_evaluated = False
-        """Whether an evaluation has had the metric, so that updates no longer count."""
+        self._first_evaluated: int | None = None
+        """The first model with an evaluation that has the metric."""
+
+    @property
+    def is_evaluated(self) -> bool:
+        """Whether evaluations name the best model, and updates do not."""
+        return self._first_evaluated is not None or bool(self._series.evaluators)
 
     def state(self) -> dict[str, Any]:
         """Return what ``restore`` needs, as JSON values."""
@@ -404,9 +97,11 @@ class BestTracker:
             "previous": self._previous,
             "reported": self._reported,
             "awaits_evaluation": self._awaits_evaluation,
-            "is_evaluated": self.is_evaluated,
+            "is_evaluated": self.is_evaluated,  # earlier releases require it
+            "first_evaluated": self._first_evaluated,
             "deleted": [asdict(best) for best in self.deleted],
-            "rankings": [ranking.state() for ranking in self._rankings],
+            "rankings": [ranking.state() for ranking in self._by_updates],
+            "by_evaluations": [ranking.state() for ranking in self._by_evaluations],
         }
 
     def restore(
@@ -414,9 +109,9 @@ class BestTracker:
     ) -> None:
         """Continue from a ``state``. Raises ValueError if a model's evaluations contradict it."""
 
-        def read(best: Best) -> _Evaluated:
+        def read(best: Best) -> Evaluated:
             frozen = read_frozen(best.round - 1)
-            found = None if frozen is None else _evaluated(frozen, self._series.best_metric)
+            found = None if frozen is None else evaluated_from(frozen, self._series.best_metric)
             if found is None or found.best != best:
                 raise ValueError(f"the evaluations of {best.model} have changed")
             return found
@@ -424,13 +119,13 @@ class BestTracker:
         self._previous = state["previous"]
         self._reported = state["reported"]
         self._awaits_evaluation = state["awaits_evaluation"]
-        self.is_evaluated = state["is_evaluated"]
-        self.deleted = [_best_from(best) for best in state["deleted"]]
-        for index, ranking in enumerate(self._rankings):
-            if isinstance(ranking, _EvaluationRanking):
-                ranking.restore(state["rankings"][index], read)
-            else:
-                ranking.restore(state["rankings"][index])
+        self._first_evaluated = state.get("first_evaluated")
+        self.deleted = [best_from(best) for best in state["deleted"]]
+        for index, by_updates in enumerate(self._by_updates):
+            by_updates.restore(state["rankings"][index])
+        if self._first_evaluated is not None:
+            for index, by_evaluations in enumerate(self._by_evaluations):
+                by_evaluations.restore(state["by_evaluations"][index], read)
 
     def copy(self) -> "BestTracker":
         """Return a tracker on which a value can be tried without affecting this one."""
@@ -440,7 +135,7 @@ class BestTracker:
         return other
 
     @property
-    def _rankings(self) -> Sequence[_UpdateRanking | _EvaluationRanking]:
+    def _rankings(self) -> Sequence[UpdateRanking | EvaluationRanking]:
         return self._by_evaluations if self.is_evaluated else self._by_updates
 
     @property
@@ -450,13 +145,31 @@ class BestTracker:
 
     @property
     def winners(self) -> list[str]:
-        """The key of the best model, and that of the other extreme if the mode is in doubt."""
-        return [ranking.best.model for ranking in self._rankings if ranking.best is not None]
+        """The keys of the models that need a successor if they are deleted."""
+        leaders = [ranking.best for ranking in self._rankings]
+        return [best.model for best in (*leaders, *self._never_evaluated()) if best is not None]
 
     @property
     def kept(self) -> list[Best]:
         """The values of the ``models``."""
-        return [best for ranking in self._rankings for best in ranking.kept]
+        ranked = [best for ranking in self._rankings for best in ranking.kept]
+        return ranked + self._never_evaluated()
+
+    def _never_evaluated(self) -> list[Best]:
+        """List the models from before the first evaluation that no later update has beaten."""
+        if self._first_evaluated is None:
+            return []
+        found = {}
+        for ranking in self._by_updates:
+            for best in ranking.kept:
+                number = self._series.model_number(best.model)
+                # Retention never deletes the initial model.
+                if (
+                    number is not None
+                    and self._series.first_round <= number < self._first_evaluated
+                ):
+                    found[best.model] = best
+        return list(found.values())
 
     @property
     def unimproved(self) -> int:
@@ -475,31 +188,30 @@ class BestTracker:
     def add(self, number: int, manifest: Manifest) -> None:
         """Consider the next successful round."""
         goal = self._series.best
-        if goal is not None and not self._series.evaluators:
-            self._note_names(goal.metric, manifest.metric_means)
+        if goal is not None:
+            if not self._series.evaluators:
+                self._note_names(goal.metric, manifest.metric_means)
             self.add_metrics(number, manifest, self._described_model(number, manifest))
         self._previous = number
 
     def add_metrics(self, number: int, manifest: Manifest, model: str | None) -> None:
         """Rank ``model`` by the metrics of a round that started from it, even a discarded round."""
-        if self._series.evaluators:
-            return
         metric = self._series.best_metric
         means = manifest.metric_means
         if model is None or metric is None or metric not in means:
             return
-        self._note_names(metric, means)
-        if self.is_evaluated:
-            return
+        if not self._series.evaluators:
+            self._note_names(metric, means)
         coverage = member_coverage(manifest).get(metric)
-        reported = _Reported(
+        reported = Reported(
             Best(number, means[metric], model, coverage),
             manifest.metric_weight(metric),
             self._reporters(number, manifest, metric),
             self._series.restarts.drops(number),
         )
         if not self._exists(model):
-            self._note_deleted(reported.best)
+            if not self.is_evaluated:
+                self._note_deleted(reported.best)
             return
         for ranking in self._by_updates:
             ranking.add(reported)
@@ -510,11 +222,11 @@ class BestTracker:
         if (goal := self._series.best) is None:
             return
         self._note_names(goal.metric, frozen.metric_names)
-        evaluated = _evaluated(frozen, goal.metric)
+        evaluated = evaluated_from(frozen, goal.metric)
         if evaluated is None:
             return
-        if not self.is_evaluated:
-            self.is_evaluated = True
+        if self._first_evaluated is None:
+            self._first_evaluated = frozen.number
             self.deleted = []
         if not self._exists(frozen.model.key):
             self._note_deleted(evaluated.best)
@@ -570,12 +282,8 @@ class BestTracker:
                 f"{self._suggested_mode}. Until then, retention keeps the models of both extremes"
                 f"{patience}",
             )
-        if doubts := list(self._rankings[0].doubts(goal.metric)):
-            yield ModelWarning(
-                WarningCode.PARTIAL_METRICS,
-                f"{'; '.join(doubts)}. Check for clients that were late, or whose metric was "
-                "missing or not finite",
-            )
+        if doubts := self._doubts(goal.metric):
+            yield ModelWarning(WarningCode.PARTIAL_METRICS, ". Also, ".join(doubts))
         has_reports = self._previous is not None and not self._awaits_evaluation
         if has_reports and goal.metric not in self._reported:
             needs = (
@@ -592,6 +300,21 @@ class BestTracker:
                 f"spec.best.metric. {needs}. "
                 f"Reported metrics: {', '.join(map(repr, self._reported)) or 'none'}",
             )
+
+    def _doubts(self, metric: str) -> list[str]:
+        doubts = []
+        if incomparable := list(self._rankings[0].doubts(metric)):
+            doubts.append(
+                f"{'; '.join(incomparable)}. Check for clients that were late, or whose metric was "
+                "missing or not finite"
+            )
+        if former := self._never_evaluated():
+            doubts.append(
+                f"retention spares {list_models(former)}, because no round has reported a better "
+                f"{metric!r} since, and evaluations began only with model {self._first_evaluated}. "
+                "Compare it with the best model yourself"
+            )
+        return doubts
 
     def _described_model(self, number: int, manifest: Manifest) -> str | None:
         """Return the key of the model that the round's clients started from, if it is known."""

@@ -34,12 +34,12 @@ from gradsharding.series.checkpoint import (
 )
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.absence import AbsenceTracker
-from gradsharding.series.housekeeping.best import Best
 from gradsharding.series.housekeeping.prune_queue import PruneQueue
 from gradsharding.series.housekeeping.ranking import Ranker
 from gradsharding.series.housekeeping.retention import KeptModels, Pruner, RankingInDoubt
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.ranking.value import Best
 from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)

@@ -5,8 +5,8 @@ import pytest
 from gradsharding.errors import ModelWarning
 from gradsharding.kube.series.status import project
 from gradsharding.reason import Reason
-from gradsharding.series.housekeeping.best import Best
 from gradsharding.series.housekeeping.maintenance import SeriesSummary
+from gradsharding.series.ranking.value import Best
 from gradsharding.series.stepping.position import SeriesPosition
 
 

@@ -1,0 +1,79 @@
+"""The best model, when evaluators are added, renamed or removed, or change their test set."""
+
+from functools import partial
+
+import pytest
+from simulation.features import members
+from simulation.ledger import model_key
+
+from gradsharding.reason import Reason
+from gradsharding.series.history_limits import HistoryLimits
+
+EVALUATION = {"deadlineSeconds": 500}
+
+
+@pytest.fixture
+def start(start):
+    return partial(start, rounds=7, best={"metric": "loss"}, retention={"rounds": 2})
+
+
+def warnings(world):
+    return {warning.code: warning.message for warning in world.status.summary.warnings}
+
+
+def remaining(world):
+    return [number for number in range(1, 8) if world.ledger.has_model(number)]
+
+
+@pytest.mark.parametrize("evaluators", ["e", ""])
+@pytest.mark.parametrize("former", [1, 3], ids=["expired", "recent"])
+def test_first_evaluations_keep_the_best_model_that_they_never_scored(start, evaluators, former):
+    world = start(members=members("a"))
+    world.limits = HistoryLimits(min_rounds=2)
+    world.losses[former] = 1
+    world.reach(5)
+    world.edit(members=members("a", evaluators), evaluation=EVALUATION)
+    world.start_sites()
+    world.start_runner()
+    world.reach(7)
+    world.start_runner()  # continues from the summary
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.best.key == model_key(7)
+    assert remaining(world) == [former, 6, 7]
+    assert model_key(former) in warnings(world)["PartialMetrics"]
+
+
+def test_former_best_is_deleted_once_later_updates_beat_it(start):
+    world = start(members=members("a"))
+    world.reach(4)
+    world.edit(members=members("a", "e"), evaluation=EVALUATION)
+    world.start_site("e")
+    assert world.settle() is Reason.FINISHED
+    assert (remaining(world), warnings(world)) == ([6, 7], {})
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("f", "e"), ("e", ""), ("", "e")], ids=["renamed", "removed", "added"]
+)
+def test_best_model_follows_the_current_scorers(start, before, after):
+    trainer = "a" if before else "z"  # those who leave have the larger test set
+    world = start(members=members(trainer, before), evaluation=EVALUATION)
+    world.losses[5] = 10
+    world.reach(4)
+    world.edit(members=members(trainer, after))
+    world.start_sites()
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.best.key == model_key(5)
+    former, *others = remaining(world)
+    assert others == [5, 6, 7]
+    assert model_key(former) in warnings(world)["PartialMetrics"]
+
+
+def test_best_model_follows_a_smaller_and_harder_test_set(start):
+    world = start(members=members("a", "e"), evaluation=EVALUATION)
+    world.reach(4)
+    world.sites["e"].test_examples = 3
+    world.sites["e"].test_offset = 50
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.best.key == model_key(7)
+    assert len(remaining(world)) == 3

@@ -1,0 +1,94 @@
+"""The ranking by evaluations, without a store."""
+
+import json
+
+import pytest
+
+from gradsharding.api.series import MAX, MIN
+from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId
+from gradsharding.series.ranking.evaluations import (
+    MAX_INCOMPARABLE,
+    EvaluationRanking,
+    evaluated_from,
+)
+
+
+def model(number, absent=(), **scores):
+    """Each score is a loss and the size of the test set."""
+    identity = ModelId(str(number), "etag")
+    sites = {
+        name: Evaluation(identity, {"loss": loss}, size) for name, (loss, size) in scores.items()
+    }
+    record = ModelEvaluations(number, identity, 0.0, (*sites, *absent), 1.0, sites)
+    return evaluated_from(record, "loss")
+
+
+def ranked(*models, mode=MIN):
+    ranking = EvaluationRanking(mode)
+    for candidate in models:
+        ranking.add(candidate)
+    return ranking
+
+
+def outcome(ranking):
+    return int(ranking.best.model), [int(best.model) for best in ranking.kept]
+
+
+@pytest.mark.parametrize(("mode", "best"), [(MIN, 2), (MAX, 3)])
+def test_earliest_of_the_best_values_wins(mode, best):
+    losses = enumerate([5, 1, 9, 1, 9], start=1)
+    models = [model(number, lab=(loss, 10)) for number, loss in losses]
+    assert outcome(ranked(*models, mode=mode)) == (best, [best])
+
+
+@pytest.mark.parametrize("size", [1, 100, None])
+def test_new_evaluator_chooses_the_best_and_the_former_one_is_kept(size):
+    ranking = ranked(model(1, old=(1, 100)), model(2, new=(9, size)), model(3, new=(8, size)))
+    assert outcome(ranking) == (3, [1, 3])
+
+
+def test_returning_evaluator_gets_its_best_model_back():
+    ranking = ranked(model(1, old=(1, 10)), model(2, new=(0, 99)), model(3, old=(2, 10)))
+    assert outcome(ranking) == (1, [1, 2])
+
+
+@pytest.mark.parametrize(("size", "best"), [(49, 2), (50, 1), (200, 1), (201, 2), (None, 1)])
+def test_test_set_of_another_size_is_not_compared(size, best):
+    ranking = ranked(model(1, lab=(1, 100)), model(2, lab=(9, size)))
+    assert outcome(ranking) == (best, sorted({1, best}))
+
+
+@pytest.mark.parametrize(("loss", "best"), [(4, 2), (6, 1)])
+def test_remaining_evaluator_compares_its_own_scores(loss, best):
+    ranking = ranked(model(1, large=(1, 900), small=(5, 10)), model(2, small=(loss, 10)))
+    assert outcome(ranking) == (best, [1, 2])
+
+
+def test_evaluator_that_misses_a_model_is_still_current():
+    both = model(1, large=(5, 900), small=(5, 10))
+    assert outcome(ranked(both, model(2, absent=["large"], small=(1, 10)))) == (1, [1, 2])
+
+
+def test_oldest_incomparable_models_are_dropped():
+    models = [model(number, **{f"lab{number}": (1, 10)}) for number in range(30)]
+    expected = (29, list(range(29 - MAX_INCOMPARABLE, 30)))
+    assert outcome(ranked(*models)) == expected
+    assert outcome(ranked(*models, models[0])) == expected  # as before a deletion
+
+
+def test_best_model_is_never_dropped():
+    names = [f"lab{number}" for number in range(30)]
+    models = [
+        model(number, set(names) - {name}, **{name: (1, 100 - number)})
+        for number, name in enumerate(names)
+    ]
+    assert outcome(ranked(*models)) == (0, [0, *range(30 - MAX_INCOMPARABLE, 30)])
+
+
+def test_restored_ranking_knows_the_current_evaluator():
+    models = [model(1, old=(1, 10)), model(2, new=(1, 99)), model(3, old=(2, 10))]
+    state = json.loads(json.dumps(ranked(*models).state()))
+    restored = EvaluationRanking(MIN)
+    restored.restore(state, {candidate.best: candidate for candidate in models}.__getitem__)
+    assert outcome(restored) == (1, [1, 2])
+    assert restored.unimproved.count == 1
