@@ -162,7 +162,8 @@ class _SiteFunction:
             rng=_generator(self.seed, purpose, self.site, number),
         )
         if isinstance(site, _WatchedSite):
-            site.on_read = partial(self._warn_if_unset, task)
+            # The dataclass is frozen.
+            object.__setattr__(site, "on_read", partial(self._warn_if_unset, task))
         return site
 
     def _warn_if_unset(self, task: Task, attribute: str) -> None:
@@ -206,7 +207,7 @@ class FunctionTrainer(_SiteFunction):
         write_weights(path, weights, num_examples)
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
 
-    def _warn_of_ties(self, task: Task, weights: Weights, before: Mapping[str, bytes]) -> None:
+    def _warn_of_ties(self, task: Task, weights: Weights, before: Weights) -> None:
         rules = task.pointer.validation
         if rules is None or not (rules.include or rules.exclude):
             return

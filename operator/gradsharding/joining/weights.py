@@ -49,38 +49,37 @@ def may_mix_up(function: Callable[..., object], weights: Weights) -> bool:
     return re.search(listing, source) is not None
 
 
-def value_samples(weights: Weights) -> dict[str, bytes]:
-    """Return evenly spaced values of each array, by which to compare it without a whole copy."""
+def value_samples(weights: Weights) -> Weights:
+    """Copy evenly spaced values of each array, by which to compare it without a whole copy."""
     samples = {}
     for name, array in weights.items():
         step = array.size // _SAMPLE_SIZE + 1
-        samples[name] = array.reshape(-1)[::step].tobytes()
+        samples[name] = array.reshape(-1)[::step].copy()
     return samples
 
 
 def split_ties(
-    trained: Weights, before: Mapping[str, bytes], patterns: TensorPatterns
+    trained: Weights, before: Weights, patterns: TensorPatterns
 ) -> Iterator[tuple[str, str]]:
     """Yield each excluded and aggregated name that seem to be one tensor in the user's model.
 
     It compares values, because a copy from a GPU no longer shares memory. ``before`` has the
     ``value_samples`` of what the function was given.
     """
-    samples = value_samples(trained)
+    after = {name: sample.tobytes() for name, sample in value_samples(trained).items()}
     aggregated: dict[bytes, list[str]] = {}
     for name in filter(patterns.takes, trained):
-        aggregated.setdefault(samples[name], []).append(name)
-    for local, array in trained.items():
-        if patterns.takes(local):
+        aggregated.setdefault(after[name], []).append(name)
+    for local in trained:
+        # Counters, and the control variates that start at zero, can be equal without a tie.
+        if patterns.takes(local) or local not in before or _is_constant(before[local]):
             continue
-        for shared in aggregated.get(samples[local], ()):
+        for shared in aggregated.get(after[local], ()):
             # Methods such as MOON keep a copy on purpose, under a name such as previous.fc.weight.
-            is_copy = shared in local
-            # Frozen tensors and counters are equal without a tie.
-            is_frozen = before.get(local) == before.get(shared) == samples[local]
-            if is_copy or is_frozen or _is_constant(array):
+            if shared in local or shared not in before:
                 continue
-            if np.array_equal(array, trained[shared]):
+            is_frozen = before[local].tobytes() == before[shared].tobytes() == after[local]
+            if not is_frozen and np.array_equal(trained[local], trained[shared]):
                 yield local, shared
 
 

@@ -9,7 +9,7 @@ from gradsharding.client.sources.conversion import names_before_conversion, need
 from gradsharding.client.sources.model_folder import find_model
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.locating import locate
-from gradsharding.model_files.mapped import POSITION
+from gradsharding.model_files.mapped import load
 from gradsharding.model_files.overlay import write_tensors
 from gradsharding.model_files.reading import stored_tensors
 from gradsharding.trials.folder import TrialFolder
@@ -23,11 +23,7 @@ def tensor_order(job: Job) -> tuple[str, ...]:
     file = find_model(job.model).weights if job.model.is_dir() else job.model
     if needs_conversion(file):
         return tuple(names_before_conversion(file))
-    names: list[str] = []
-    for header in locate(file).headers.values():
-        names += [tensor.name for tensor in header.tensors]
-    # Every model is loaded with numbered names in the order of their numbers.
-    return () if all(map(POSITION.fullmatch, names)) else tuple(names)
+    return tuple(load(file))
 
 
 def initial_values_path(folder: TrialFolder) -> Path:
