@@ -4,7 +4,6 @@ import json
 from dataclasses import replace
 from functools import partial
 
-from simulation.features import member_names
 from simulation.rounds import RoundDriver, observed
 from simulation.runner import AGAIN, Runner
 
@@ -104,7 +103,7 @@ class Operator(Runner):
         series = self.world.series
         recorded = cluster.recorded
         if cluster.finished_spec is series:
-            self.members = member_names(self.spec)
+            self.adopt()
             return self.stepper.serve_finished(series)
         decision = self.step(series, rounds, recorded)
         position = decision.position

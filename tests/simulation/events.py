@@ -1,6 +1,18 @@
 """What can happen to a series, apart from the scheduler's faults in single requests."""
 
-from simulation.features import DEADLINE_SECONDS, POLICIES, evaluator_names, member_names, members
+from string import ascii_lowercase
+
+from simulation.features import (
+    DEADLINE_SECONDS,
+    MAX_EXAMPLES,
+    POLICIES,
+    evaluator_names,
+    member_names,
+    members,
+    random_best,
+    scorer_names,
+    trainer_names,
+)
 from simulation.ledger import SUMMARY
 from simulation.world import MAIN, RIVAL
 
@@ -32,8 +44,7 @@ def change_settings(world, random):
 
 
 def change_best(world, random):
-    patient = {"metric": "loss", "patience": random.randint(1, 3)}
-    world.edit(best=random.choice([None, {"metric": "loss"}, patient]))
+    world.edit(best=random.choice([None, random_best(random), random_best(random)]))
 
 
 def change_retention(world, random):
@@ -48,8 +59,11 @@ def change_template(world, random):
     world.edit(template=template)
 
 
-def change_evaluation(world, _random):
-    world.edit(evaluation=None if "evaluation" in world.spec else {"deadlineSeconds": 8})
+def change_evaluation(world, random):
+    choices = [{"deadlineSeconds": 8}, {"deadlineSeconds": 20}, {}]
+    if "evaluation" in world.spec and not evaluator_names(world.spec):
+        choices += [None] * 3
+    world.edit(evaluation=random.choice(choices))
 
 
 def change_sampling(world, random):
@@ -58,16 +72,60 @@ def change_sampling(world, random):
 
 
 def change_members(world, random):
-    known = member_names(world.spec)
-    names = random.choice([names for names in ("ab", "ac", "bc", "abc") if list(names) != known])
-    world.edit(members=members(names))
-    _invite_newcomers(world, known)
+    current = trainer_names(world.spec)
+    names = random.choice([names for names in ("ab", "ac", "bc", "abc") if list(names) != current])
+    evaluators = [name for name in evaluator_names(world.spec) if name not in names]
+    _set_members(world, names, evaluators)
 
 
 def change_roles(world, random):
+    _set_members(world, *random.choice([("ab", "e"), ("ae", "b"), ("ab", "ef"), ("abe", "")]))
+
+
+def add_evaluator(world, _random):
+    evaluators = [*evaluator_names(world.spec), _unused_name(world)]
+    _set_members(world, trainer_names(world.spec), evaluators)
+
+
+def remove_evaluator(world, random):
+    evaluators = evaluator_names(world.spec)
+    evaluators.remove(random.choice(evaluators))
+    _set_members(world, trainer_names(world.spec), evaluators)
+
+
+def rename_evaluator(world, _random):
+    evaluators = [*evaluator_names(world.spec)[1:], _unused_name(world)]
+    _set_members(world, trainer_names(world.spec), evaluators)
+
+
+def change_test_set(world, random):
+    site = _random_scorer(world, random)
+    site.test_examples = random.choice([3, 3, 40, None, MAX_EXAMPLES + 1])
+    site.test_offset = random.choice([0, 20])
+
+
+def slow_down_evaluator(world, random):
+    """Let it take several rounds for a model, or longer than the evaluations stay open."""
+    _random_scorer(world, random).training_seconds = random.choice([3, 6, 10, 25])
+
+
+def _random_scorer(world, random):
+    return world.sites[random.choice(scorer_names(world.spec))]
+
+
+def _unused_name(world):
+    return next(name for name in ascii_lowercase[4:] if name not in world.sites)
+
+
+def _set_members(world, trainers, evaluators):
+    """Change the members, and the fields that the spec's rules tie to them."""
     known = member_names(world.spec)
-    trainers, evaluators = random.choice([("ab", "e"), ("ae", "b"), ("ab", "ef"), ("abe", "")])
-    world.edit(members=members(trainers, evaluators))
+    changes = {"members": members(trainers, evaluators)}
+    if evaluators and "evaluation" not in world.spec:
+        changes["evaluation"] = {}
+    if not evaluators and "sampling" in world.spec:
+        changes["best"] = None
+    world.edit(**changes)
     _invite_newcomers(world, known)
 
 
@@ -210,11 +268,20 @@ def possible_events(world):
     if "members" in world.spec:
         weights |= {change_members: 4, change_evaluation: 1, add_access_key: 1}
         weights |= {invite_again: 8} if world.has_expired else {expire_access: 1}
-    if evaluator_names(world.spec):
-        del weights[change_evaluation]
-    if "evaluation" in world.spec and "sampling" not in world.spec:
-        weights[change_roles] = 1
-    if "sampling" in world.ledger.specs[0]:
+    return weights | _evaluation_events(world) if "members" in world.spec else weights
+
+
+def _evaluation_events(world):
+    spec = world.spec
+    weights = {add_evaluator: 1}
+    if "evaluation" in spec:
+        weights |= {change_roles: 1, change_test_set: 1}
+    if evaluator_names(spec):
+        weights |= {remove_evaluator: 1, rename_evaluator: 1, slow_down_evaluator: 1}
+    # A sampled series may have ``best`` only together with an evaluator.
+    is_rankable = bool(evaluator_names(spec))
+    if "sampling" in world.ledger.specs[0] and (is_rankable or "best" not in spec):
         weights[change_sampling] = 1
-        del weights[change_best]  # it needs an evaluator
+    if "sampling" in spec and not is_rankable:
+        weights[change_best] = 0
     return weights

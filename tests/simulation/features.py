@@ -6,6 +6,7 @@ from gradsharding.api.series import parse_series
 
 BUCKET = "federation"
 DEADLINE_SECONDS = 12
+MAX_EXAMPLES = 10_000
 MOMENTUM = {"method": "FedAvgM", "serverLearningRate": 1.0, "serverMomentum": 0.5}
 ADAM = {"method": "FedAdam", "serverLearningRate": 1.0, "beta1": 0.5, "beta2": 0.75, "tau": 1.0}
 POLICIES = (
@@ -28,6 +29,10 @@ def trainer_names(spec):
     return [name for name in member_names(spec) if name not in evaluator_names(spec)]
 
 
+def scorer_names(spec):
+    return evaluator_names(spec) or member_names(spec)
+
+
 def member_names(spec):
     """Without a list of members, the sites a and b take part."""
     return [member["name"] for member in spec.get("members", members("ab"))]
@@ -44,6 +49,7 @@ def series_spec(aggregation=None, min_count=1, **fields):
         "prefix": "{round}/updates/",
         "minCount": min_count,
         "deadlineSeconds": DEADLINE_SECONDS,
+        "maxNumExamples": MAX_EXAMPLES,
     }
     if "members" not in fields:
         updates["maxCount"] = 2
@@ -70,15 +76,20 @@ def parse(spec):
     return parse_series(kind | {"metadata": {"name": "simulated"}, "spec": spec})
 
 
+def random_best(random):
+    goals = [{"metric": "loss"}, {"metric": "accuracy", "mode": "Max"}, {"metric": "accuracy"}]
+    (goal,) = random.choices(goals, [4, 4, 1])
+    return edited(goal, {"patience": random.choice([None, None, 1, 2, 3])})
+
+
 def random_spec(random, overrides):
     def sometimes(probability, value):
         return value if random.random() < probability else None
 
-    best = random.choice([{"metric": "loss"}, {"metric": "loss", "patience": 2}])
     fields = {
         "rounds": random.randint(3, 6),
         "compression": sometimes(0.2, random.choice(["Int8", "Int4"])),
-        "best": sometimes(0.6, best),
+        "best": sometimes(0.6, random_best(random)),
         "retention": sometimes(0.6, {"rounds": 2}),
         "trainerSettings": sometimes(0.3, {"epochs": 1}),
         "history": sometimes(0.3, random.randint(0, 1)),
@@ -91,4 +102,6 @@ def random_spec(random, overrides):
         fields["evaluation"] = sometimes(0.4, {"deadlineSeconds": 8})
     aggregation = random.choice([None, None, MOMENTUM, ADAM])
     fields["min_count"] = random.choice([1, 1, 2])
-    return series_spec(aggregation, **(fields | overrides))
+    for name, value in overrides.items():
+        fields[name] = value(random) if callable(value) else value
+    return series_spec(aggregation, **fields)

@@ -5,6 +5,9 @@ No transaction spans two objects, so a step is judged by what the store held whe
 
 from dataclasses import dataclass
 
+from simulation import best_model
+from simulation.best_model import possible_rankings
+from simulation.features import evaluator_names, member_names
 from simulation.ledger import model_key, round_of
 from simulation.oracle import wrong_models
 from simulation.scheduler import require
@@ -24,12 +27,50 @@ class Outset:
     dropped: frozenset
     missing: frozenset
     counted: list
+    frozen: frozenset
+    summary: object
+    deleted_at_edit: int
+    """The number of deleted models when the runner started, or adopted its latest edit."""
 
     @staticmethod
-    def of(world):
+    def of(world, runner):
         ledger = world.ledger
         missing = frozenset(number for number in ledger.models if not ledger.has_model(number))
-        return Outset(world.scheduler.moves, ledger.dropped, missing, ledger.counted)
+        return Outset(
+            world.scheduler.moves,
+            ledger.dropped,
+            missing,
+            ledger.counted,
+            frozenset(ledger.frozen),
+            runner.session.summary,
+            runner.deleted_at_edit,
+        )
+
+
+def _rankings(world, runner):
+    """Return the possible rankings, or None if a discard has overtaken the runner's step."""
+    if runner.outset.dropped != world.ledger.dropped:
+        return None
+    return possible_rankings(world.ledger, runner.adopted, runner.outset)
+
+
+def check_write(world, runner, key):
+    """Check the decision to start a round, or to finish early."""
+    ledger = world.ledger
+    number = round_of(key)
+    if runner is None or key not in ledger.objects:
+        return
+    spec = runner.adopted
+    if key == f"{model_key(number)}.series.json":
+        is_first_start = number not in ledger.rates
+        ledger.rates[number].add(spec["template"]["aggregation"].get("serverLearningRate", 1))
+        if is_first_start and (rankings := _rankings(world, runner)):
+            best_model.check_patience_remains(rankings, ledger, spec, runner.outset, number)
+    elif key == f"{model_key(number)}.round/patience.json":
+        world.scheduler.count("patience ran out")
+        ledger.early_stops.append(spec.get("best"))
+        if rankings := _rankings(world, runner):
+            best_model.check_early_stop(rankings, spec)
 
 
 def check_pointer(world, runner, old, new):
@@ -48,6 +89,10 @@ def check_pointer(world, runner, old, new):
         require(new.round not in outset.dropped, f"the pointer opens dropped round {new.round}")
         require(new.round not in outset.counted, f"the pointer reopens round {new.round}")
         world.samples.check_adopted(new.round, new.sample)
+    # Only members are offered the best model.
+    if "members" in runner.adopted and (rankings := _rankings(world, runner)):
+        best_model.check_offered(rankings, new.best)
+    world.evaluations.check_pointer(runner, new, round_of(new.model.key))
     if old is not None:
         _check_direction(world, runner, old, new)
 
@@ -57,7 +102,8 @@ def _check_direction(world, runner, old, new):
     is_shortened = series.last_round < old.round
     if new.round < old.round:
         has_skipped = any(spec.get("onRoundFailure") == "Skip" for spec in world.ledger.specs)
-        stops_skipping = has_skipped and series.on_round_failure != "Skip"
+        has_no_success = not any(new.round <= number for number in runner.outset.counted)
+        stops_skipping = has_skipped and has_no_success and series.on_round_failure != "Skip"
         message = f"the pointer moves back from round {old.round} to {new.round}"
         require(is_shortened or stops_skipping, message)
         # Operators share their spec, and a runner is not behind a round that it has run too.
@@ -73,7 +119,7 @@ def check_access(runner, old, new):
     """Check an access document that a runner has written, given the members of its latest step."""
     member = new["member"]
     require(old is None or "revoked" not in old, f"the revocation of {member} is overwritten")
-    if member in runner.members:
+    if member in member_names(runner.adopted):
         require(new.get("revoked") != "removed", f"the member {member} is revoked")
         _check_role(runner, new)
     else:
@@ -81,10 +127,11 @@ def check_access(runner, old, new):
 
 
 def _check_role(runner, document):
-    evaluators = runner.session.series.evaluators
+    evaluators = evaluator_names(runner.adopted)
     member = document["member"]
+    require(member in evaluators or not document.get("backlog"), f"{member} has a backlog")
     if not evaluators or not document.get("urls"):
-        return
+        return  # without evaluators, every member both trains and scores
     forbidden = "/updates/" if member in evaluators else ".evaluations/"
     for write in document["urls"]["updates"]:
         require(forbidden not in write["key"], f"{member} may write {write['key']}")
@@ -93,51 +140,18 @@ def _check_role(runner, document):
         require(number not in runner.outset.dropped, f"{member} must score dropped model {number}")
 
 
-def check_deletion(world, runner, key):
-    """Check an object that a runner is about to delete."""
-    ledger = world.ledger
-    number = round_of(key)
-    if number is None or key not in ledger.objects or ".round/" in key:
-        return
-    if "/state/" in key and number not in ledger.manifests:
-        return  # a failed round removes its own outputs
-    message = f"retention deletes {key}"
-    series = runner.session.series
-    require(series.retention is not None, f"{message} although it is off")
-    require(number > 0 and not key.endswith(".manifest.json"), message)
-    newer = [other for other in set(ledger.manifests) - runner.outset.dropped if other > number]
-    require(len(newer) >= series.retention.rounds, f"{message} of a recent round")
-    if key != model_key(number) or runner.outset.dropped != ledger.dropped:
-        return
-    offered = [model.key for model in (world.pointer.model, world.pointer.best) if model]
-    require(key not in offered, f"{message}, which the pointer offers")
-    if series.evaluators and number not in ledger.dropped:
-        require(not ledger.awaits_scores(number), f"{message}, which awaits an evaluator")
-    require(number != _undisputed_best(world, series), f"{message}, the best model that remains")
-
-
-def _undisputed_best(world, series):
-    """Return the remaining model with the lowest loss, if the same sites have scored every model."""
-    ledger = world.ledger
-    if series.best_metric != "loss" or series.evaluation or ledger.deleted_by_user:
-        return None
-    reporters = set()
-    for number in ledger.manifests:
-        punctual = [one.site for one in ledger.participants(number) if one.round == number]
-        reporters.add(frozenset(punctual))
-    if len(reporters) != 1:
-        return None
-    best = min(filter(ledger.has_model, [0, *ledger.counted]), key=world.losses.__getitem__)
-    is_scored = any(best < number <= series.last_round for number in ledger.counted)
-    return best if is_scored else None
-
-
 def check_step(world, runner):
-    """Check the result of a step during which nobody else moved."""
+    """Check the result of a step."""
     pointer = world.pointer
     position = runner.position
+    # A step that only waits for a round's status shows the summary of an earlier one.
+    is_renewed = position.summary is not None and position.summary is not runner.outset.summary
+    if is_renewed and (rankings := _rankings(world, runner)):
+        best_model.check_best(rankings, position.summary.best)
+    # The other rules describe the store, which someone else may have changed during the step.
     if runner.outset.move != world.scheduler.moves or pointer is None:
         return
+    # A runner leaves the pointer to a rival until it can presume that one dead.
     if runner.is_overtaken and world.scheduler.now < world.pointer_written + RIVAL_SECONDS:
         return
     # Retention by a second runner is noticed only with the next round.
@@ -208,10 +222,17 @@ def _check_finished(world, newest):
     pointer = world.pointer
     require(pointer.state is SeriesState.FINISHED, f"a finished series says {pointer.state}")
     require(pointer.model.key == model_key(newest), f"the final model is not model {newest}")
-    has_patience = "patience" in world.spec.get("best", {})
-    require(has_patience or pointer.round == world.spec["rounds"], "the series finished early")
-    if (best := world.status.summary.best) is not None:
-        number = round_of(best.model)
-        _check_best_remains(ledger, best)
-        expected = _undisputed_best(world, world.series)
-        require(expected in (None, number), f"the best model is {expected}, not {number}")
+    spec = world.spec
+    is_early = pointer.round != spec["rounds"]
+    require(not is_early or spec.get("best") in ledger.early_stops, "the series finished early")
+    if "evaluation" in spec:
+        require(newest in ledger.frozen, "the final model's evaluations are not frozen")
+        pending = [number for number in [0, *ledger.counted] if ledger.awaits_scores(number)]
+        require(min(pending, default=newest) >= newest, f"the models {pending} await scores")
+    rankings = possible_rankings(ledger, spec, Outset.of(world, world.runners["main"]))
+    best = world.status.summary.best
+    _check_best_remains(ledger, best)
+    best_model.check_best(rankings, best)
+    if "members" in spec:
+        best_model.check_offered(rankings, pointer.best)
+    world.retention.check_end(rankings)

@@ -36,9 +36,10 @@ class StoreKeys:
             self.locked_out = set(world.sites)
             world.has_expired = True
 
-    def authenticate(self, replacements):
+    def authenticate(self, runner, replacements):
         """Check a runner's request, which it signed after this many replacements."""
         world = self._world
         if replacements != self.replacements or world.scheduler.now < self.refused_until:
             world.attendance.record_outage(self.refused_until)
+            world.evaluations.record_outage(runner, self.refused_until)
             raise KeysRejected("the store rejects the keys", "SignatureDoesNotMatch")

@@ -2,14 +2,16 @@
 
 import json
 import re
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import safetensors.numpy
 
 POINTER = "latest.json"
+EVALUATIONS = f"{POINTER}.evaluations/"
 SUMMARY = "summary/model.safetensors.series.json"
-OUTPUT = re.compile(r"[1-9]\d*/(state/.+|model\.safetensors(\.patch)?)")
+OUTPUT = re.compile(r"[1-9]\d*/(state/.+|model\.safetensors(\.patch|\.state/.+)?)")
 
 
 def model_key(number):
@@ -33,6 +35,7 @@ class Training:
     delta: dict
     weight: int
     settings: dict
+    metrics: dict
 
 
 class Update(NamedTuple):
@@ -59,9 +62,22 @@ class Ledger:
         self.writes = 0
         self.trainings = []
         self.scores = {}
-        """What each site has last measured on its test set."""
+        """What a site has last measured on its test set, by site and model."""
+        self.records = {}
+        """The records of evaluations by model, as ``evaluations`` has checked them."""
+        self.frozen = []
+        """The models whose evaluations are frozen, in that order."""
+        self.deleted_models = []
+        self.deleted_before = {}
+        """The length of ``deleted_models`` when each round was committed."""
+        self.early_stops = []
+        """The ``spec.best`` of each decision to finish early."""
+        self.rates = defaultdict(set)
+        """The server's learning rate in the spec of each runner that has started a round."""
         self.specs = []
         self.dropped = frozenset()
+        self.discarded = frozenset()
+        """The dropped rounds that had succeeded. The others were abandoned."""
         self.deleted_by_user = set()
         self.lost_states = set()
         """The rounds whose predecessor had no stored state when they were committed."""
@@ -99,9 +115,12 @@ class Ledger:
     def has_model(self, number):
         return model_key(number) in self.objects
 
+    def has_manifest(self, number):
+        return f"{model_key(number)}.manifest.json" in self.objects
+
     def evaluations(self, number):
         """Return the runner's record of a model's scores, or None."""
-        stored = self.objects.get(f"{POINTER}.evaluations/{number}.json")
+        stored = self.objects.get(f"{EVALUATIONS}{number}.json")
         return stored and json.loads(stored.body)
 
     def awaits_scores(self, number):
@@ -141,6 +160,8 @@ class Ledger:
         stored = self.objects.get(key)
         number = round_of(key)
         if stored is None:
+            gone = [number for number in self.models if not self.has_model(number)]
+            self.deleted_models += sorted(set(gone) - set(self.deleted_models))
             return
         if key == model_key(number):
             self.models[number] = safetensors.numpy.load(stored.body)
@@ -154,6 +175,7 @@ class Ledger:
         elif key.startswith("restarts/"):
             for restart in json.loads(stored.body)["history"]:
                 self.dropped |= {*restart["discarded"], *restart["abandoned"]}
+                self.discarded |= set(restart["discarded"])
         elif update := re.fullmatch(r"\d+/updates/(\w+)\.safetensors", key):
             own = [training for training in self.trainings if training.site == update[1]]
             self.updates.setdefault((key, stored.etag), own[-1])
@@ -168,6 +190,7 @@ class Ledger:
                 if any(number <= limit < later for limit in limits):
                     self._forks.add((number, later))
         self.manifests[number] = manifest
+        self.deleted_before.setdefault(number, len(self.deleted_models))
         self._participants[number] = self.folded[manifest["round"]]
         if f"{self.before(number)}/state/momentum.safetensors" not in self.objects:
             self.lost_states.add(number)

@@ -22,6 +22,7 @@ def wrong_models(ledger):
             yield from faults
             return
         source = ledger.before(number)
+        # ``retention`` checks that a state is not deleted too early.
         if number in ledger.lost_states and not ledger.manifests[number].get("state_before"):
             source = None
         for name in sorted(ledger.models[0]):
@@ -76,8 +77,8 @@ def _optimize(aggregation, change, momentum, variance):
 
 
 def _matches(ledger, number, name, step):
-    """An edit races with the start of a round, so any rate that the user has set is right."""
-    rates = {spec["template"]["aggregation"].get("serverLearningRate", 1) for spec in ledger.specs}
+    """A round may start again after an edit, so the rate of any of its starts is right."""
+    rates = ledger.rates[number]
     actual = ledger.models[number][name] - ledger.models[ledger.before(number)][name]
     tolerance = ROUNDING
     if actual.size >= MIN_QUANTIZED:

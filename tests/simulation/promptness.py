@@ -4,6 +4,7 @@ Deadlines and periodic steps repair a lost wake-up sooner or later, so the end o
 show one. Here, each duty has a timer, which starts again after every fault.
 """
 
+from simulation.evaluations import evaluation_seconds
 from simulation.features import member_names, trainer_names
 from simulation.ledger import round_of
 from simulation.samples import within
@@ -61,11 +62,30 @@ class Promptness:
         pointer = world.pointer
         if pointer is None or pointer.round > world.spec["rounds"]:
             return
+        if "evaluation" in world.spec:
+            yield from self._evaluation_duties()
         trainers = within(pointer.sample, trainer_names(world.spec))
         if pointer.state is SeriesState.COLLECTING and self._is_complete(pointer, trainers):
             yield f"closed the complete round {pointer.round}", PROMPT_SECONDS
         if pointer.round in world.ledger.counted and round_of(pointer.model.key) < pointer.round:
             yield f"offered model {pointer.round}", PROMPT_SECONDS
+
+    def _evaluation_duties(self):
+        world = self._world
+        ledger = world.ledger
+        seconds = self._poll_seconds()
+        for number in [0, *ledger.counted]:
+            if number > world.spec["rounds"] or not ledger.awaits_scores(number):
+                continue
+            if world.evaluations.is_complete(number, world.spec):
+                yield f"frozen the complete evaluations of model {number}", seconds
+            deadline = evaluation_seconds(world.spec)
+            yield f"frozen the overdue evaluations of model {number}", deadline + seconds
+
+    def _poll_seconds(self):
+        world = self._world
+        is_idle = world.series.suspend or (world.pointer is not None and world.pointer.has_ended)
+        return PROMPT_SECONDS + (IDLE_POLL_SECONDS if is_idle else 0)
 
     def _access_duties(self, member, record, members):
         world = self._world
@@ -74,8 +94,7 @@ class Promptness:
             if record["admitted"] is not None:
                 yield f"revoked the access of {member}", PROMPT_SECONDS
             return
-        is_idle = world.series.suspend or (world.pointer is not None and world.pointer.has_ended)
-        seconds = PROMPT_SECONDS + (IDLE_POLL_SECONDS if is_idle else 0)
+        seconds = self._poll_seconds()
         if record["signed"] < world.keys.changed:
             yield f"signed the access of {member} with the new keys", seconds
         if member in world.keys.locked_out and member not in world.ledger.expired:

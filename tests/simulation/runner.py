@@ -4,7 +4,6 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from simulation.features import member_names
 from simulation.invariants import Outset, check_step
 from simulation.keys import KeysRejected
 from simulation.scheduler import Process
@@ -45,7 +44,8 @@ class Runner:
         self.stepper = SeriesStepper(self.session, in_process=self.in_process)
         self.position = None
         self.outset = None
-        self.members = member_names(self.spec)
+        self.adopted = None
+        self.adopt()
         self.known_rounds = ()
         self.is_overtaken = False
         """Whether another runner wrote the pointer after this one's start, edit or write."""
@@ -55,6 +55,13 @@ class Runner:
         self._step_due = 0.0
         self.scheduler.disturb()
         self.actor = self.spawn(self._move)
+
+    def adopt(self):
+        """Note the spec that the product gets with its next step, and by which it is judged."""
+        if self.adopted is None or self.series != self.session.series:
+            self.adopted = self.spec
+            self.adopted_time = self.scheduler.now
+            self.deleted_at_edit = len(self.world.ledger.deleted_models)
 
     def wake(self):
         self._step_due = 0.0
@@ -103,8 +110,8 @@ class Runner:
         if series != self.session.series:
             self.is_overtaken = False
             self.has_read_pointer = False
-        self.outset = Outset.of(self.world)
-        self.members = member_names(self.spec)
+        self.adopt()
+        self.outset = Outset.of(self.world, self)
         self.known_rounds = tuple(rounds)
         try:
             decision = self.stepper.step(series, rounds, recorded)

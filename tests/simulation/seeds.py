@@ -5,7 +5,7 @@ import traceback
 from collections import Counter
 from dataclasses import dataclass
 
-from simulation.features import DEADLINE_SECONDS, random_spec
+from simulation.features import DEADLINE_SECONDS, evaluator_names, random_spec
 from simulation.scheduler import RESTART_SECONDS, Process, Violation
 from simulation.themes import THEMES
 from simulation.world import RIVAL, simulated
@@ -38,9 +38,9 @@ def run_seed(seed):
         scheduler.count(f"mode: {mode}")
         scheduler.count(f"theme: {name}")
         scheduler.log(spec)
-        world.losses = [loss + choices.uniform(0, 4) for loss in world.losses]
-        if choices.random() < 0.5:  # the best model is one that retention would delete
-            world.losses[choices.randint(1, 2)] = 1
+        _draw_scores(world, choices)
+        for evaluator in evaluator_names(spec):
+            world.sites[evaluator].training_seconds = choices.choice(theme.scoring_seconds)
         try:
             _disturb(world, theme, choices)
             _calm(world)
@@ -50,6 +50,20 @@ def run_seed(seed):
         except Exception:  # noqa: BLE001 - reported with its seed
             failure = traceback.format_exc(limit=-4)
     return Result(failure, scheduler.counts, scheduler.trace)
+
+
+def _draw_scores(world, choices):
+    """Let the losses fall with setbacks and ties, and let the sites disagree about the order."""
+    world.losses = [loss + choices.randint(0, 4) for loss in world.losses]
+    if choices.random() < 0.5:  # the best model is one that retention would delete
+        world.losses[choices.randint(1, 2)] = 1
+    salt = choices.random()
+    spread = choices.choice([0, 6, 6])
+
+    def noise(site, number):
+        return random.Random(f"{salt} {site} {number}").randint(0, spread)
+
+    world.test_noise = noise
 
 
 def _disturb(world, theme, choices):

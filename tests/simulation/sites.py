@@ -120,7 +120,8 @@ class Site:
         world = self._world
         loss = world.losses[number] + self.test_offset + world.test_noise(self.name, number)
         metrics = {"loss": loss, "accuracy": 1 / loss}
-        world.ledger.scores[self.name] = {"metrics": metrics, "num_examples": self.test_examples}
+        scores = {"metrics": metrics, "num_examples": self.test_examples}
+        world.ledger.scores[self.name, number] = scores
         return self._federation.submit_evaluation(metrics, self.test_examples)
 
     def _download(self):
@@ -137,10 +138,13 @@ class Site:
         noise = np.random.default_rng([ord(self.name), assignment.round, base])
         delta = {name: noise.uniform(-1, 1, model[name].shape) for name in sorted(model)}
         weight = 0 if assignment.round in self.empty_rounds else self.weight
-        training = Training(self.name, assignment.round, base, delta, weight, assignment.settings)
+        metrics = self._world.metrics(base)
+        training = Training(
+            self.name, assignment.round, base, delta, weight, assignment.settings, metrics
+        )
         self._world.ledger.trainings.append(training)
         tensors = {name: (model[name] + delta[name]).astype(np.float32) for name in delta}
-        self._trained = (tensors, weight, self._world.metrics(base))
+        self._trained = (tensors, weight, metrics)
 
     def _upload(self):
         tensors, weight, metrics = self._trained

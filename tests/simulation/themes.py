@@ -7,26 +7,43 @@ these together too rarely for the few seeds of ``make test``.
 from dataclasses import dataclass, field
 
 from simulation import events
-from simulation.features import POLICIES, members
+from simulation.features import POLICIES, members, random_best
 
 FAVORED = 12
 """The factor by which a theme's events are more likely."""
 
+RANKED = {"best": random_best, "retention": {"rounds": 2}, "rounds": 6, "compression": None}
+CHANGES_OF_EVALUATORS = (
+    events.add_evaluator,
+    events.remove_evaluator,
+    events.rename_evaluator,
+    events.change_test_set,
+)
+
 
 @dataclass(frozen=True)
 class Theme:
-    """``fields`` override the drawn features. With ``has_straggler``, a site holds a round open."""
+    """``fields`` override the drawn features, with values or functions that draw them.
+
+    With ``has_straggler``, a site holds a round open. An evaluator takes one of ``scoring_seconds``
+    for each model.
+    """
 
     fields: dict = field(default_factory=dict)
     favorites: tuple = ()
     modes: tuple = ("run", "operator")
     has_straggler: bool = False
+    scoring_seconds: tuple = (1.0,)
 
     def weights(self, world):
         return {
             event: weight * (FAVORED if event in self.favorites else 1)
             for event, weight in events.possible_events(world).items()
         }
+
+
+def _with_some_evaluators(random):
+    return members("ab", random.choice(["", "e", "ef"]))
 
 
 THEMES = {
@@ -42,9 +59,14 @@ THEMES = {
         {"best": {"metric": "loss"}, "retention": {"rounds": 2}, "evaluation": None},
         (events.spoil_summary, events.discard_round),
     ),
-    "evaluators": Theme(
-        {"members": members("ab", evaluators="e"), "evaluation": {"deadlineSeconds": 40}},
-        (events.change_roles, events.slow_down_site),
+    "lagging evaluators": Theme(
+        {"members": members("ab", "e"), "evaluation": {"deadlineSeconds": 14}, **RANKED},
+        (events.change_roles, events.slow_down_site, events.slow_down_evaluator),
+        scoring_seconds=(4.0, 6.0, 10.0),
+    ),
+    "changing evaluators": Theme(
+        {"members": _with_some_evaluators, "evaluation": {"deadlineSeconds": 8}, **RANKED},
+        CHANGES_OF_EVALUATORS,
     ),
     "failures": Theme(
         {"min_count": 2, "rounds": 3, **POLICIES[1]},
@@ -54,5 +76,16 @@ THEMES = {
     "sampling": Theme(
         {"members": members("abcd"), "sampling": {"count": 2}, "lateUpdates": None, "best": None},
         (events.change_sampling, events.lose_site, events.start_second_runner),
+    ),
+    "sampling with an evaluator": Theme(
+        {
+            "members": members("abcd", "e"),
+            "sampling": {"count": 2},
+            "lateUpdates": None,
+            "evaluation": {},
+            **RANKED,
+        },
+        (events.change_sampling, events.lose_site, *CHANGES_OF_EVALUATORS),
+        scoring_seconds=(1.0, 4.0),
     ),
 }

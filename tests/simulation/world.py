@@ -2,8 +2,8 @@
 
 ``scheduler`` moves the ``sites`` and the runners (``local_runner`` or ``cluster``). Every request
 passes through this module, which keeps the ``ledger`` and checks the ``invariants``, the rounds'
-``attendance`` and the runners' ``promptness``. A scenario calls the user's methods itself, and
-``seeds`` draws them from ``events``.
+``attendance``, the ``evaluations``, ``retention`` and the runners' ``promptness``. A scenario calls
+the user's methods itself, and ``seeds`` draws them from ``events``.
 """
 
 import json
@@ -19,6 +19,7 @@ from simulation import invariants
 from simulation.attendance import Attendance
 from simulation.cluster import Cluster, Operator
 from simulation.determinism import deterministic
+from simulation.evaluations import Evaluations
 from simulation.features import BUCKET, edited, member_names, parse
 from simulation.keys import StoreKeys
 from simulation.ledger import POINTER, Ledger, model_key, round_of
@@ -26,6 +27,7 @@ from simulation.local_runner import LocalRunner
 from simulation.network import Network
 from simulation.oracle import MIN_QUANTIZED
 from simulation.promptness import Promptness
+from simulation.retention import Retention
 from simulation.samples import Samples
 from simulation.scheduler import Scheduler, require
 from simulation.sites import Site
@@ -75,12 +77,15 @@ class World:
         self.ledger.specs.append(spec)
         self.attendance = Attendance(self.ledger, scheduler)
         self.samples = Samples(self.ledger)
+        self.evaluations = Evaluations(self.ledger, scheduler)
+        self.retention = Retention(self)
         self.cluster = Cluster(self)
         self.keys = StoreKeys(self)
         self.runners = {}
         self.sites = {}
         self.pointer = None
         self.pointer_written = 0.0
+        self.offered_as_best = set()
         self.status = None
         """The position that the user was last shown for the current spec."""
         self.losses = list(range(100, 0, -1))
@@ -241,10 +246,10 @@ class World:
         runner = self._moving_runner
         if runner is None:
             return
-        self.keys.authenticate(replacements)
+        self.keys.authenticate(runner, replacements)
         if operation == "delete":
             for deleted in key.split(","):
-                invariants.check_deletion(self, runner, deleted)
+                self.retention.check_deletion(runner, deleted)
 
     def _after_request(self, operation, key):
         if threading.current_thread() is not self._thread:
@@ -253,6 +258,9 @@ class World:
             document = self.ledger.access.get(key)
             self.ledger.record_write(key)
             self.samples.record_write(self._moving_runner, key)
+            self.evaluations.record_write(self._moving_runner, key)
+            self.retention.record_write(self._moving_runner, key)
+            invariants.check_write(self, self._moving_runner, key)
             if self._moving_runner and self.ledger.access.get(key) != document:
                 invariants.check_access(self._moving_runner, document, self.ledger.access[key])
                 self.samples.check_access(self.ledger.access[key])
@@ -260,6 +268,7 @@ class World:
                 self._follow_pointer()
         if runner := self._moving_runner:
             self.attendance.record_request(runner, operation, key)
+            self.evaluations.record_request(runner, operation, key)
         self.scheduler.after_request(operation in WRITES)
 
     def _follow_pointer(self):
@@ -270,6 +279,8 @@ class World:
         self.scheduler.log(f"POINTER {new.round} {new.state} {new.model.key} {new.model.etag}")
         invariants.check_pointer(self, writer, self.pointer, new)
         self.pointer = new
+        if new.best is not None:
+            self.offered_as_best.add(round_of(new.best.key))
         self.pointer_written = self.scheduler.now
         for runner in self.runners.values():
             runner.is_overtaken = runner.has_read_pointer and runner is not writer

@@ -1,0 +1,199 @@
+"""Rank the models by the rules in docs/reference, from what the sites measured. No product code."""
+
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import NamedTuple
+
+from simulation.features import evaluator_names
+
+MAX_OTHERS = 8
+USUAL_SIGNS = {"loss": 1, "accuracy": -1}
+
+
+class Score(NamedTuple):
+    """What is known about a model: the value and the weight of each site."""
+
+    model: int
+    values: dict
+    weights: dict
+    is_evaluated: bool = True
+    is_discarded: bool = False
+    """Whether it comes from the updates of a discarded round."""
+    examples: dict | None = None
+    """The members that were to evaluate it, each with the size of its test set if that is known."""
+
+    @property
+    def sites(self):
+        return frozenset(self.values)
+
+    def weight(self, sites=None):
+        return sum(self.weights[site] for site in (self.sites if sites is None else sites))
+
+    def mean(self, sites=None):
+        sites = self.sites if sites is None else sites
+        total = sum(Fraction(self.values[site]) * self.weights[site] for site in sites)
+        return float(total / self.weight(sites))
+
+
+@dataclass
+class Ranking:
+    """Retention must keep the ``kept`` models, and no others.
+
+    The docs do not say how every score affects the patience, so its count has two bounds.
+    """
+
+    best: Score | None = None
+    kept: set = field(default_factory=set)
+    least_unimproved: int = 0
+    most_unimproved: int = 0
+    winners: set = field(default_factory=set)
+    """The kept models that get a successor if they are deleted."""
+
+
+def evaluated_score(number, record, metric):
+    """A site that gives no number of examples weighs as much as the average of the others."""
+    sites = {site: row for site, row in record["sites"].items() if metric in row["metrics"]}
+    given = [row["num_examples"] for row in sites.values() if row["num_examples"]]
+    average = sum(given) // len(given) if given else 1
+    values = {site: row["metrics"][metric] for site, row in sites.items()}
+    weights = {site: row["num_examples"] or average for site, row in sites.items()}
+    examples = {site: sites.get(site, {}).get("num_examples") for site in record["members"]}
+    return Score(number, values, weights, examples=examples)
+
+
+def reported_score(number, trainings, metric, is_discarded):
+    """The metrics of a late update describe an earlier model, and are left out."""
+    punctual = [one for one in trainings if one.round == number]
+    if not punctual:
+        return None
+    values = {one.site: one.metrics[metric] for one in punctual}
+    weights = {one.site: one.weight for one in punctual}
+    return Score(punctual[0].base, values, weights, False, is_discarded)
+
+
+def rank(scores, spec, missing):
+    """Rank all models. If a winner is among the ``missing`` ones, the others provide a successor."""
+    ranking = _rank_without(scores, spec, ())
+    if ranking.winners.intersection(missing):
+        remaining = _rank_without(scores, spec, missing)
+        ranking.kept |= remaining.kept
+        if ranking.best.model in missing:
+            ranking.best = remaining.best
+    return ranking
+
+
+def _rank_without(scores, spec, missing):
+    """If the mode contradicts the metric's name, both extremes stay and the patience is off."""
+    sign = -1 if spec["best"].get("mode") == "Max" else 1
+    ranking = _rank_in_direction(scores, spec, missing, sign)
+    if sign == USUAL_SIGNS[spec["best"]["metric"]]:
+        return ranking
+    opposite = _rank_in_direction(scores, spec, missing, -sign)
+    kept = ranking.kept | opposite.kept
+    return Ranking(ranking.best, kept, winners=ranking.winners | opposite.winners)
+
+
+def _rank_in_direction(scores, spec, missing, sign):
+    remaining = [score for score in scores if score.model not in missing]
+    ranking = _by_updates([score for score in remaining if not score.is_evaluated], sign)
+    evaluated = [score.model for score in scores if score.is_evaluated]
+    if evaluated:
+        never_evaluated = {model for model in ranking.kept if model < evaluated[0]}
+        ranking = _by_evaluations([score for score in remaining if score.is_evaluated], sign)
+        ranking.kept |= never_evaluated
+        ranking.winners |= never_evaluated
+    elif evaluator_names(spec):
+        return Ranking()
+    if ranking.best is not None:
+        ranking.winners.add(ranking.best.model)
+    return ranking
+
+
+def _on_data_of(score, other):
+    """Keep the sites that were to score the other model too, on a test set of a similar size."""
+    values = {}
+    for site in score.sites & other.examples.keys():
+        sizes = (score.examples[site], other.examples[site])
+        if None in sizes or max(sizes) <= 2 * min(sizes):
+            values[site] = score.values[site]
+    return score._replace(values=values)
+
+
+def _beats(new, old, sign):
+    """Compare on the common sites. Return None unless they hold half of each model's examples."""
+    common = _on_data_of(new, old).sites & old.sites
+    if not common or any(2 * score.weight(common) < score.weight() for score in (new, old)):
+        return None
+    return sign * new.mean(common) < sign * old.mean(common)
+
+
+def _by_evaluations(scores, sign):
+    unbeaten = []
+    best = None
+    unimproved = 0
+    for score in scores:
+        results = [_beats(score, old, sign) for old in unbeaten]
+        unbeaten = [old for old, wins in zip(unbeaten, results, strict=True) if not wins]
+        if False not in results:
+            unbeaten.append(score)
+        best = _choice_of_current_scorers(unbeaten, score, sign)
+        if best is score or True in results:
+            unimproved = 0
+        elif False in results:
+            unimproved += 1
+        others = [other for other in unbeaten if other is not best]
+        unbeaten = [other for other in unbeaten if other is best or other in others[-MAX_OTHERS:]]
+    return Ranking(best, {score.model for score in unbeaten}, unimproved, unimproved)
+
+
+def _choice_of_current_scorers(unbeaten, latest, sign):
+    best = unbeaten[0]
+    for score in unbeaten[1:]:
+        new = _on_data_of(score, latest)
+        old = _on_data_of(best, latest)
+        wins = _beats(new, old, sign)
+        if wins or (wins is None and new.weight() > old.weight()):
+            best = score
+    return best
+
+
+def _by_updates(scores, sign):
+    def is_better(new, old):
+        return sign * new.mean() < sign * old.mean()
+
+    ranking = Ranking()
+    displaced = {}
+    outweighed = None
+    for score in scores:
+        best = ranking.best
+        if score.sites in displaced and is_better(score, displaced[score.sites]):
+            displaced[score.sites] = score
+        if best is None:
+            ranking = Ranking(score)
+        elif is_better(score, best) and 2 * score.weight() >= best.weight():
+            ranking = Ranking(score)
+            if score.sites != best.sites:
+                displaced.setdefault(best.sites, best)
+        elif score.weight() > 2 * best.weight():
+            ranking = Ranking(score)
+            if outweighed is None or is_better(best, outweighed):
+                outweighed = best
+        else:
+            _count_loss(ranking, score)
+            continue
+        if displaced.get(score.sites) is score:
+            del displaced[score.sites]
+        if outweighed is not None and is_better(score, outweighed):
+            outweighed = None
+    kept = (ranking.best, outweighed, *list(displaced.values())[-MAX_OTHERS:])
+    ranking.kept = {score.model for score in kept if score is not None}
+    return ranking
+
+
+def _count_loss(ranking, score):
+    if score.sites != ranking.best.sites:
+        ranking.least_unimproved = 0  # it may be an improvement for its own sites
+        ranking.most_unimproved += not score.is_discarded
+    elif not score.is_discarded and score.model != ranking.best.model:
+        ranking.least_unimproved += 1
+        ranking.most_unimproved += 1

@@ -1,0 +1,114 @@
+"""Check what retention deletes, and what it leaves in the end. Uses no product code."""
+
+import re
+
+from simulation.best_model import possible_rankings
+from simulation.evaluations import SCORES
+from simulation.ledger import OUTPUT, POINTER, model_key, round_of
+from simulation.scheduler import require
+
+UPDATE = re.compile(r"\d+/updates/\w+\.safetensors")
+
+
+class Retention:
+    def __init__(self, world):
+        self._world = world
+        self._ledger = world.ledger
+        self._once_best = set()
+        """The models that were the best when their round was pruned."""
+        self._once_kept = set()
+        """The models that may have been kept then."""
+
+    def record_write(self, runner, key):
+        number = round_of(key)
+        if runner is None or key != f"{model_key(number)}.round/pruned.json":
+            return
+        rankings = possible_rankings(self._ledger, runner.adopted, runner.outset)
+        if all(ranking.best and ranking.best.model == number for ranking in rankings):
+            self._once_best.add(number)
+        if number in _tolerated(rankings) | self._world.offered_as_best:
+            self._once_kept.add(number)
+
+    def check_deletion(self, runner, key):
+        """Check an object that a runner is about to delete."""
+        ledger = self._ledger
+        if key not in ledger.objects or self._is_working_object(key):
+            return
+        message = f"retention deletes {key}"
+        spec = runner.adopted
+        require("retention" in spec, f"{message} although it is off")
+        number = self._expires_with(key)
+        require(number is not None, f"{message}, which never expires")
+        is_old = _is_old(number, set(ledger.manifests) - runner.outset.dropped, spec)
+        require(is_old, f"{message} of a recent round")
+        # Discarding changes the ranking, and the runner cannot know of it before its next step.
+        if runner.outset.dropped != ledger.dropped:
+            return
+        if "evaluation" in spec and number not in ledger.dropped:
+            require(not ledger.awaits_scores(number), f"{message}, which awaits its evaluations")
+        if key == model_key(number):
+            self._check_model_deletion(runner, number, message)
+
+    def _is_working_object(self, key):
+        """Rounds and invitations clean up after themselves. A failed round removes its state."""
+        if "state/" in key:
+            return round_of(key) not in self._ledger.manifests
+        return ".round/" in key or key.startswith(f"{POINTER}.access/")
+
+    def _expires_with(self, key):
+        """Return the round that has to expire before an object is deleted, or None."""
+        if scores := SCORES.fullmatch(key):
+            return max(1, int(scores[1]))  # the initial model has no round of its own
+        if UPDATE.fullmatch(key):
+            return round_of(key) + self._ledger.max_staleness
+        return round_of(key) if OUTPUT.fullmatch(key) else None
+
+    def _check_model_deletion(self, runner, number, message):
+        pointer = self._world.pointer
+        offered = [round_of(model.key) for model in (pointer.model, pointer.best) if model]
+        require(number not in offered, f"{message}, which the pointer offers")
+        rankings = possible_rankings(self._ledger, runner.adopted, runner.outset)
+        is_needed = all(number in ranking.kept for ranking in rankings)
+        require(not is_needed, f"{message}, which no other model has beaten")
+        if all(ranking.best is None for ranking in rankings):
+            require("best" not in runner.adopted, f"{message} before any model is ranked")
+            require(number not in self._once_best, f"{message}, a best model without a successor")
+
+    def check_end(self, rankings):
+        """Check that a finished series has freed all that has expired."""
+        world = self._world
+        ledger = self._ledger
+        spec = world.spec
+        if "retention" not in spec or not ledger.has_model(round_of(world.pointer.model.key)):
+            return
+        if any(warning.code == "UpkeepFailed" for warning in world.status.summary.warnings):
+            return  # a finished series does not retry a failed deletion, and says so
+        specs = ledger.specs
+        spared = self._spared(rankings)
+        for key, stored in ledger.objects.items():
+            number = self._expires_with(key)
+            if number is None or not _is_old(number, ledger.counted, spec):
+                continue
+            # A site may upload after the runner's last step.
+            is_late = stored.last_modified.timestamp() >= world.pointer_written - 1
+            # Retention deletes only the outputs that a manifest names.
+            is_unnamed = OUTPUT.fullmatch(key) and not ledger.has_manifest(number)
+            # A series without ``spec.evaluation`` does not spend requests on listing scores.
+            is_unlisted = SCORES.fullmatch(key) and any("evaluation" not in old for old in specs)
+            is_spared = key == model_key(number) and number in spared
+            is_excused = is_late or is_unnamed or is_unlisted or is_spared
+            require(is_excused, f"retention leaves {key} behind")
+
+    def _spared(self, rankings):
+        if any(ranking.best is None for ranking in rankings):
+            return set(self._ledger.models) if "best" in self._world.spec else self._once_kept
+        return _tolerated(rankings)
+
+
+def _is_old(number, counted, spec):
+    newer = [other for other in counted if number < other <= spec["rounds"]]
+    return len(newer) >= spec["retention"]["rounds"]
+
+
+def _tolerated(rankings):
+    return {model for ranking in rankings for model in ranking.kept}
