@@ -553,6 +553,25 @@ def test_resuming_rejects_edits_that_cannot_work(earlier_trial, capsys, old, new
     assert named in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("in_file", "given", "named"),
+    [
+        ("{lr: 1, mu: 2}", "--setting lr=1", "--setting mu=2"),
+        ("{lr: 1, mu: 2}", "", "without --setting"),
+        ("{lr: 1}", "--setting lr=1", "trial/store is missing"),  # checked after the options
+        ("{}", "", "trial/store is missing"),
+    ],
+)
+def test_setting_must_leave_the_file_too(earlier_trial, capsys, in_file, given, named):
+    record = earlier_trial.read_record()
+    record.options["--setting"] = ["lr=1", "mu=2"]
+    earlier_trial.write_record(record)
+    edit(f"trainerSettings: {in_file}")
+
+    assert main(["simulate", *TWO, *given.split()]) == 2
+    assert named in capsys.readouterr().err
+
+
 def test_resuming_accepts_a_setting_that_was_recorded_with_spaces(earlier_trial, capsys):
     record = earlier_trial.read_record()
     record.options["--setting"] = ["clip =None"]

@@ -174,6 +174,24 @@ train = {train}
     assert differences(program, program.replace("0.1", "0.2")) == ["lr"]
 
 
+@pytest.mark.parametrize("captured", ["loader()", "[loader() for _ in range(50)]"])
+def test_data_set_in_a_loader_counts_without_its_data(captured):
+    program = f"""
+import threading
+class Digits:
+    def __init__(self, size): self.size = size
+    def __getitem__(self, index): return index / 255
+def loader():
+    of_library = threading.Event()
+    of_library.dataset = Digits(size=10)
+    return of_library
+data = {captured}
+def train(weights, site): return data
+"""
+    assert differences(program, program.replace("=10", "=20")) == []
+    assert differences(program, program.replace("255", "256")) == ["Digits.__getitem__"]
+
+
 def test_constant_of_an_own_module_counts(tmp_path, monkeypatch):
     (tmp_path / "own_steps.py").write_text("STEP = 1\ndef step(): return STEP")
     monkeypatch.syspath_prepend(tmp_path)

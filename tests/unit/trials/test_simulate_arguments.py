@@ -30,6 +30,7 @@ from gradsharding.trials.python.arguments import json_values, without_flags
         ({"workers": True}, "workers"),
         ({"exclude": "head.*"}, "exclude"),
         ({"settings": {"optimizer": object()}}, "settings"),
+        ({"overwrite": "no"}, "overwrite"),
         ({"compression": 8}, "compression"),
     ],
 )
@@ -48,6 +49,15 @@ def test_invalid_argument_is_named(tmp_path, mistake, named):
 def test_paths_and_quoted_output_keep_their_dashes():
     message = "a--dir needs --best-mode.\nusage: train.py --seed"
     assert without_flags(message) == "a--dir needs `best_mode`.\nusage: train.py --seed"
+
+
+def test_keys_that_become_text_are_named(tmp_path, caplog):
+    (tmp_path / "not a trial").touch()  # ends the call before a store starts
+    settings = {"epochs": {0: 5}, "groups": [{"lr": 1, None: 2}], "names": {"0": 1}}
+    initial = {"w": np.zeros(2)}
+    with pytest.raises(UsageError, match="neither"):
+        simulate(initial, train=max, sites=1, settings=settings, directory=tmp_path)
+    assert "settings['epochs'][0], settings['groups'][0][None] " in caplog.text
 
 
 def test_settings_of_a_numpy_sweep_become_json():

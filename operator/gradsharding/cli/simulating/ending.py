@@ -50,7 +50,7 @@ def ending_rows(folder: TrialFolder, results: Results, has_trained: bool) -> Row
     if not has_trained:
         option = "--patience" if report.early_finish else "--rounds"
         yield "note", "nothing was trained, because the trial has no round left"
-        yield "", f"raise {option} to continue, or choose another --dir to start again"
+        yield "", f"raise {option} to continue, or pass --overwrite to start again"
 
 
 def _score_rows(report: SeriesReport) -> Rows:

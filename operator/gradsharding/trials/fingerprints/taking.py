@@ -1,7 +1,7 @@
 """Take the fingerprint of a function, by following what it reads through the user's own code.
 
 Nothing here calls the user's code. Data and state are left out, because they may differ between two
-calls with the same program: arrays, long lists, the contents of a library's objects, and whatever
+calls with the same program: arrays, long lists, the values in a library's objects, and whatever
 the code itself assigns or appends to.
 """
 
@@ -9,10 +9,11 @@ import inspect
 import sys
 from argparse import Namespace
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -33,6 +34,8 @@ _MAX_ITEMS = 16
 _MAX_ENTRIES = 100
 """A larger dict is taken for data, such as a vocabulary."""
 _CONSTRUCTORS = ("__init__", "__post_init__")
+_CONTENTS = ("dataset", "datasets", "collate_fn", "transform", "transforms", "_modules")
+"""Where PyTorch's objects hold the user's code. Other attributes may lead to the whole program."""
 _MISSING = object()
 
 
@@ -88,6 +91,8 @@ class _Walk:
         return is_new
 
     def _visit_items(self, name: _Name, items: Any) -> None:
+        if items and isinstance(items, list | tuple) and not issubclass(type(items[0]), _SCALARS):
+            self._add_code_in(name, items[0])  # such as the first of the sites' data loaders
         if not 0 < len(items) <= _MAX_ITEMS:
             return
         if all(issubclass(type(item), _SCALARS) for item in items):
@@ -193,6 +198,23 @@ class _Walk:
             self._add(name, kind)
             self._add_attributes(name, _settings_of(value))
             self._add(name, inspect.getattr_static(value, "__wrapped__", _MISSING))
+            for content in _contents(value):
+                self._add_code_in(name, content)
+
+    def _add_code_in(self, name: _Name, value: object) -> None:
+        """Follow only the user's classes and functions, because the values belong to the data."""
+        found = {id(value): value}
+        waiting = deque([value])
+        while waiting:
+            value = waiting.popleft()
+            if type(value) is FunctionType and is_own(value.__globals__):
+                self._add((*name, Step(value.__name__, is_attribute=True)), value)
+            elif _is_own_class(type(value)):
+                self._add((Step(type(value).__name__, is_attribute=True),), type(value))
+            for content in _contents(value):
+                if id(content) not in found:
+                    found[id(content)] = content
+                    waiting.append(content)
 
     def _visit_dict(self, name: _Name, entries: dict[object, object]) -> None:
         if not 0 < len(entries) <= _MAX_ENTRIES:
@@ -226,6 +248,18 @@ def _member(value: Any, step: Step) -> object:
         member = vars(value).get(key, _MISSING)
         return member if issubclass(type(member), _SCALARS) else _MISSING
     return _settings_of(value).get(key, _MISSING)
+
+
+def _contents(value: object) -> Iterator[object]:
+    """Yield what a data loader, a data set or a network is made of."""
+    for attribute in _CONTENTS:
+        held: Any = inspect.getattr_static(value, attribute, _MISSING)
+        if issubclass(type(held), dict):
+            yield from islice(held.values(), _MAX_ENTRIES)
+        elif issubclass(type(held), list):
+            yield from held[:_MAX_ENTRIES]
+        elif held is not _MISSING:
+            yield held
 
 
 def _settings_of(value: Any) -> dict[str, object]:

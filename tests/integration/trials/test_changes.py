@@ -1,6 +1,7 @@
-"""Resume a real trial with another function. One worker trains the sites in their order."""
+"""Change the function or the retention of a real trial."""
 
 import re
+import time
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ from support.trials import Desk
 
 from gradsharding.client import load
 from gradsharding.numpy import save_update
+from gradsharding.sdk.session.series_file import SETTLE_SECONDS
 from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server
@@ -87,3 +89,22 @@ def test_command_notices_an_edit_of_a_helper(tmp_path):
         assert "warning" not in desk.simulate(*command, "--rounds", "2")
     finally:
         desk.close()
+
+
+@pytest.mark.soak
+def test_retention_that_is_added_during_a_run_frees_the_disk(tmp_path):
+    series = tmp_path / "series.yaml"
+    model_bytes = 4_000_000
+
+    def train(weights, site):
+        if site.round == 5:
+            series.write_text(f"{series.read_text()}  retention: {{rounds: 2}}\n")
+        if site.round == 6:
+            time.sleep(2 * SETTLE_SECONDS)  # The runner has seen the edit, and lets it settle.
+        return {"w": np.random.default_rng().random(len(weights["w"]))}, 1
+
+    initial = {"w": np.zeros(model_bytes // 8)}
+    simulate(initial, train=train, sites=1, rounds=7, workers=1, directory=tmp_path)
+
+    stored = sum(file.stat().st_size for file in (tmp_path / "store").rglob("*.dat"))
+    assert stored < 8 * model_bytes  # of 15 models and updates
