@@ -102,6 +102,7 @@ nav:
           - reference/evaluation.md
           - reference/compression.md
           - reference/reports.md
+          - reference/resuming-trials.md
           - reference/adapters.md
       - Site:
           - reference/clients.md
