@@ -102,6 +102,7 @@ nav:
           - reference/evaluation.md
           - reference/compression.md
           - reference/reports.md
+          - reference/trial-workers.md
           - reference/resuming-trials.md
           - reference/adapters.md
       - Site:
