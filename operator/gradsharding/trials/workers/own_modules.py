@@ -148,7 +148,8 @@ def _is_made_by_import(name: str, value: object) -> bool:
         return True
     if issubclass(type(value), _SENT_BY_NAME) or not callable(value):
         return False
-    return getattr(value, "__name__", None) == name
+    is_torch_script = type(value).__name__ == "ScriptFunction"  # which has no __name__
+    return is_torch_script or getattr(value, "__name__", None) == name
 
 
 def _own_folders() -> list[str]:
