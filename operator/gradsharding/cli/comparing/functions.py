@@ -69,7 +69,7 @@ def _merged(
     starts = {max(first, period.from_round) for period in (*settings, *functions)}
     merged = []
     for start in sorted(starts):
-        values = {}
+        values: dict[str, object] = {}
         for periods in (settings, functions):
             begun = [period for period in periods if period.from_round <= start]
             if begun:
