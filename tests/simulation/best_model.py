@@ -7,6 +7,7 @@ therefore agree with one of the histories that it can have seen.
 from itertools import product
 from math import isclose
 
+from simulation.features import evaluator_names
 from simulation.ledger import round_of
 from simulation.ranking import Ranking, evaluated_score, rank, reported_score
 from simulation.scheduler import require
@@ -68,6 +69,10 @@ def _evaluated(ledger, spec, counted, frozen):
             yield score
 
 
+def is_behind(summary):
+    return any(warning.code == "UpkeepFailed" for warning in summary.warnings)
+
+
 def check_best(rankings, best):
     """Check the best model of a status, its value, and where that comes from."""
     expected = [ranking.best for ranking in rankings]
@@ -87,11 +92,28 @@ def _matches(best, score):
     )
 
 
-def check_offered(rankings, model):
+def check_offered(rankings, ledger, model):
     """Check the best model of a pointer."""
     offered = model and round_of(model.key)
     expected = {ranking.best and ranking.best.model for ranking in rankings}
+    if expected.intersection(ledger.deleted_models):
+        expected.add(None)  # its successor is chosen with the next round
     require(offered in expected, f"the pointer offers {offered} as the best, not {expected}")
+
+
+def check_warnings(rankings, ledger, spec, summary):
+    """Check that a finished series names its reasons to doubt the best model."""
+    codes = {warning.code for warning in summary.warnings}
+    if evaluator_names(spec):
+        models = [number for number in [0, *ledger.counted] if number <= spec["rounds"]]
+        records = [ledger.records[number] for number in models if number in ledger.frozen]
+        has_unscored = not all(record["sites"] for record in records)
+        require(("ModelsUnscored" in codes) == has_unscored, f"the series warns with {codes}")
+    # The initial model stays anyway, and deleted ones are no longer worth a warning.
+    rivals = [set(filter(ledger.has_model, ranking.kept - {0})) for ranking in rankings]
+    if min(map(len, rivals)) > 1:
+        is_explained = codes & {"PartialMetrics", "BestDirection", "BestUnavailable"}
+        require(is_explained, f"the models {rivals[-1]} are kept without a warning")
 
 
 def check_early_stop(rankings, spec):

@@ -100,8 +100,8 @@ def rename_evaluator(world, _random):
 
 def change_test_set(world, random):
     site = _random_scorer(world, random)
-    site.test_examples = random.choice([3, 3, 40, None, MAX_EXAMPLES + 1])
-    site.test_offset = random.choice([0, 20])
+    site.test_examples = random.choice([3, 3, 60, 60, None, MAX_EXAMPLES + 1])
+    site.test_offset += random.choice([0, 20])
 
 
 def slow_down_evaluator(world, random):

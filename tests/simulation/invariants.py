@@ -6,7 +6,7 @@ No transaction spans two objects, so a step is judged by what the store held whe
 from dataclasses import dataclass
 
 from simulation import best_model
-from simulation.best_model import possible_rankings
+from simulation.best_model import is_behind, possible_rankings
 from simulation.features import evaluator_names, member_names
 from simulation.ledger import model_key, round_of
 from simulation.oracle import wrong_models
@@ -91,7 +91,7 @@ def check_pointer(world, runner, old, new):
         world.samples.check_adopted(new.round, new.sample)
     # Only members are offered the best model.
     if "members" in runner.adopted and (rankings := _rankings(world, runner)):
-        best_model.check_offered(rankings, new.best)
+        best_model.check_offered(rankings, world.ledger, new.best)
     world.evaluations.check_pointer(runner, new, round_of(new.model.key))
     if old is not None:
         _check_direction(world, runner, old, new)
@@ -146,7 +146,8 @@ def check_step(world, runner):
     position = runner.position
     # A step that only waits for a round's status shows the summary of an earlier one.
     is_renewed = position.summary is not None and position.summary is not runner.outset.summary
-    if is_renewed and (rankings := _rankings(world, runner)):
+    # So does one whose requests failed, with a warning.
+    if is_renewed and not is_behind(position.summary) and (rankings := _rankings(world, runner)):
         best_model.check_best(rankings, position.summary.best)
     # The other rules describe the store, which someone else may have changed during the step.
     if runner.outset.move != world.scheduler.moves or pointer is None:
@@ -234,5 +235,6 @@ def _check_finished(world, newest):
     _check_best_remains(ledger, best)
     best_model.check_best(rankings, best)
     if "members" in spec:
-        best_model.check_offered(rankings, pointer.best)
+        best_model.check_offered(rankings, ledger, pointer.best)
+    best_model.check_warnings(rankings, ledger, spec, world.status.summary)
     world.retention.check_end(rankings)

@@ -2,7 +2,7 @@
 
 import re
 
-from simulation.best_model import possible_rankings
+from simulation.best_model import is_behind, possible_rankings
 from simulation.evaluations import SCORES
 from simulation.ledger import OUTPUT, POINTER, model_key, round_of
 from simulation.scheduler import require
@@ -81,7 +81,7 @@ class Retention:
         spec = world.spec
         if "retention" not in spec or not ledger.has_model(round_of(world.pointer.model.key)):
             return
-        if any(warning.code == "UpkeepFailed" for warning in world.status.summary.warnings):
+        if is_behind(world.status.summary):
             return  # a finished series does not retry a failed deletion, and says so
         specs = ledger.specs
         spared = self._spared(rankings)

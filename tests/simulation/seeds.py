@@ -26,7 +26,8 @@ class Result:
 
 def run_seed(seed):
     choices = random.Random(f"features {seed}")
-    name = list(THEMES)[seed % len(THEMES)]
+    turn, index = divmod(seed, len(THEMES))
+    name = list(THEMES)[index]
     theme = THEMES[name]
     mode = choices.choice(theme.modes)
     spec = random_spec(choices, theme.fields)
@@ -40,9 +41,9 @@ def run_seed(seed):
         scheduler.log(spec)
         _draw_scores(world, choices)
         for evaluator in evaluator_names(spec):
-            world.sites[evaluator].training_seconds = choices.choice(theme.scoring_seconds)
+            world.sites[evaluator].training_seconds = _in_turn(theme.scoring_seconds, turn)
         try:
-            _disturb(world, theme, choices)
+            _disturb(world, theme, choices, turn)
             _calm(world)
             scheduler.count(f"series ended: {_settle(world)}")
         except Violation as violation:
@@ -50,6 +51,10 @@ def run_seed(seed):
         except Exception:  # noqa: BLE001 - reported with its seed
             failure = traceback.format_exc(limit=-4)
     return Result(failure, scheduler.counts, scheduler.trace)
+
+
+def _in_turn(options, turn):
+    return options[turn % len(options)]
 
 
 def _draw_scores(world, choices):
@@ -66,7 +71,7 @@ def _draw_scores(world, choices):
     world.test_noise = noise
 
 
-def _disturb(world, theme, choices):
+def _disturb(world, theme, choices, turn):
     scheduler = world.scheduler
     scheduler.fault_rate = choices.choice([0, 0.002, 0.006])
     if choices.random() < 0.25:
@@ -74,6 +79,7 @@ def _disturb(world, theme, choices):
         world.start_runner(RIVAL)
     pauses = [choices.uniform(0, choices.choice([1, 4, 14])) for _ in range(choices.randint(3, 7))]
     user = Process("user")
+    opening = [_in_turn(theme.openings, turn)] if theme.openings else []
 
     def act():
         scheduler.interruption = None
@@ -81,7 +87,8 @@ def _disturb(world, theme, choices):
             user.is_alive = False
             return None
         weights = theme.weights(world)
-        (event,) = choices.choices(list(weights), list(weights.values()))
+        (drawn,) = choices.choices(list(weights), list(weights.values()))
+        event = opening.pop() if opening else drawn
         scheduler.count(event.__name__.replace("_", " "))
         event(world, choices)
         if choices.random() < 0.5:
@@ -90,6 +97,8 @@ def _disturb(world, theme, choices):
 
     # Some faults need a history, such as pruned rounds, and a round that is still open.
     quiet_rounds = choices.choice([0, 1, world.spec["rounds"] - 1])
+    if opening:
+        quiet_rounds = choices.choice([2, 3])
     scheduler.run(30, until=lambda: len(world.ledger.counted) >= quiet_rounds)
     if theme.has_straggler:
         world.sites["b"].training_seconds = 0.9 * DEADLINE_SECONDS

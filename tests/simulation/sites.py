@@ -5,6 +5,7 @@ from string import ascii_lowercase
 
 import numpy as np
 import safetensors.numpy
+from simulation.backlog import Backlog
 from simulation.features import BUCKET
 from simulation.ledger import POINTER, Training
 from simulation.scheduler import Process, require
@@ -56,6 +57,7 @@ class Site:
         self._trained = None
         self._scoring = None
         """The pointer and the number of the model that an evaluator is working on."""
+        self._backlog = Backlog(world, self.name)
         self.process = Process(self.name, self.start)
         self._actor = world.scheduler.spawn(self.process, self._move)
 
@@ -87,6 +89,7 @@ class Site:
             return RETRY_SECONDS
 
     def _begin_round(self):
+        self._backlog.record_wait()
         return self._enter(self._federation.wait(timeout_seconds=0, tell=_ignore))
 
     def _enter(self, pointer):
@@ -95,6 +98,7 @@ class Site:
             return inf
         number, model = self._download()
         if self.name in (pointer.evaluators or ()) and pointer.evaluation is not None:
+            self._backlog.check_choice(number, self.training_seconds)
             self._scoring = (pointer, number)
             return self.training_seconds
         if pointer.evaluation is not None:
@@ -109,7 +113,9 @@ class Site:
 
     def _finish_scoring(self):
         pointer, number = self._scoring
-        self._submit_scores(number)
+        sent = self._world.scheduler.now
+        is_accepted = self._submit_scores(number)
+        self._backlog.check_response(number, is_accepted, sent)
         self._scoring = None
         if pointer.has_ended:
             self.final_model = number

@@ -11,7 +11,7 @@ from simulation.oracle import wrong_models
 from simulation.seeds import run_seed
 
 
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(40))
 def test_invariants_hold(seed):
     assert run_seed(seed).failure is None
 

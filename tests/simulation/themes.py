@@ -14,10 +14,10 @@ FAVORED = 12
 
 RANKED = {"best": random_best, "retention": {"rounds": 2}, "rounds": 6, "compression": None}
 CHANGES_OF_EVALUATORS = (
-    events.add_evaluator,
-    events.remove_evaluator,
     events.rename_evaluator,
     events.change_test_set,
+    events.add_evaluator,
+    events.remove_evaluator,
 )
 
 
@@ -25,8 +25,9 @@ CHANGES_OF_EVALUATORS = (
 class Theme:
     """``fields`` override the drawn features, with values or functions that draw them.
 
-    With ``has_straggler``, a site holds a round open. An evaluator takes one of ``scoring_seconds``
-    for each model.
+    With ``has_straggler``, a site holds a round open. The theme's seeds take turns with the
+    ``scoring_seconds`` that an evaluator needs for a model, and with the ``openings``. An opening is
+    the first event, and comes halfway: a change of evaluators needs models before and after it.
     """
 
     fields: dict = field(default_factory=dict)
@@ -34,6 +35,7 @@ class Theme:
     modes: tuple = ("run", "operator")
     has_straggler: bool = False
     scoring_seconds: tuple = (1.0,)
+    openings: tuple = ()
 
     def weights(self, world):
         return {
@@ -43,7 +45,7 @@ class Theme:
 
 
 def _with_some_evaluators(random):
-    return members("ab", random.choice(["", "e", "ef"]))
+    return members("ab", random.choice(["e", "ef"]))
 
 
 THEMES = {
@@ -62,11 +64,17 @@ THEMES = {
     "lagging evaluators": Theme(
         {"members": members("ab", "e"), "evaluation": {"deadlineSeconds": 14}, **RANKED},
         (events.change_roles, events.slow_down_site, events.slow_down_evaluator),
-        scoring_seconds=(4.0, 6.0, 10.0),
+        scoring_seconds=(3.0, 5.0, 8.0, 30.0),
     ),
     "changing evaluators": Theme(
         {"members": _with_some_evaluators, "evaluation": {"deadlineSeconds": 8}, **RANKED},
         CHANGES_OF_EVALUATORS,
+        openings=CHANGES_OF_EVALUATORS,
+    ),
+    "evaluation added later": Theme(
+        {"members": members("ab"), "evaluation": None, **RANKED},
+        (events.change_test_set, events.change_evaluation, events.slow_down_site),
+        openings=(events.add_evaluator, events.change_evaluation),
     ),
     "failures": Theme(
         {"min_count": 2, "rounds": 3, **POLICIES[1]},
@@ -87,5 +95,6 @@ THEMES = {
         },
         (events.change_sampling, events.lose_site, *CHANGES_OF_EVALUATORS),
         scoring_seconds=(1.0, 4.0),
+        openings=(events.change_test_set, events.lose_site),
     ),
 }
