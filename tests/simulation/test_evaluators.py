@@ -3,12 +3,15 @@
 from functools import partial
 
 import pytest
-from simulation.features import DEADLINE_SECONDS, members
+from simulation.features import DEADLINE_SECONDS, members, parse, series_spec
 from simulation.ledger import POINTER, model_key
+from support.invitation_secrets import with_secrets
 
 from gradsharding.client import Federation
-from gradsharding.errors import UpdateError
+from gradsharding.errors import ResourceError, UpdateError
 from gradsharding.reason import Reason
+from gradsharding.series.history_limits import HistoryLimits
+from gradsharding.series.housekeeping.best import UNSCORED_WINDOW
 
 
 @pytest.fixture
@@ -18,6 +21,10 @@ def start(start):
 
 def scorers(world, numbers):
     return ["".join(world.ledger.evaluations(number)["sites"]) for number in numbers]
+
+
+def codes(world):
+    return [warning.code for warning in world.status.summary.warnings]
 
 
 @pytest.mark.parametrize("compression", [None, "Int8"])
@@ -59,7 +66,98 @@ def test_updates_do_not_rank_models_while_the_evaluator_is_away(start):
     world.sites["e"].stop()
     assert world.settle() is Reason.FINISHED
     assert world.status.summary.best is None
-    assert [warning.code for warning in world.status.summary.warnings] == ["BestUnavailable"]
+    assert codes(world) == ["ModelsUnscored", "BestUnavailable"]
+
+
+@pytest.mark.parametrize("round_seconds", [1, 10])
+def test_slow_evaluator_skips_the_models_that_it_cannot_score_in_time(start, round_seconds):
+    last = 16
+    world = start(
+        rounds=last,
+        members=members("a", "e"),
+        evaluation={"deadlineSeconds": 100},
+        best={"metric": "loss"},
+        retention={"rounds": 2},
+    )
+    world.sites["a"].training_seconds = round_seconds
+    evaluator = world.sites["e"]
+    evaluator.training_seconds = 25
+    assert world.settle() is Reason.FINISHED
+    assert 3 <= len(evaluator.downloads) < last
+    assert set(scorers(world, evaluator.downloads)) == {"e"}
+    assert world.pointer.best.key == model_key(last)
+    assert codes(world) == ["ModelsUnscored"]
+
+
+def test_warning_about_unscored_models_survives_a_restart_and_ends(start):
+    world = start(rounds=3, members=members("a", "e"), evaluation={"deadlineSeconds": 30})
+    world.limits = HistoryLimits(min_rounds=2)
+    world.start_runner()
+    world.sites["e"].stop()
+    assert world.settle() is Reason.FINISHED
+    world.start_site("e")
+    world.edit(rounds=2 + UNSCORED_WINDOW)
+    world.reach(6)
+    world.start_runner()
+    assert world.settle() is Reason.FINISHED
+    assert codes(world) == ["ModelsUnscored"]
+    world.edit(rounds=3 + UNSCORED_WINDOW)
+    world.start_site("e")
+    assert world.settle() is Reason.FINISHED
+    assert codes(world) == []
+
+
+@pytest.mark.parametrize(
+    ("idle", "scoring", "new_deadline", "counts"),
+    [(20, 10, 40, True), (20, 30, 40, False), (0, 50, 40, False), (20, 30, 90, True)],
+)
+def test_evaluator_is_told_whether_its_score_counts(start, idle, scoring, new_deadline, counts):
+    world = start(rounds=1, evaluation={"deadlineSeconds": 40})
+    evaluator = world.sites["e"]
+    evaluator.stop()
+    world.reach(1)
+    world.scheduler.run(idle)
+    told = []
+    with Federation(urls=evaluator.invitation) as federation:
+        federation.wait(tell=told.append)
+        federation.download(evaluator.folder / "model.safetensors")
+        world.edit(evaluation={"deadlineSeconds": new_deadline})
+        world.scheduler.run(scoring)
+        scores = {"metrics": {"loss": 1}, "num_examples": 1}
+        world.ledger.scores["e", 0] = scores
+        assert federation.submit_evaluation(**scores) is counts
+    world.run_until(lambda: not world.ledger.awaits_scores(0))
+    assert scorers(world, [0]) == ["e" if counts else ""]
+    assert [model_key(0) in message for message in told] == ([] if counts else [True])
+
+
+@pytest.mark.parametrize("start", ["operator"], indirect=True)
+@pytest.mark.parametrize("scoring_seconds", [1, 25])
+def test_evaluator_that_rejoins_through_its_secret_is_no_longer_expired(start, scoring_seconds):
+    trainer, evaluator = with_secrets("ae")
+    world = start(
+        rounds=9, members=[trainer, evaluator | {"role": "Evaluator"}], retention={"rounds": 2}
+    )
+    world.reach(1)
+    world.sites["e"].training_seconds = scoring_seconds
+    world.edit(suspend=True)
+    assert world.settle() is Reason.SUSPENDED
+    world.expire_access()
+    world.edit(suspend=False)
+    world.run_until(lambda: world.status and "e" in world.status.expired)
+    world.run_until(lambda: world.status and "a" not in world.status.expired)
+    world.sites["a"].training_seconds = 8
+    world.run_until(lambda: world.status and world.status.expired == ())
+    assert not world.pointer.has_ended
+    assert world.settle() is Reason.FINISHED
+    assert "InvitationExpired" not in codes(world)
+
+
+def test_removing_the_only_evaluator_of_a_sampled_series_says_to_remove_best():
+    spec = series_spec(members=members("ab"), sampling={"count": 1}, evaluation={})
+    with pytest.raises(ResourceError, match=r"remove spec\.best"):
+        parse(spec | {"best": {"metric": "loss"}})
+    assert parse(spec).best is None
 
 
 def test_evaluator_skips_discarded_and_deleted_models(start):

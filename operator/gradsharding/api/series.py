@@ -107,7 +107,7 @@ EVALUATION_NEEDS = "requires spec.members and spec.pointer, which tells each sit
 EVALUATOR_NEEDS = "is required for a member with the role Evaluator: add 'evaluation: {}'"
 BEST_NEEDS_EVALUATOR = (
     "requires a member with the role Evaluator if spec.sampling is set, because the scores of "
-    "different samples cannot be compared"
+    "different samples cannot be compared: keep an evaluator, or remove spec.best too"
 )
 USE_MEMBERS = "must not be set: use spec.members, whose changes also apply to the current round"
 USE_SECURE = "must not be set: use spec.secureAggregation, which also notifies the clients"

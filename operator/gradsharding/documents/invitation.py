@@ -147,6 +147,8 @@ class AccessDocument:
         is_certain: False if temporary credentials may end the URLs before they expire. None if
             the runner's release does not say.
         backlog: For an evaluator, the earlier models that await its scores, oldest first.
+        scores_due: When the runner stops waiting for those scores and for the current model's, in
+            Unix seconds, by the model's key. Empty if the runner's release does not say.
     """
 
     invitation: Invitation
@@ -158,6 +160,7 @@ class AccessDocument:
     receipts: tuple[Receipt, ...] = ()
     is_certain: bool | None = None
     backlog: tuple[UnscoredModel, ...] = ()
+    scores_due: dict[str, int] = field(default_factory=dict)
 
     def all_urls(self) -> list[str]:
         """List every URL of the document. Treat them as secrets."""
@@ -183,6 +186,8 @@ class AccessDocument:
             document["receipts"] = [asdict(receipt) for receipt in self.receipts]
         if self.backlog:
             document["backlog"] = [asdict(model) for model in self.backlog]
+        if self.scores_due:
+            document["scores_due"] = self.scores_due
         if self.is_certain is not None:
             document["is_certain"] = self.is_certain
         return json.dumps(document).encode()
@@ -297,6 +302,8 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
         raise TypeError("is_certain: expected true or false")
     receipts = _rows(document, "receipts") if "receipts" in document else []
     backlog = _rows(document, "backlog") if "backlog" in document else []
+    if not isinstance(scores_due := document.get("scores_due", {}), dict):
+        raise TypeError("scores_due: expected an object")
     return AccessDocument(
         _invitation(document),
         _count(document, "renew_at"),
@@ -307,4 +314,5 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
         tuple(map(_receipt, receipts)),
         is_certain,
         tuple(map(_unscored_model, backlog)),
+        {key: _count(scores_due, key) for key in scores_due},
     )

@@ -73,6 +73,9 @@ class EvaluationKeeper:
         self._objects: dict[int, dict[tuple[str, str], Evaluation | str]] = {}
         self._latest: dict[str, int] = {}
         """The latest model that each member has reported on."""
+        self.scored_since: dict[str, float] = {}
+        """A time after which each member is known to have sent an evaluation."""
+        self._listed_at: dict[int, float] = {}
         self._extensions: dict[int, float] = {}
         """The seconds of outages during which each open record has waited."""
 
@@ -104,6 +107,12 @@ class EvaluationKeeper:
             number: record.model
             for number, record in self._open.items()
             if member in self._awaited_for(record) and not self.series.restarts.drops(number)
+        }
+
+    def deadlines(self) -> dict[str, int]:
+        """Return when each open record is frozen at the latest, by the key of its model."""
+        return {
+            record.model.key: math.ceil(self._deadline(record)) for record in self._open.values()
         }
 
     def _watched_models(self) -> set[int]:
@@ -204,9 +213,12 @@ class EvaluationKeeper:
         is_overdue = self._is_overdue(opened)  # before the listing, which then misses nothing
         current = replace(opened, members=self._members(opened))
         known = self._objects.setdefault(opened.number, {})
+        seen = {key for key, _etag in known}
+        listed_at = self._clock()
         found = with_arrivals(
             self._home, self._pointer_key, current, known, concurrently, self.series.best_metric
         )
+        self._note_senders(found, seen, listed_at)
         self._remember(found)
         awaited = self._awaited_for(found)
         if awaited and not is_overdue:
@@ -223,6 +235,7 @@ class EvaluationKeeper:
         )
         if stored is not None and (stored.frozen is not None or stored.model != found.model):
             del self._open[opened.number], self._objects[opened.number]
+            del self._listed_at[opened.number]
             self.closed += 1
             if stored is frozen:  # otherwise another runner was first
                 _log.info(
@@ -238,6 +251,16 @@ class EvaluationKeeper:
                 f"the store rejects If-Match on PUT of {self._home.name}/{key}: check it with "
                 "'gradsharding doctor'"
             )
+
+    def _note_senders(self, found: ModelEvaluations, seen: set[str], listed_at: float) -> None:
+        """Date the evaluations that the previous listing, whose keys are ``seen``, did not have."""
+        # The record's own time would not do: a model can be scored during a pause, before it opens.
+        previous = self._listed_at.get(found.number, 0.0)
+        self._listed_at[found.number] = listed_at
+        prefix = self.series.evaluations_prefix(found.number)
+        for name in found.sites:
+            if evaluation_key(prefix, name) not in seen:
+                self.scored_since[name] = max(previous, self.scored_since.get(name, 0.0))
 
     def _with_valid_weights(self, found: ModelEvaluations) -> ModelEvaluations:
         """Apply the limit of updates, without which one site could outweigh all others."""
@@ -299,7 +322,10 @@ class EvaluationKeeper:
 
     def _is_overdue(self, found: ModelEvaluations) -> bool:
         now = self._clock() if self._outage_since is None else self._outage_since
-        return now >= found.opened + self._wait + self._extensions.get(found.number, 0.0)
+        return now >= self._deadline(found)
+
+    def _deadline(self, found: ModelEvaluations) -> float:
+        return found.opened + self._wait + self._extensions.get(found.number, 0.0)
 
     def _members(self, found: ModelEvaluations) -> tuple[str, ...]:
         return self.series.scorers_among(found.members)

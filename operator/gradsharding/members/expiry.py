@@ -8,12 +8,13 @@ should not have to read URLs.
 
 import json
 import logging
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SeriesSpec
+from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.errors import ModelWarning, StoreRefused, TooManyObjects
 from gradsharding.formats.names import member_of
 from gradsharding.members.documents import Entry
@@ -82,9 +83,19 @@ def expiry_warning(names: Sequence[str], with_secret: Container[str] = ()) -> Mo
 
 
 class ExpiredMembers:
-    """Keeps the marks of one series. Not thread-safe."""
+    """Keeps the marks of one series. Not thread-safe.
 
-    def __init__(self, updates: Bucket, home: Bucket, pointer_key: str) -> None:
+    ``scored_since`` returns, by member, a time after which it is known to have sent an evaluation.
+    """
+
+    def __init__(
+        self,
+        updates: Bucket,
+        home: Bucket,
+        pointer_key: str,
+        scored_since: Callable[[], Mapping[str, float]] = dict,
+    ) -> None:
+        self._scored_since = scored_since
         self._updates = updates
         self._home = home
         self._pointer_key = pointer_key
@@ -134,6 +145,7 @@ class ExpiredMembers:
             previous = max(series.first_round, pointer.round - 1)
             for number in {*series.earlier_rounds(pointer.round), previous, pointer.round}:
                 self._note_uploads(series, pointer, number)
+            self._note_evaluations(series, pointer)
         if self._marks == self._stored:
             return True
         rows = {name: asdict(mark) for name, mark in self._marks.items()}
@@ -175,12 +187,34 @@ class ExpiredMembers:
             name = first_messages.get(upload.key) or member_of(upload.key, prefix)
             if name not in self._marks:
                 continue
-            if datetime.fromisoformat(upload.last_modified).timestamp() >= self._marks[name].since:
+            if _unix_time(upload.last_modified) >= self._marks[name].since:
                 del self._marks[name]
             elif is_training and upload.key in first_messages:
                 continue
             elif upload.etag not in pointer.unusable:
                 self._uploaders.setdefault(number, set()).add(name)
+
+    def _note_evaluations(self, series: SeriesSpec, pointer: Pointer) -> None:
+        """Clear the marks of the members that have scored since. An evaluator sends nothing else."""
+        marked = [name for name in series.scorers if name in self._marks]
+        if not marked or pointer.evaluation is None:
+            return
+        try:
+            listed = self._home.list(pointer.evaluation, _MAX_LISTED)
+            uploaded = {upload.key: _unix_time(upload.last_modified) for upload in listed}
+        except (StoreRefused, TooManyObjects) as error:  # the evaluations' keeper reports it
+            _log.debug("series %s: cannot list the evaluations: %s", series.name, error)
+            return
+        for name in marked:
+            current = uploaded.get(evaluation_key(pointer.evaluation, name), 0.0)
+            # An evaluator that lags never scores the current model, and retention deletes its files.
+            earlier = self._scored_since().get(name, 0.0)
+            if max(current, earlier) >= self._marks[name].since:
+                del self._marks[name]
+
+
+def _unix_time(last_modified: str) -> float:
+    return datetime.fromisoformat(last_modified).timestamp()
 
 
 def _mark_for(entry: Entry, known: Mark | None, now: float) -> Mark | None:

@@ -104,7 +104,8 @@ class AccessKeeper:
 
     ``buckets`` are those of the updates, the output and the pointer. ``unfrozen`` returns the
     models that still accept evaluations. With ``fills_secrets``, the members that have a
-    ``secretName`` are invited, and appear in ``deliveries``.
+    ``secretName`` are invited, and appear in ``deliveries``. ``unscored``, ``deadlines`` and
+    ``scored_since`` come from the ``EvaluationKeeper``.
     """
 
     def __init__(
@@ -116,6 +117,8 @@ class AccessKeeper:
         *,
         fills_secrets: bool = False,
         unscored: Unscored = lambda _member: {},
+        deadlines: Callable[[], Mapping[str, int]] = dict,
+        scored_since: Callable[[], Mapping[str, float]] = dict,
     ) -> None:
         assert series.pointer is not None
         self._updates, self._output, self._home = buckets
@@ -123,6 +126,7 @@ class AccessKeeper:
         self._documents = Documents(self._home, series.pointer.key)
         self._unfrozen = unfrozen
         self._backlogs = Backlogs(self._output, unscored)
+        self._deadlines = deadlines
         self._clock = clock
         self._public_endpoint = series.round(series.first_round, None).store.public_endpoint
         self.failures: dict[str, Exception] = {}
@@ -133,7 +137,7 @@ class AccessKeeper:
         self.deliveries: Mapping[str, Delivery] = {}
         """Their invitations, as of the last pass. It is replaced, so any thread may read it."""
         self.receipts = Receipts(self._updates, clock)
-        self.expired = ExpiredMembers(self._updates, self._home, series.pointer.key)
+        self.expired = ExpiredMembers(self._updates, self._home, series.pointer.key, scored_since)
         self.credentials_warnings: tuple[ModelWarning, ...] = ()
         """About the credentials of the last ``announce`` or ``renew``, if anyone is invited."""
         self._published: tuple[object, Grant] = (None, Grant())
@@ -511,8 +515,16 @@ class AccessKeeper:
             receipts=tuple(offer.receipts),
             is_certain=signer.is_certain,
             backlog=grant.backlog or (),
+            scores_due=self._scores_due(grant),
         )
         return document, signer.is_certain
+
+    def _scores_due(self, grant: Grant) -> dict[str, int]:
+        """Return the deadlines of the models that an evaluator can read."""
+        if grant.backlog is None:
+            return {}
+        readable = {location.key for location in grant.reads}
+        return {key: due for key, due in self._deadlines().items() if key in readable}
 
     def _revoke(self, entry: Entry, cause: str, pointer: Pointer | None) -> bool:
         """Abort a member's uploads and write the notice. Returns False if the document changed."""
@@ -588,4 +600,5 @@ def _digest(pointer: Pointer | None, grant: Grant, member: str) -> str:
     objects: list[object] = [grant.reads, grant.best, *grant.evaluations[-1:]]
     if grant.backlog is not None:  # even an empty one, so that a new evaluator loses its write URL
         objects.append(grant.backlog)
+        objects.append(pointer and pointer.evaluation_seconds)  # it moves the models' deadlines
     return hashlib.sha256(repr((position, *objects)).encode()).hexdigest()

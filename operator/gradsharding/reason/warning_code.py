@@ -32,6 +32,7 @@ class WarningCode(StrEnum):
     METRICS_LEFT_OUT = "MetricsLeftOut"
     BEST_DIRECTION = "BestDirection"
     PARTIAL_METRICS = "PartialMetrics"
+    MODELS_UNSCORED = "ModelsUnscored"
     PREFIX_SHARED = "PrefixShared"
     OCTAL_NUMBER = "OctalNumber"
     UNRELATED_MODELS = "UnrelatedModels"

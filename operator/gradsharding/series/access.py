@@ -43,6 +43,8 @@ class MemberServices:
             clock,
             fills_secrets=fills_secrets,
             unscored=self._evaluations.unscored_by,
+            deadlines=self._evaluations.deadlines,
+            scored_since=lambda: self._evaluations.scored_since,
         )
         # Reading through the session's writer would defeat the condition of its next write.
         self._reader = PointerWriter(series, pointer)

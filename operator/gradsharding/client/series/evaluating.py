@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -58,3 +59,13 @@ def send_evaluation(
         tell(f"no evaluation was sent: the series no longer takes any for {pointer.model.key}")
         return False
     return True
+
+
+def late_message(pointer: Pointer, seconds_late: float) -> str:
+    """Tell an evaluator that the runner no longer waited for its scores of the pointer's model."""
+    assert pointer.model is not None
+    return (
+        f"warning: the scores of {pointer.model.key} came {math.ceil(seconds_late)} s after their "
+        "deadline, so they did not count, unless the coordinator was offline. Score fewer "
+        "examples, or ask for a higher spec.evaluation.deadlineSeconds"
+    )

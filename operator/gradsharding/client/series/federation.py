@@ -166,7 +166,7 @@ class Federation:
         self._config_changes = ConfigChanges(self._access.identity, state_dir)
         self._restart = RestartRecord(self._access.identity, state_dir)
         self._hold = RestartHold()
-        self._scoring = ScoringQueue(self._access)
+        self._scoring = ScoringQueue(self._access, self._last_wait)
         self._schedule = PollSchedule(time.monotonic, is_secure=pinned is not None)
         self._training = TrainingSchedule(time.monotonic)
         self._latest: Pointer | None = None
@@ -329,7 +329,8 @@ class Federation:
         thread. It skips a round that it entered before a restart, or that has started without it.
 
         An evaluator waits for a model instead: the pointer describes the oldest one that it has not
-        downloaded, whose round may be over. The final model comes last, with ``has_ended``.
+        downloaded and can still score in time, whose round may be over. The final model comes last,
+        with ``has_ended``.
 
         Args:
             timeout_seconds: How long to wait.
@@ -547,7 +548,7 @@ class Federation:
                 if not _is_gone(error) or self._await_access(tell).model == model:
                     raise
                 tell(f"{model.key} was not scored, because it is no longer available")
-                self._scoring.take(model)
+                self._scoring.skip(model)
                 pointer = self.wait(poll_seconds=self._last_wait.poll_seconds, tell=tell)
                 continue
             self._scoring.take(model)
@@ -621,12 +622,14 @@ class Federation:
             Whether the evaluation was stored. If the series has no ``spec.evaluation``, takes no
             more evaluations of the model, or no metric is valid, or if it uses secure aggregation
             and ``share_metrics`` is not set, the ``tell`` of the last ``wait`` receives the reason.
+            The same holds for an evaluator that has missed the model's deadline.
 
         Raises:
             UpdateError: ``num_examples`` is invalid.
             StoreError: The store rejected a request or is unreachable.
         """
-        from gradsharding.client.series.evaluating import send_evaluation  # loads numpy
+        # Imported here, because it loads numpy.
+        from gradsharding.client.series.evaluating import late_message, send_evaluation
 
         self._check_open()
         pointer = self._downloaded or self._current_round()
@@ -635,7 +638,15 @@ class Federation:
             return False
         access = self._access
         tell = self._last_wait.tell
-        return send_evaluation(access.store, pointer, access.client, metrics, num_examples, tell)
+        if self._scoring.seconds_late(pointer) > 0:
+            self.look()  # the coordinator may have extended the deadline
+        # A late score is sent too, because a runner that has been offline still takes it.
+        if not send_evaluation(access.store, pointer, access.client, metrics, num_examples, tell):
+            return False
+        seconds_late = self._scoring.seconds_late(pointer)
+        if seconds_late > 0:
+            tell(late_message(pointer, seconds_late))
+        return seconds_late <= 0
 
     def upload(self, update: Update, **options: Any) -> Uploaded:
         """Upload this client's update for the round that ``wait`` returned.

@@ -122,6 +122,7 @@ def _set_summary(status: Json, summary: SeriesSummary) -> None:
 _TRANSIENT_WITH_EVENT = (
     WarningCode.DISCARD_IGNORED,
     WarningCode.MEMBER_UNUSED,
+    WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
     WarningCode.MODEL_NOT_PINNED,
     WarningCode.INVITATION_EXPIRED,

@@ -32,6 +32,9 @@ from gradsharding.series.ranking.value import Best, best_from, list_models
 MAX_DELETED = 8
 """The best of the deleted models, which are remembered to notice when one is restored."""
 
+UNSCORED_WINDOW = 20
+"""An unscored model is reported until this many later ones have been scored in a row."""
+
 _USUAL_MODES = {
     # Min comes first, so that dice_loss and top1_error count as losses.
     MIN: "loss|err|error|perplexity|ppl|nll|mse|rmse|mae|mape|wer|cer|fid",
@@ -85,6 +88,8 @@ class BestTracker:
         self._awaits_evaluation = publishes_evaluations(series)
         self._first_evaluated: int | None = None
         """The first model with an evaluation that has the metric."""
+        self._scored_in_a_row: int | None = None
+        """The models since the last one that no evaluator scored, or None if there is none."""
 
     @property
     def is_evaluated(self) -> bool:
@@ -99,6 +104,7 @@ class BestTracker:
             "awaits_evaluation": self._awaits_evaluation,
             "is_evaluated": self.is_evaluated,  # earlier releases require it
             "first_evaluated": self._first_evaluated,
+            "scored_in_a_row": self._scored_in_a_row,
             "deleted": [asdict(best) for best in self.deleted],
             "rankings": [ranking.state() for ranking in self._by_updates],
             "by_evaluations": [ranking.state() for ranking in self._by_evaluations],
@@ -120,6 +126,7 @@ class BestTracker:
         self._reported = state["reported"]
         self._awaits_evaluation = state["awaits_evaluation"]
         self._first_evaluated = state.get("first_evaluated")
+        self._scored_in_a_row = state.get("scored_in_a_row")
         self.deleted = [best_from(best) for best in state["deleted"]]
         for index, by_updates in enumerate(self._by_updates):
             by_updates.restore(state["rankings"][index])
@@ -219,6 +226,10 @@ class BestTracker:
     def add_evaluations(self, frozen: ModelEvaluations) -> None:
         """Consider the frozen evaluations of the next model."""
         self._awaits_evaluation = False
+        if not frozen.sites:
+            self._scored_in_a_row = 0
+        elif self._scored_in_a_row is not None:
+            self._scored_in_a_row += 1
         if (goal := self._series.best) is None:
             return
         self._note_names(goal.metric, frozen.metric_names)
@@ -263,6 +274,7 @@ class BestTracker:
 
         ``lost`` is the value that would be the best if its model existed.
         """
+        yield from self._unscored_warnings()
         goal = self._series.best
         if goal is None:
             return
@@ -300,6 +312,21 @@ class BestTracker:
                 f"spec.best.metric. {needs}. "
                 f"Reported metrics: {', '.join(map(repr, self._reported)) or 'none'}",
             )
+
+    def _unscored_warnings(self) -> Iterator[ModelWarning]:
+        scored = self._scored_in_a_row
+        if not self._series.evaluators or scored is None or scored >= UNSCORED_WINDOW:
+            return
+        assert self._series.evaluation is not None
+        consequence = "" if self._series.best is None else ", so they cannot become the best"
+        # It has no count, because every change of the message is printed and causes an Event.
+        yield ModelWarning(
+            WarningCode.MODELS_UNSCORED,
+            f"some of the last {UNSCORED_WINDOW} models have no valid score from an evaluator"
+            f"{consequence}. Check that the evaluators are running. If they are slower than the "
+            "rounds, score fewer examples, or raise spec.evaluation.deadlineSeconds from "
+            f"{self._series.evaluation.deadline_seconds}",
+        )
 
     def _doubts(self, metric: str) -> list[str]:
         doubts = []

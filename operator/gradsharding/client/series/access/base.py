@@ -84,6 +84,10 @@ class SeriesAccess:
         """Return the earlier models that the runner asks this evaluator to score, oldest first."""
         return ()
 
+    def scores_due(self, model_key: str) -> int | None:  # noqa: ARG002
+        """Return when the runner stops waiting for this evaluator's scores of a model, if it says."""
+        return None
+
     def check_membership(self, until: float) -> None:
         """Raise MemberRemoved if the site's access was revoked, without reading the pointer."""
 

@@ -103,6 +103,10 @@ class InvitedAccess(SeriesAccess):
         """Return the access document's list of unscored models."""
         return self._renewal.backlog
 
+    def scores_due(self, model_key: str) -> int | None:
+        """Return the access document's deadline for a model, if it has one."""
+        return self._renewal.scores_due.get(model_key)
+
     def receipt(self, number: int) -> Receipt | None:
         """Return the access document's receipt for a round, if it has one."""
         receipts = self._renewal.receipts

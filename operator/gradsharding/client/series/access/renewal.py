@@ -147,6 +147,12 @@ class InvitationRenewal:
         last = self._last_read
         return () if last is None else last.document.backlog
 
+    @property
+    def scores_due(self) -> dict[str, int]:
+        """The last document's deadlines for an evaluator's scores, by the model's key."""
+        last = self._last_read
+        return {} if last is None else last.document.scores_due
+
     def close(self) -> None:
         """Stop the thread. ``refresh`` keeps working."""
         self._stop()
