@@ -1,6 +1,7 @@
 """A function trains and scores at a site, one call per round."""
 
 import os
+import pickle
 from pathlib import Path
 
 import numpy as np
@@ -10,11 +11,14 @@ from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries, initial_tensors, update_key
 
 from gradsharding.errors import StoreUnreachable
+from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.calls import score_model, train_round
 from gradsharding.joining.errors import SetupError, TrainerFailed
-from gradsharding.joining.functions import FunctionScorer, FunctionTrainer
+from gradsharding.joining.events import Problem
+from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, SiteScorer
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
+from gradsharding.joining.weights import may_mix_up, split_ties, value_samples
 from gradsharding.joining.workspace import Workspace
 
 
@@ -148,3 +152,155 @@ def test_scorer_without_a_valid_metric_fails(series, result):
     options = JoinOptions(None, FunctionScorer(lambda _: result, "a"))
     with series.client() as federation, pytest.raises(TrainerFailed):
         score_model(federation, options, Workspace(series.folder / "a", "s"))
+
+
+def warnings_of(series, trainer, rounds=2, **options):
+    events = []
+    for _ in range(rounds):
+        with series.client() as federation:
+            workspace = Workspace(series.folder / "a", "s")
+            train_round(federation, JoinOptions(trainer, **options), workspace, events.append)
+        series.close(others=0)
+    return [event.message for event in events if isinstance(event, Problem)]
+
+
+def test_generator_depends_on_the_seed_the_site_and_the_round(series):
+    def draw(name, seed):
+        def train(weights, site):
+            drawn.append(site.rng.random())
+            raise KeyError(weights)  # so that the round stays open
+
+        drawn = []
+        options = JoinOptions(FunctionTrainer(train, name, seed=seed))
+        with series.client() as federation, pytest.raises(TrainerFailed):
+            train_round(federation, options, Workspace(series.folder / "a", "s"))
+        return drawn[0]
+
+    assert draw("a", 0) == draw("a", 0)
+    numbers = {draw("a", 0), draw("b", 0), draw("a", 1), draw("a", None), draw("a", None)}
+    train_once(series, add_one)
+    series.close(others=0)
+    assert len(numbers | {draw("a", 0)}) == 6
+
+
+@pytest.mark.parametrize(
+    ("use", "position", "named"),
+    [
+        (lambda site: site.index, (None, None), ["site.index"]),
+        (lambda site: site.index, (None, 4), ["site.index"]),
+        (lambda site: site.count, (None, None), ["site.count"]),
+        (lambda site: site.index, (0, None), []),
+        (lambda site: (site.index, site.count), (0, 1), []),
+        (lambda site: (site.name, site.round, f"{site}"), (None, None), []),
+    ],
+)
+def test_position_that_nobody_set_warns_once_if_it_is_read(series, use, position, named):
+    def train(weights, site):
+        use(site)
+        return add_one(weights, site)
+
+    warnings = warnings_of(series, FunctionTrainer(train, "a", *position))
+    assert len(warnings) == len(named)
+    assert all(name in warning for name, warning in zip(named, warnings, strict=True))
+
+
+def test_site_without_a_position_can_be_sent_to_a_data_loader(series):
+    def train(weights, site):
+        assert pickle.loads(pickle.dumps(site)).index == 0
+        return add_one(weights, site)
+
+    warnings_of(series, FunctionTrainer(train, "a"), rounds=1)
+    assert series.bucket.get("1/model.safetensors") is not None
+
+
+def by_position(weights, _site):
+    return list(weights.values())
+
+
+def in_place(weights, _site):
+    for array in weights.values():
+        array += 1
+
+
+@pytest.mark.parametrize(
+    ("function", "shapes", "expected"),
+    [
+        (by_position, {"gamma": 2, "beta": 2}, True),
+        (by_position, {"gamma": 2, "beta": 3}, False),
+        (by_position, {"0": 2, "1": 2}, False),
+        (in_place, {"gamma": 2, "beta": 2}, False),
+        (print, {"gamma": 2, "beta": 2}, False),
+    ],
+)
+def test_unknown_order_matters_only_to_a_function_that_lists_the_weights(
+    function, shapes, expected
+):
+    weights = {name: np.zeros(size) for name, size in shapes.items()}
+    assert may_mix_up(function, weights) is expected
+
+
+@pytest.fixture
+def personal(tmp_path):
+    with MemoryStore() as store:
+        updates = {"tensors": {"exclude": ["b"]}}
+        yield SteppedSeries(store.bucket("federation"), tmp_path, updates=updates)
+
+
+def test_excluded_tensor_that_is_tied_to_an_aggregated_one_warns_once(personal):
+    def train(weights, _site):
+        weights["w"] += np.arange(weights["w"].size).reshape(weights["w"].shape)
+        return weights | {"b": weights["w"].copy()}, 1
+
+    (warning,) = warnings_of(personal, FunctionTrainer(train, "a"), rounds=3, keeps_local=True)
+    assert "'b' is excluded" in warning
+    assert "'w'" in warning
+
+
+@pytest.mark.parametrize(
+    ("local", "before", "trained", "is_tied"),
+    [
+        ("head", [1, 2], [3, 4], True),
+        ("head", [3, 4], [3, 4], False),
+        ("head", [0, 0], [1, 2], False),
+        ("previous.embedding", [1, 2], [3, 4], False),
+    ],
+    ids=["tied", "frozen", "control variate", "copy"],
+)
+def test_equal_tensors_are_not_always_tied(local, before, trained, is_tied):
+    names = ["embedding", local]
+    samples = value_samples({name: np.array(before) for name in names})
+    weights = {name: np.array(trained) for name in names}
+    found = list(split_ties(weights, samples, TensorPatterns(exclude=[local])))
+    assert found == ([(local, "embedding")] if is_tied else [])
+
+
+def test_trial_scores_a_repeated_round_with_the_values_from_before_it(personal, tmp_path):
+    initial = tmp_path / "initial-values.safetensors"
+    safetensors.numpy.save_file({"b": np.full(4, 7, np.float32)}, initial)
+    local = {"keeps_local": True, "initial_values": initial}
+    seen = []
+
+    def evaluate(weights, _site):
+        seen.append(weights["b"][0])
+        return {"loss": 0}
+
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    def score():
+        personal.publish(evaluation="latest.json.evaluations/0/")
+        with personal.client() as federation:
+            options = JoinOptions(None, SiteScorer(evaluate, "a"), **local)
+            score_model(federation, options, Workspace(tmp_path / "a", "s"))
+        return seen.pop()
+
+    assert score() == 7
+    with personal.client() as federation:
+        federation.upload = interrupt  # after the site has stored what it trained
+        options = JoinOptions(FunctionTrainer(add_one, "a"), **local)
+        with pytest.raises(KeyboardInterrupt):
+            train_round(federation, options, Workspace(tmp_path / "a", "s"))
+    assert score() == 7
+    train_once(personal, add_one, **local)
+    personal.close(others=0)
+    assert score() == 8

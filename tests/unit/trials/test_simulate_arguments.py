@@ -17,6 +17,8 @@ from gradsharding.trials.python.arguments import json_values, without_flags
         ({"train": "train.py:train"}, "train"),
         ({"train": lambda weights: weights}, "train must take"),
         ({"test": lambda _weights, _site: {}}, "test must take"),
+        ({"evaluate": lambda _weights: {}}, "evaluate must take"),
+        ({"test": len, "evaluate": lambda _weights, _site: {}}, "`test` or `evaluate`"),
         ({"sites": 1001}, "sites"),
         ({"sites": "north"}, "sites"),
         ({"sites": []}, "sites"),

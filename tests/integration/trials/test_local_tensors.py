@@ -1,0 +1,80 @@
+"""What the functions of a trial are given: the order, the local tensors and the generator."""
+
+import numpy as np
+import pytest
+
+from gradsharding.trials import TrialFailed, simulate
+
+pytestmark = pytest.mark.server
+
+NAMES = ["gamma", "head", "beta"]
+
+
+def run(directory, failing_round=None, **options):
+    """Each training adds 1 to the site's head, which starts at 10."""
+
+    def train(weights, site):
+        assert list(weights) == NAMES
+        if site.round == failing_round and (site.directory.parents[1] / "trained").exists():
+            raise KeyError("no data")
+        if site.round == failing_round:
+            (site.directory.parents[1] / "trained").touch()
+        weights["gamma"] += 1
+        weights["head"] += 1
+        return weights, 1, {"drawn": site.rng.random()}
+
+    def evaluate(weights, site):
+        assert list(weights) == NAMES
+        return {"head": weights["head"][0], "model": site.round}
+
+    def test(weights):
+        assert list(weights) == NAMES
+        return {"head": weights["head"][0]}
+
+    initial = {"gamma": np.ones(2, "f4"), "head": np.full(2, 10.0), "beta": np.zeros(2, "f4")}
+    scorer = {"test": test} if options.pop("is_central", False) else {"evaluate": evaluate}
+    defaults = {"sites": 4, "sample": 2, "rounds": 3, "workers": 1, "exclude": ["head"]}
+    return simulate(initial, train=train, directory=directory, **scorer | defaults | options)
+
+
+def expected_heads(trial):
+    """The sample of the next round scores a model, and all sites score the last."""
+    heads = {f"site-{index}": 10 for index in range(4)}
+    means = []
+    for summary in trial.report.rounds:
+        means.append(np.mean([heads[name] for name in summary.members]))
+        for name in summary.members:
+            heads[name] += 1
+    return [*means, np.mean(list(heads.values()))]
+
+
+def test_resumed_sample_scores_with_each_sites_own_tensors(tmp_path):
+    with pytest.raises(TrialFailed, match="no data"):
+        run(tmp_path, failing_round=2)
+
+    trial = run(tmp_path)
+
+    first, second, _ = (set(summary.members) for summary in trial.report.rounds)
+    assert second - first
+    assert [row["test_head"] for row in trial.history] == expected_heads(trial)
+    assert [row["test_model"] for row in trial.history] == [0, 1, 2, 3]
+    assert len({row["train_drawn"] for row in trial.history[1:]}) == 3
+
+
+def test_central_score_of_untrained_tensors_is_explained(tmp_path, caplog):
+    trial = run(tmp_path, is_central=True, compression="Int8", sample=None, sites=2, rounds=2)
+
+    assert [row["test_head"] for row in trial.history] == [10, 10, 10]
+    (warning,) = caplog.messages
+    assert all(argument in warning for argument in ("`test`", "`exclude`", "`evaluate`"))
+
+
+@pytest.mark.soak
+def test_history_does_not_depend_on_workers_or_resuming(tmp_path):
+    options = {"compression": "Int8", "keep_rounds": 2}
+    whole = run(tmp_path / "whole", workers=2, **options)
+    with pytest.raises(TrialFailed):
+        run(tmp_path / "resumed", failing_round=2, **options)
+
+    assert run(tmp_path / "resumed", **options).history == whole.history
+    assert [row["test_head"] for row in whole.history] == expected_heads(whole)
