@@ -16,6 +16,7 @@ import numpy as np
 from gradsharding.trials import simulate
 
 directory, workers, mode = sys.argv[1:]
+os.environ["MODE"] = mode  # As a global, it would count as a change of the function.
 
 def kill_before_residual(event, arguments):
     if event == "os.rename" and str(arguments[1]).endswith("pending.safetensors"):
@@ -26,7 +27,7 @@ def train(weights, site):
     with (site.directory / "calls").open("a") as calls:
         calls.write(".")
         noise = np.random.normal(size=weights["w"].shape) * calls.tell()
-    if mode == "kill" and (site.round, site.index) == (2, 1):
+    if os.environ["MODE"] == "kill" and (site.round, site.index) == (2, 1):
         sys.addaudithook(kill_before_residual)
     return {"w": weights["w"] + noise + random.random()}, 1 + hash(site.name) % 100
 
