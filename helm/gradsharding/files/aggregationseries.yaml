@@ -365,7 +365,7 @@ spec:
                     || self.members.exists(m, has(m.role) && m.role == 'Evaluator')
                   message: >-
                     requires a member with the role Evaluator if spec.sampling is set, because the scores of different
-                    samples cannot be compared
+                    samples cannot be compared: keep an evaluator, or remove spec.best too
                   fieldPath: .best
                 - rule: "!has(self.members) || !has(self.template.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
