@@ -196,3 +196,42 @@ def sketched_values(metadata):
 
     sketches = sketches_in(marked_frozen(metadata))
     return {name: list(sketch.values) for name, sketch in sketches.items()}
+
+
+def claim(series_file, namespace, uid):
+    """Claim a series as the operator of a namespace does. Return the namespace that prevents it."""
+    import asyncio
+
+    import yaml
+
+    from gradsharding.api.series import load_series
+    from gradsharding.kube.series.claims import ClaimedByAnother, Claims
+    from gradsharding.sdk.session.connections import open_buckets
+
+    text = Path(series_file).read_text()
+    body = yaml.safe_load(text)
+    body["metadata"] |= {"namespace": namespace, "uid": uid}
+    bucket, _ = open_buckets(load_series(text, series_file).round(1, None), None, None)
+    holders = []
+
+    async def namesakes(name):
+        return []
+
+    async def series(holder, name):
+        holders.append(holder)
+        return body
+
+    api = SimpleNamespace(namesakes=namesakes, series=series)
+    buckets = {body["spec"]["pointer"]["bucket"]: bucket}
+    claims = Claims(body, buckets, api, SimpleNamespace(run=asyncio.to_thread))
+    try:
+        asyncio.run(claims.acquire(body))
+    except ClaimedByAnother:
+        return holders[-1]
+    return None
+
+
+def is_sit_out_notice(body):
+    from gradsharding.documents.sit_out import is_notice
+
+    return is_notice(body)

@@ -18,7 +18,15 @@ import sysconfig
 import tempfile
 from pathlib import Path
 
-from compatibility import client_state, federations, frozen, series_records, site_pod, trial
+from compatibility import (
+    client_state,
+    federations,
+    frozen,
+    sampled_series,
+    series_records,
+    site_pod,
+    trial,
+)
 from compatibility.changes import changes_between, formats_in
 from compatibility.replay_store import ReplayStore
 from compatibility.scenarios import (
@@ -204,6 +212,7 @@ def recordings(release):
     yield "federations/pinned.json", federations.record_secure(release, pins_model=True)
     yield "federations/steered.json", series_records.record_steered(release)
     yield "federations/absent.json", series_records.record_absent(release)
+    yield "federations/sampled.json", sampled_series.record(release)
     yield "trial.json", trial.record(release)
 
 

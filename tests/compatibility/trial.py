@@ -16,7 +16,7 @@ import sys
 from gradsharding.cli import main
 from gradsharding.store.embedded import EmbeddedStore
 start = EmbeddedStore.start
-EmbeddedStore.start = lambda directory, port: start(directory, 10101)
+EmbeddedStore.start = lambda directory, port, **options: start(directory, 10101, **options)
 sys.exit(main())
 """
 # A needless reset changes the model, so the result also shows whether the site kept its records.
