@@ -90,7 +90,7 @@ class LocalFolder:
 
     def values_before(self, number: int) -> dict[str, StoredTensor]:
         """List the values that were stored at the first call for this round. Raises UpdateError."""
-        file = self.path / f"before-{number}.safetensors"
+        file = self._before(number)
         if not file.exists():
             for earlier in self.path.glob("before-*"):
                 earlier.unlink()
@@ -100,6 +100,15 @@ class LocalFolder:
                 with self._kept.open("rb") as source, replacing(file) as target:
                     shutil.copyfileobj(source, target)
         return _read(file)
+
+    def undo_round(self, number: int) -> None:
+        """Return to ``values_before`` this round, if the site has entered it."""
+        if self._before(number).exists():
+            self.forget_update()
+            replace_file(self._before(number), self._kept)
+
+    def _before(self, number: int) -> Path:
+        return self.path / f"before-{number}.safetensors"
 
     def store(self, tensors: Iterable[StoredTensor], *, is_confirmed: bool) -> None:
         """Store new values. Unconfirmed ones leave the earlier values in place."""

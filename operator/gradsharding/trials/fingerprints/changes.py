@@ -6,13 +6,13 @@ from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import ROUND_STORE_SUFFIX
 from gradsharding.joining.finished_update import forget_update
+from gradsharding.joining.local_folder import LocalFolder
 from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
 from gradsharding.store import Bucket
 from gradsharding.trials.events import OnEvent, Warned
 from gradsharding.trials.fingerprints.fingerprint import Fingerprint
 from gradsharding.trials.fingerprints.versions import TRAIN, Version, add_version, read_versions
 from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.local_backup import restore_local_tensors
 
 _NAMED_PARTS = 4
 _START_AGAIN = "To start again, pass --overwrite or choose another --dir"
@@ -93,4 +93,4 @@ def _discard_updates(folder: TrialFolder, bucket: Bucket, series: SeriesSpec, nu
     for name in series.trainer_names:
         site = folder.site(name)
         forget_update(site.folder)
-        restore_local_tensors(site.folder, number)
+        LocalFolder(site.folder).undo_round(number)

@@ -39,7 +39,6 @@ from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
 from gradsharding.joining.trainer import Scorer, Trainer
 from gradsharding.joining.workspace import STATE, Workspace
-from gradsharding.trials.local_backup import back_up_local_tensors
 from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.generators import CopiedGenerators
 from gradsharding.trials.workers.pool import TaskFailed
@@ -152,8 +151,6 @@ def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
         if task.scores:
             score_model(federation, _options(work, None, scorer), workspace, on_event)
         if task.trains:
-            if work.keeps_local:
-                back_up_local_tensors(site.folder, task.round)
             site.unfinished.touch()
             outcome = train_round(federation, _options(work, trainer, None), workspace, on_event)
             site.unfinished.unlink(missing_ok=True)
