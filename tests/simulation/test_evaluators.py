@@ -103,7 +103,8 @@ def test_warning_about_unscored_models_survives_a_restart_and_ends(start):
     assert codes(world) == ["ModelsUnscored"]
     world.edit(rounds=3 + UNSCORED_WINDOW)
     world.start_site("e")
-    assert world.settle() is Reason.FINISHED
+    # The checks of ``settle`` assume a series that is shorter than the window.
+    world.run_until(lambda: world.status and world.status.reason is Reason.FINISHED)
     assert codes(world) == []
 
 
@@ -129,6 +130,23 @@ def test_evaluator_is_told_whether_its_score_counts(start, idle, scoring, new_de
     world.run_until(lambda: not world.ledger.awaits_scores(0))
     assert scorers(world, [0]) == ["e" if counts else ""]
     assert [model_key(0) in message for message in told] == ([] if counts else [True])
+
+
+def test_former_evaluator_is_not_told_of_its_old_deadline(start):
+    world = start(evaluation={"deadlineSeconds": 20})
+    evaluator = world.sites["e"]
+    evaluator.stop()
+    world.reach(1)
+    path = evaluator.folder / "model.safetensors"
+    with Federation(urls=evaluator.invitation) as federation:
+        federation.download(path)
+        world.edit(members=members("abe"))
+        world.reach(3)
+        federation.wait(tell=lambda _message: None)
+        federation.download(path)
+        scores = {"metrics": {"loss": 1}, "num_examples": 1}
+        world.ledger.scores["e", 2] = scores
+        assert federation.submit_evaluation(**scores)
 
 
 @pytest.mark.parametrize("start", ["operator"], indirect=True)

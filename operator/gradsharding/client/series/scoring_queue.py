@@ -74,7 +74,8 @@ class ScoringQueue:
 
     def seconds_late(self, pointer: Pointer) -> float:
         """Return how long ago the scores of the taken model were due. Negative until they are."""
-        if not self._is_scoring or pointer.model is None:
+        is_taken = self._is_scoring and self._access.is_evaluator(pointer)  # roles can change
+        if not is_taken or pointer.model is None:
             return -inf
         # The deadline may have been extended since the download.
         due = self._access.scores_due(pointer.model.key) or self._due
