@@ -17,7 +17,7 @@ from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.metadata.metrics import validated
-from gradsharding.formats.metadata.num_examples import split_num_examples
+from gradsharding.formats.metadata.num_examples import is_zero, split_num_examples
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.errors import SetupError, TrainerCrashed, TrainerFailed
 from gradsharding.joining.events import Problem
@@ -237,6 +237,8 @@ class FunctionScorer(_SiteFunction):
         metrics, count = split_num_examples(result)
         if not metrics:
             raise TrainerFailed(f"{invalid}: it has no metrics; expected {_METRICS}")
+        if is_zero(count):
+            raise TrainerFailed(f"{invalid}: num_examples is 0; each site needs examples to score")
         return Scores(_valid_metrics(metrics, "evaluation", task), count)
 
     def _arguments(self, task: Task) -> tuple[object, ...]:
