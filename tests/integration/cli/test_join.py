@@ -784,6 +784,7 @@ def test_function_fails_with_its_traceback_and_then_trains(series, join_with_fun
     assert 'own.py", line 6' in err
     assert "functions.py" not in err
     assert join_with_functions("--function", "own.py:train") == 0
+    assert capsys.readouterr().err.count("GRADSHARDING_SITE_INDEX") == 1
     update = series.bucket.get(update_key(1))
     assert safetensors.numpy.load(update)["w"].tolist() == [5, 5, 5]
     assert b'"num_examples":"7"' in update
