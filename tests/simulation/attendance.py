@@ -10,7 +10,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from simulation.features import trainer_names
-from simulation.samples import within
+from simulation.samples import stored_record, within
 from simulation.scheduler import require
 
 DECISION = re.compile(r"(?P<number>\d+)/.+\.round/(?P<uid>.+)/1/(?P<name>plan|outcome)\.json")
@@ -37,6 +37,7 @@ class Attendance:
         self._decisions = {}
         self._closed_with = {}
         """The updates of each attempt, by its UID."""
+        self._ever_expired = set()
 
     def record_opening(self, owned):
         self._opened.setdefault(owned.number, owned.opened)
@@ -45,6 +46,8 @@ class Attendance:
         self._views[self._scheduler.actor].sample = sample
 
     def record_request(self, runner, operation, key):
+        if key.endswith("/.expired.json"):
+            self._ever_expired.update(self._ledger.expired)
         if operation == "list" and (prefix := re.fullmatch(r"(\d+)/updates/", key)):
             number = int(prefix[1])
             view = self._views[self._scheduler.actor]
@@ -80,6 +83,17 @@ class Attendance:
         count = len(self._eligible(number))
         require(count < self._ledger.min_count, f"{message} with a quorum of {count}")
         require(self._may_end(number), f"{message} before its deadline")
+        reserve = self._reserve(number)
+        require(not reserve, f"{message}, although it could also sample {sorted(reserve)}")
+
+    def _reserve(self, number):
+        """Return the members that could always have joined a sample that was never widened."""
+        sample = self._views[self._scheduler.actor].sample
+        record = stored_record(self._ledger, number)
+        if sample is None or record is None or record.get("is_widened"):
+            return set()
+        trainers = set.intersection(*(set(trainer_names(spec)) for spec in self._ledger.specs))
+        return trainers - set(sample) - self._ever_expired
 
     def _close(self, number, uid):
         updates = self._eligible(number)

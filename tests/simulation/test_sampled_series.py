@@ -2,9 +2,11 @@
 
 import json
 
-from simulation.features import ADAM, members
+import pytest
+from simulation.features import ADAM, DEADLINE_SECONDS, members
 from simulation.ledger import POINTER
 from simulation.samples import draw_order
+from simulation.world import MAIN, RIVAL, WRITES
 
 from gradsharding.documents.evaluation import record_key
 from gradsharding.reason import Reason
@@ -31,23 +33,34 @@ def test_only_the_sample_trains_and_scores_and_all_get_the_final_model(start):
     assert set(scores["members"]) == set(scores["sites"]) == set(order(2)[:2])
 
 
-def test_retry_adds_the_next_names(start):
-    world = start(**SAMPLED, rounds=1, onRoundFailure="Retry", retries=1)
-    world.sites[order(1)[0]].stop()
+def stop(world, names):
+    for name in names:
+        world.sites[name].stop()
+
+
+def retry_with(world, **changes):
+    world.edit(**changes)
+    if world.mode == "operator":  # ``edit`` has already restarted ``run``
+        world.settle()
+        world.retry_failed_round()
+
+
+def test_retry_adds_the_next_names_after_the_reserve(start):
+    fields = {"sampling": {"count": 1}, "min_count": 1, "onRoundFailure": "Retry", "retries": 1}
+    world = start(**SAMPLED | fields, rounds=1)
+    stop(world, order(1)[:2])
     assert world.settle() is Reason.FINISHED
-    assert used(world, 1) == set(order(1)[1:4])
+    assert world.samples.recorded[1] == [order(1)[:size] for size in (1, 2, 3)]
+    assert used(world, 1) == {order(1)[2]}
 
 
 def test_removed_member_is_replaced_when_the_failed_round_runs_again(start):
     world = start(**SAMPLED, rounds=1)
-    world.sites[order(1)[0]].stop()
+    stop(world, order(1)[:3])
     assert world.settle() is Reason.ROUND_FAILED
-    world.edit(members=members(order(1)[1:]))
-    if world.mode == "operator":  # ``edit`` has already restarted ``run``
-        world.settle()
-        world.retry_failed_round()
+    retry_with(world, members=members(order(1)[1:]))
     assert world.settle() is Reason.FINISHED
-    assert used(world, 1) == set(order(1)[1:3])
+    assert used(world, 1) == set(order(1)[3:])
 
 
 def test_edits_apply_from_the_next_round_even_after_a_restore(start):
@@ -88,3 +101,120 @@ def test_open_round_replaces_a_removed_member_that_its_quorum_needs(start):
     world.edit(members=members(order(1)[1:]))
     assert world.settle() is Reason.FINISHED
     assert used(world, 1) == set(order(1)[1:3])
+
+
+def expire(world, invited):
+    """Let the access of all members lapse, and invite some of them again."""
+    world.stop_sites()
+    world.expire_access()
+    assert world.settle() in (Reason.MEMBERS_EXPIRED, Reason.SUSPENDED)
+    for name in invited:
+        world.start_site(name)
+
+
+@pytest.mark.parametrize("is_open", [False, True], ids=["before", "during"])
+def test_expired_member_gets_a_stand_in(start, is_open):
+    world = start(**SAMPLED, rounds=1, suspend=not is_open)
+    world.stop_sites()
+    world.scheduler.run(2)
+    expire(world, invited=order(1)[1:])
+    world.scheduler.run(40)
+    world.edit(suspend=None)
+    assert world.settle() is Reason.FINISHED
+    assert world.samples.recorded[1][-1] == order(1)[:3]
+    assert used(world, 1) == set(order(1)[1:3])
+
+
+def test_round_that_waits_for_invitations_takes_members_outside_its_sample(start):
+    world = start(**SAMPLED, rounds=1)
+    world.reach(1)
+    expire(world, invited=order(1)[3:])
+    world.scheduler.run(40)
+    assert world.settle() is Reason.FINISHED
+    assert used(world, 1) == set(order(1)[3:])
+
+
+@pytest.mark.parametrize("start", ["operator"], indirect=True)
+def test_pods_that_were_marked_as_expired_get_their_turns_again(start):
+    pods = [{"name": name, "secretName": name} for name in NAMES]
+    world = start(**SAMPLED | {"members": pods}, rounds=4)
+    world.reach(1)
+    world.expire_access()
+    world.reach(4)
+    assert world.settle() is Reason.FINISHED
+    assert len(world.samples.recorded[2][0]) > 2
+    assert all(used(world, number) >= set(order(number)[:2]) for number in (1, 2, 3, 4))
+
+
+def test_no_round_is_lost_while_half_of_the_members_are_offline(start):
+    world = start(**SAMPLED | {"members": members("abcd")}, rounds=4, onRoundFailure="Skip")
+    stop(world, "ab")
+    assert world.settle() is Reason.FINISHED
+    assert [used(world, number) for number in (1, 2, 3, 4)] == [{"c", "d"}] * 4
+
+
+def test_added_members_get_a_whole_deadline_and_nobody_trains_twice(start):
+    world = start(**SAMPLED, rounds=1, evaluation={})
+    empty, _, *added = order(1)[:4]
+    world.sites[empty].empty_rounds = {1}
+    world.sites[empty].training_seconds = DEADLINE_SECONDS / 2
+    for name in added:
+        world.sites[name].training_seconds = DEADLINE_SECONDS * 0.6
+    assert world.settle() is Reason.FINISHED
+    assert used(world, 1) == set(order(1)[1:4])
+    assert [world.sites[name].downloads for name in order(1)[:4]] == [[0, 1]] * 4
+
+
+@pytest.mark.parametrize("event", ["crash", "rival"])
+@pytest.mark.parametrize("writes", range(1, 5))
+def test_widening_survives_an_event_after_each_write(start, event, writes):
+    world = start(**SAMPLED, rounds=1, onRoundFailure="Skip")
+    stop(world, order(1)[:1])
+    world.run_until(lambda: world.ledger.stored_updates(1))
+    after_request = world.store.after
+    written = []
+
+    def interrupt(operation, key):
+        after_request(operation, key)
+        if operation in WRITES and world.scheduler.process is world.runners[MAIN].process:
+            written.append(key)
+        if len(written) < writes:
+            return
+        world.store.after = after_request
+        if event == "crash":
+            world.scheduler.crash(world.runners[MAIN].process)
+        else:
+            world.start_runner(RIVAL)
+
+    world.store.after = interrupt
+    assert world.settle() is Reason.FINISHED
+    assert written[0].endswith("/deadline.json")
+    assert world.samples.recorded[1] == [order(1)[:2], order(1)[:4]]
+    assert used(world, 1) == set(order(1)[1:4])
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({"suspend": True}, Reason.SUSPENDED), ({"rounds": 1}, Reason.FINISHED)],
+    ids=["paused", "shortened"],
+)
+def test_round_that_may_not_start_again_does_not_wait_for_its_reserve(start, changes, reason):
+    world = start(**SAMPLED, rounds=2)
+    world.reach(2)
+    world.stop_sites()
+    world.edit(**changes)
+    assert world.settle() is reason
+
+
+@pytest.mark.parametrize("sampling", [{"count": 3}, {"count": 2, "seed": 9}, None], ids=str)
+def test_manual_retry_uses_the_current_sampling(start, sampling):
+    first, *offline, last = order(1)
+    assert last in order(1, seed=9)[:2]
+    world = start(**SAMPLED, rounds=1)
+    stop(world, offline)
+    assert world.settle() is Reason.ROUND_FAILED
+    assert world.samples.recorded[1] == [order(1)[:2], order(1)[:4]]
+    retry_with(world, sampling=sampling)
+    world.start_site(last)
+    assert world.settle() is Reason.FINISHED
+    assert used(world, 1) == {first, last}

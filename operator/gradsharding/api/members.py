@@ -1,7 +1,7 @@
 """Parse ``spec.members``, the sites that train or evaluate, and draw each round's sample."""
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -128,20 +128,27 @@ class Sampling:
         return _ordered(self.seed, number, tuple(names))[: self.count]
 
     def extend(
-        self, stored: Sequence[str], names: Sequence[str], number: int, tries: int, needed: int
+        self,
+        drawn: Sequence[str],
+        names: Sequence[str],
+        number: int,
+        size: int,
+        expired: Container[str] = (),
     ) -> tuple[str, ...]:
-        """Return the sample for an attempt at a round, given that of its earlier ones.
+        """Add the next names to a round's sample until ``size`` of its members have access.
 
-        Sites may be training, so a sampled member stays for as long as it is among ``names``. The
-        next names are added for a retry, and if fewer than the ``needed`` members are left.
+        A drawn member stays for as long as it is among ``names``. So does an expired one, whose site
+        may still have a URL that works, and can show that only by delivering.
         """
-        kept = [name for name in stored if name in names]
-        size = min(self.count * tries, MAX_SAMPLE)
-        is_new_retry = tries > 1 and len(stored) < size
-        if len(kept) >= needed and not is_new_retry:
-            return tuple(stored)
-        following = [name for name in _ordered(self.seed, number, tuple(names)) if name not in kept]
-        return (*kept, *following)[:size]
+        known = set(names)
+        sample = [name for name in dict.fromkeys(drawn) if name in known]
+        order = _ordered(self.seed, number, tuple(names))
+        following = [name for name in order if name not in sample]
+        missing = size - sum(name not in expired for name in sample)
+        sample += [name for name in following if name not in expired][: max(0, missing)]
+        missing = size - len(sample)
+        sample += [name for name in following if name in expired][: max(0, missing)]
+        return tuple(sample[:MAX_SAMPLE])
 
 
 @lru_cache(maxsize=16)  # a step builds the specs of the same few rounds many times

@@ -68,6 +68,7 @@ _SECONDS = range(1, _YEAR + 1)
 
 BEST_METRIC = "gradsharding.dev/best-metric"
 SAMPLE = "gradsharding.dev/sample"
+RESERVE = "gradsharding.dev/has-reserve"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +103,9 @@ class RoundSpec:
     sample: tuple[str, ...] | None = field(default=None, compare=False)
     """The members that the round's series has drawn for it, to which edits of ``members`` are
     narrowed. It reaches a round in a cluster as the annotation ``SAMPLE``."""
+    has_reserve: bool = field(default=False, compare=False)
+    """Whether the series adds members to the sample if the round misses its quorum, so that the round
+    waits instead of failing. It reaches a round in a cluster as the annotation ``RESERVE``."""
 
     @property
     def prefixes(self) -> tuple[str, ...]:
@@ -224,6 +228,7 @@ def parse_round(document: object) -> RoundSpec:
         secure=read_secure_round(spec, updates, aggregation),
         best_metric=_annotation(manifest.mapping("metadata"), BEST_METRIC),
         sample=annotated_sample(manifest.mapping("metadata")),
+        has_reserve=_annotation(manifest.mapping("metadata"), RESERVE) == "true",
     )
 
 
@@ -405,7 +410,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        if row.name in ("secrets", "members", "secure", "best_metric", "sample"):
+        if row.name in ("secrets", "members", "secure", "best_metric", "sample", "has_reserve"):
             continue
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name

@@ -119,6 +119,10 @@ class Reason(StrEnum):
     AWAITING_SERIES = "AwaitingSeries", blocked(
         "The round has lost its series, for example in a restore, so it does not run.",
         "Restore the series, which replaces the round, or delete the round.")
+    AWAITING_SAMPLE = "AwaitingSample", blocked(
+        "The round's sample has delivered fewer than `minCount` updates. Its series is about to "
+        "create the round again with more members.",
+        "If this lasts, check the status of the series.")
     SECRET_UNUSABLE = "SecretUnusable", blocked(
         "A Secret is missing, lacks a required key, or is not readable by the operator.",
         "Fix the Secret named in the message.")

@@ -514,7 +514,10 @@ class Round:
                 return waiting_step(limits, collected, awaited, until, delay)
             case Quorum.FAILED:
                 failure = quorum_failure(context.spec, collected)
-                return fail(context, observation, failure, collected=collected)
+                if not context.spec.has_reserve or failure.reason is not Reason.QUORUM_NOT_MET:
+                    return fail(context, observation, failure, collected=collected)
+                step = waiting_step(limits, collected, awaited, until, context.timing.longest)
+                return replace(step, blocker=(Reason.AWAITING_SAMPLE, failure.message))
             case Quorum.START if self.has_new_members:
                 # A listing can be slow, and a member that was removed meanwhile must not count.
                 return waiting_step(limits, collected, awaited, until, 0.0)

@@ -71,9 +71,10 @@ def _describe_history(series: SeriesSpec, position: SeriesPosition) -> Iterator[
 def _describe_wait(series: SeriesSpec, position: SeriesPosition) -> Iterator[str]:
     assert position.progress is not None
     progressing = (Reason.COLLECTING, Reason.AGGREGATING, Reason.EVALUATING)
+    is_notice = position.reason is Reason.COLLECTING and position.event == "Normal"
     if position.reason is Reason.SUSPENDED:
         yield f"paused: {position.message}"
-    elif position.reason is Reason.MEMBERS_EXPIRED or position.is_tidying:
+    elif position.reason is Reason.MEMBERS_EXPIRED or position.is_tidying or is_notice:
         yield position.message
     elif position.ended is None and position.reason not in progressing:
         yield f"warning: {position.reason}: {position.message}"

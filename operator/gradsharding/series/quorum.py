@@ -12,15 +12,6 @@ from gradsharding.members.expiry import remedy_for
 from gradsharding.rounds.collection.membership import describe_members
 
 
-def needs_larger_sample(series: SeriesSpec, spec: RoundSpec) -> bool:
-    """Return whether a round's sample is too small to succeed, while other members could join it."""
-    if spec.sample is None:
-        return False
-    names = set(series.trainer_names)
-    remaining = names.intersection(spec.sample)
-    return len(remaining) < spec.updates.min_count and remaining != names
-
-
 def describe_shortage(
     series: SeriesSpec,
     number: int,

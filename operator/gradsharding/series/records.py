@@ -40,6 +40,7 @@ class RoundRecord:
         settings: The parts of the spec digest that may change between rounds.
         trainer_settings: What ``spec.trainerSettings`` was when the round opened, or None.
         sample: The members that were drawn for the round, or None if it takes them all.
+        is_widened: Whether the sample has gained members because the round missed its quorum.
     """
 
     series: str
@@ -52,6 +53,7 @@ class RoundRecord:
     settings: dict[str, Any]
     trainer_settings: dict[str, Any] | None = None
     sample: list[str] | None = None
+    is_widened: bool = False
 
     def conflict(self, series: SeriesSpec) -> str | None:
         """Explain why the round is not part of ``series``, or return None if it is."""
@@ -116,23 +118,6 @@ def settings_for_trainers(series: SeriesSpec, stored: RoundRecord | None) -> dic
     return dict(series.trainer_settings or {}) or None
 
 
-def sample_for(
-    series: SeriesSpec, number: int, tries: int, needed: int, stored: RoundRecord | None
-) -> list[str] | None:
-    """Return the sample for an attempt at a round. ``stored`` is its record, if any.
-
-    A round that has opened without a sample never gets one, because every site may be training.
-    """
-    drawn = stored.sample if stored is not None and stored.conflict(series) is None else []
-    if drawn is None or series.members is None:
-        return None
-    if series.sampling is not None:
-        return list(series.sampling.extend(drawn, series.trainer_names, number, tries, needed))
-    # Sampling has been turned off, so a round that needs more members takes them all.
-    remaining = set(drawn).intersection(series.trainer_names)
-    return drawn if tries == 1 and len(remaining) >= needed else None
-
-
 def with_sample(series: SeriesSpec, spec: RoundSpec, sample: list[str] | None) -> RoundSpec:
     """Give a round's spec the sample in its record, instead of what would be drawn now."""
     if sample is None and series.sampling is None:
@@ -183,6 +168,7 @@ def read_record(output: Bucket, key: str) -> RoundRecord | None:
     if document is None or document.get("version") != VERSION:
         return None
     values: dict[str, Any] = {row.name: document.get(row.name) for row in fields(RoundRecord)}
+    values["is_widened"] = values["is_widened"] is True
     is_valid = (
         isinstance(values["series"], str)
         and isinstance(values["digest"], str)
@@ -224,6 +210,8 @@ def write_record(
     for name in ("trainer_settings", "sample"):
         if document[name] is None:
             del document[name]  # the record stays as in releases without the field
+    if not record.is_widened:
+        del document["is_widened"]
     body = canonical_json(document)
     existing = output.stat(key + SERIES_SUFFIX)
     if existing is None:
@@ -231,9 +219,13 @@ def write_record(
     else:
         # The ETag is newer than ``replaced``, so it would not protect a sample drawn in between.
         latest = read_record(output, key)
-        if latest is not None and latest != replaced and latest.sample != record.sample:
+        if latest is not None and latest != replaced and not _has_same_sample(latest, record):
             return latest
         is_written = output.put_over(key + SERIES_SUFFIX, body, existing.etag)
     if is_written:
         return record
     return read_record(output, key) or record
+
+
+def _has_same_sample(one: RoundRecord, other: RoundRecord) -> bool:
+    return (one.sample, one.is_widened) == (other.sample, other.is_widened)

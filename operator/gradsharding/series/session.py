@@ -297,7 +297,13 @@ class SeriesSession:
             check_model_digest(self.series, self.output, self.progress.current, model)
         with _blocked_as(Reason.OUTPUT_EXISTS):
             spec = start_round(
-                self.series, self._updates, self.output, self.progress, resume=resume, tries=tries
+                self.series,
+                self._updates,
+                self.output,
+                self.progress,
+                resume=resume,
+                tries=tries,
+                expired=self.locked_out_of(self.progress.current),
             )
         self._maintenance.claim_prefix(self.progress)
         return replace(spec, best_metric=self.series.best_metric)
@@ -362,11 +368,15 @@ class SeriesSession:
         access = self._access
         return {} if access is None else access.deliveries
 
+    def locked_out_of(self, number: int) -> tuple[str, ...]:
+        """Return the expired members that have not delivered to a round. No requests."""
+        return () if self._access is None else self._access.expired.locked_out_of(number)
+
     def shortage(self, number: int, spec: RoundSpec) -> str | None:
         """Explain why a round must wait for expired members, or return None. No requests."""
         if self._access is None:
             return None
-        locked_out = self._access.expired.locked_out_of(number)
+        locked_out = self.locked_out_of(number)
         shortage = describe_shortage(
             self.series, number, spec, locked_out, self._access.with_secret
         )

@@ -1,6 +1,8 @@
 """Choose and record the spec of the round that is about to start."""
 
 import logging
+from collections.abc import Container
+from dataclasses import replace
 
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SKIP, SeriesSpec
@@ -19,13 +21,13 @@ from gradsharding.series.records import (
     RoundRecord,
     immutable_fields,
     read_record,
-    sample_for,
     settings_for_trainers,
     settings_of,
     with_sample,
     with_settings,
     write_record,
 )
+from gradsharding.series.samples import has_reserve, sample_for
 from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)
@@ -39,12 +41,13 @@ def start_round(
     *,
     resume: bool,
     tries: int = 1,
+    expired: Container[str] = (),
 ) -> RoundSpec:
     """Check that the current round's output keys are free, record it, and return its spec.
 
     With ``resume``, a round that was planned outside a cluster keeps the spec that it was planned
-    with. A secure round always keeps its roster. Raises ResourceError if a key is taken or that
-    round belongs to another series, and StoreError.
+    with. A secure round always keeps its roster. A sample is drawn past the ``expired`` members.
+    Raises ResourceError if a key is taken or that round belongs to another series, and StoreError.
     """
     number = progress.current
     before = progress.last_successful_round
@@ -60,8 +63,9 @@ def start_round(
             raise ResourceError(f"Round {number} has already started. {cause}")
         settings = settings_of(spec) | {SECURE: stored.settings.get(SECURE)}
         spec = with_settings(series, number, before, settings) or spec
-    if stored is not None and stored.conflict(series) is None:
-        _check_not_rebased(series, updates, number, before, stored)
+    own = stored if stored is not None and stored.conflict(series) is None else None
+    if own is not None:
+        _check_not_rebased(series, updates, number, before, own)
     if resume:
         spec = _planned(series, output, number, before, spec, stored) or spec
     _, etag = read_both(
@@ -78,11 +82,13 @@ def start_round(
         initial_etag=etag or _current_etag(series, output),
         settings=settings_of(spec),
         trainer_settings=settings_for_trainers(series, stored),
-        sample=sample_for(series, number, tries, spec.updates.min_count, stored),
+        sample=sample_for(series, output, number, spec, own, tries=tries, expired=expired),
+        is_widened=own is not None and own.is_widened,
     )
     if record != stored:
         record = write_record(output, spec.output.key, record, stored)
-    return with_sample(series, spec, record.sample)
+    spec = with_sample(series, spec, record.sample)
+    return replace(spec, has_reserve=has_reserve(series, record, expired))
 
 
 def _check_not_rebased(

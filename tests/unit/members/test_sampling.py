@@ -53,7 +53,7 @@ def test_draw_is_even_and_ignores_the_order_of_the_list():
 def test_retries_stop_adding_names_at_the_limit():
     names = [f"site-{index}" for index in range(300)]
     first = Sampling(200).draw(names, 1)
-    assert Sampling(200).extend(first, names, 1, 2, 1) == Sampling(MAX_SAMPLE).draw(names, 1)
+    assert Sampling(200).extend(first, names, 1, 400) == Sampling(MAX_SAMPLE).draw(names, 1)
 
 
 def test_sampling_changes_no_digest():

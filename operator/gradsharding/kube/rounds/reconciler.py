@@ -377,7 +377,7 @@ class RoundReconciler:
                 blocker = None
         if blocker is None and step.blocker is not None:
             reason, cause = step.blocker
-            blocker = (reason, f"{cause}. {_HELD}")
+            blocker = (reason, cause if reason is Reason.AWAITING_SAMPLE else f"{cause}. {_HELD}")
         if runner.dispatcher.store_error is not None and not calls.running:
             blocker = (Reason.STORE_DENIED, str(runner.dispatcher.store_error))
         return RoundObservation(

@@ -7,7 +7,14 @@ from typing import Any
 from gradsharding.api.members import EVALUATOR
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SeriesSpec
-from gradsharding.api.spec import BEST_METRIC, SAMPLE, RoundSpec, annotated_sample, parse_round
+from gradsharding.api.spec import (
+    BEST_METRIC,
+    RESERVE,
+    SAMPLE,
+    RoundSpec,
+    annotated_sample,
+    parse_round,
+)
 from gradsharding.errors import ResourceError
 from gradsharding.kube.rounds.orphans import NUMBER_LABEL, SERIES_LABEL
 from gradsharding.kube.rounds.status import (
@@ -177,6 +184,8 @@ def round_body(
     annotations = {TRIES: str(tries)}
     if start is not None and start.sample is not None:
         annotations[SAMPLE] = " ".join(start.sample)
+    if start is not None and start.has_reserve:
+        annotations[RESERVE] = "true"
     if series.pointer is not None:
         annotations[POINTER] = f"{series.pointer.bucket}/{series.pointer.key}"
     if series.best_metric is not None:

@@ -120,7 +120,7 @@ class Step:
     reset_retries: bool = False
     """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
     blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
-    """Why the platform is unusable, while the round waits for it."""
+    """Why the round waits for its platform, or for its series to add members to the sample."""
     stop: bool = False
     """Stop all invocations before the next reconciliation."""
     finished: Finished | None = None

@@ -78,6 +78,17 @@ def reconnecting(round_: OwnedRound) -> SeriesPosition:
     )
 
 
+def widening(round_: OwnedRound) -> SeriesPosition:
+    """Describe a series that replaces its round with one that has a larger sample."""
+    message = (
+        f"the sample of round {round_.number} has delivered too few updates, so the next members "
+        "join it, with a new deadline"
+    )
+    return SeriesPosition(
+        Reason.COLLECTING, message, number=round_.number, tries=round_.tries, event="Normal"
+    )
+
+
 def held(hold: Hold) -> SeriesPosition:
     """Describe a series that is paused, or whose model is missing."""
     if hold.cause is not None:

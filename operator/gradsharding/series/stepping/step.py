@@ -13,6 +13,8 @@ A runner may stop at any request, and several may run at once. The invariants ar
 - Retention runs after the pointer is written and the spec's discards are applied.
 - The pointer says Collecting only while its round can use an update. A round that waits for expired
   members is published without a deadline, and is not run yet.
+- A sampled round that misses its quorum waits while it has a reserve. Its record gains the next
+  names before it is deleted, so no runner ever finds a failure that it could skip.
 - The pointer returns to an earlier round only because of this runner's own start or edit. A runner
   that another one has overtaken leaves it alone, except to close a round whose runner has died.
 """
@@ -48,8 +50,8 @@ from gradsharding.series.actions import (
 )
 from gradsharding.series.going_back import obsolete_updates
 from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.quorum import needs_larger_sample
 from gradsharding.series.records import read_record
+from gradsharding.series.samples import needs_more_members, widen
 from gradsharding.series.session import PointerChanged, SeriesBlocked, SeriesSession
 from gradsharding.series.stepping import position as positions
 from gradsharding.series.stepping.position import SeriesPosition
@@ -283,6 +285,9 @@ class SeriesStepper:
         has_no_model = number == progress.current or number in progress.skipped
         if has_no_model and self._is_overtaken(number, rounds):
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
+        awaits_sample = running.blocked_by is Reason.AWAITING_SAMPLE
+        if awaits_sample and not has_closed(session.output, self._keys(running)):
+            return self._widen(running)
         if number > session.series.last_round and not running.is_collecting:
             self._close_past_round(rounds)
         if number != progress.current:  # its status lags behind the store, or rounds was lowered
@@ -300,6 +305,16 @@ class SeriesStepper:
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         return self._announce(running)
 
+    def _widen(self, running: OwnedRound) -> Decision:
+        """Replace a round that has missed its quorum with one that samples more members."""
+        session = self.session
+        number = running.number
+        if number != session.progress.current:  # it would wait forever
+            return Decision(None, RETRY_SECONDS, DeleteRound(running))
+        expired = session.locked_out_of(number)
+        widen(session.series, session.output, number, self._keys(running), expired)
+        return Decision(positions.widening(running), RETRY_SECONDS, DeleteRound(running))
+
     def _has_lost_quorum(self, running: OwnedRound) -> bool:
         """Return whether too many members have expired, or have left the sample, during a round."""
         session = self.session
@@ -309,9 +324,15 @@ class SeriesStepper:
         if stored is None or not stored.collects(running.number):
             return False  # its uploads have not been reviewed yet
         has_access = session.shortage(running.number, running.spec) is None
-        if has_access and not needs_larger_sample(session.series, running.spec):
+        if has_access and not self._needs_larger_sample(running.number, running.spec):
             return False
         return not has_closed(session.output, self._keys(running))
+
+    def _needs_larger_sample(self, number: int, spec: RoundSpec) -> bool:
+        if spec.sample is None:
+            return False
+        expired = self.session.locked_out_of(number)
+        return needs_more_members(self.session.series, spec.sample, spec.updates.min_count, expired)
 
     def _announce(self, running: OwnedRound) -> Decision:
         """Publish the state of the current round."""
