@@ -57,6 +57,20 @@ def test_edits_reach_a_collecting_round_only_within_its_sample(world, training):
     assert training.get()["status"]["delivered"] == "2/2"
 
 
+def test_round_without_a_quorum_is_replaced_with_a_wider_sample(world, training):
+    training.send(1)
+    training.apply(
+        members=members("123"),
+        rounds=1,
+        sampling={"count": 2, "seed": 0},  # it draws 3, which never delivers
+        template={"updates": UPDATES | {"minCount": 2, "deadlineSeconds": 1}},
+    )
+    world.operator()
+    training.until("Finished")
+    assert training.created() == ["digits-1", "digits-1"]
+    assert training.get()["status"]["delivered"] == "2/3"
+
+
 def test_rejection_reaches_its_member_and_outlasts_the_operator(world, training):
     key = "digits/1/updates/slow.safetensors"
     training.send(1)
