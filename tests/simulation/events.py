@@ -177,12 +177,33 @@ def lose_site(world, random):
     random.choice(list(world.sites.values())).stop()
 
 
+def lose_sampled_sites(world, random):
+    sample = world.pointer.sample or trainer_names(world.spec)
+    for name in random.sample(sample, random.randint(1, min(2, len(sample)))):
+        world.sites[name].stop()
+
+
+def empty_site(world, random):
+    """Leave a site without examples for the next two rounds."""
+    site = world.sites[random.choice(trainer_names(world.spec))]
+    site.empty_rounds |= {world.pointer.round + 1, world.pointer.round + 2}
+
+
 def restart_site(world, random):
     random.choice(list(world.sites.values())).start()
 
 
 def expire_access(world, _random):
     world.expire_access()
+
+
+def expire_one_member(world, random):
+    """Let all access expire, and forget one of the open round's sites when inviting them again."""
+    forgotten = random.choice(world.pointer.sample or trainer_names(world.spec))
+    world.expire_access()
+    for name in member_names(world.spec):
+        if name != forgotten:
+            world.start_site(name)
 
 
 def invite_again(world, _random):
@@ -261,6 +282,9 @@ def possible_events(world):
     weights |= {freeze_second_runner: 3} if RIVAL in world.runners else {start_second_runner: 3}
     if world.pointer is not None:
         weights[discard_round] = 2 + 2 * len(world.ledger.counted)
+        weights[empty_site] = 1
+    if world.pointer is not None and "sampling" in world.spec:
+        weights |= {lose_sampled_sites: 1, expire_one_member: 1}
     if len(world.ledger.counted) > 2:
         weights[delete_old_rounds] = 4
     if world.status is not None and world.status.reason is Reason.ROUND_FAILED:

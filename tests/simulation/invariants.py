@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from simulation import best_model
 from simulation.best_model import is_behind, possible_rankings
-from simulation.features import evaluator_names, member_names
+from simulation.features import evaluator_names, member_names, trainer_names
 from simulation.ledger import model_key, round_of
 from simulation.oracle import wrong_models
 from simulation.scheduler import require
@@ -62,8 +62,8 @@ def check_write(world, runner, key):
         return
     spec = runner.adopted
     if key == f"{model_key(number)}.series.json":
-        is_first_start = number not in ledger.rates
-        ledger.rates[number].add(spec["template"]["aggregation"].get("serverLearningRate", 1))
+        is_first_start = number not in ledger.recorded
+        ledger.recorded.add(number)
         if is_first_start and (rankings := _rankings(world, runner)):
             best_model.check_patience_remains(rankings, ledger, spec, runner.outset, number)
     elif key == f"{model_key(number)}.round/patience.json":
@@ -196,6 +196,7 @@ def check_end(world):
         case Reason.ROUND_FAILED:
             require(world.pointer.state is SeriesState.FAILED, f"sites are not told that {message}")
             require(status.number not in ledger.counted, message)
+            # A dropped round is not retried: the series has failed because no round remains.
             has_retries_left = status.tries <= world.spec.get("retries", 0)
             require(status.number in ledger.dropped or not has_retries_left, f"too soon, {message}")
         case Reason.SUSPENDED:
@@ -204,6 +205,8 @@ def check_end(world):
             require(not ledger.has_model(newest), message)
         case Reason.MEMBERS_EXPIRED:
             require(status.expired and world.has_expired, message)
+            able = set(trainer_names(world.spec)) - set(status.expired)
+            require(len(able) < ledger.min_count, f"although {sorted(able)} are ready, {message}")
         case Reason.OUTPUT_EXISTS:
             require(any(f"/{key}" in message for key in _obstacles(world, newest)), message)
         case _:

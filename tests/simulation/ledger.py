@@ -72,8 +72,10 @@ class Ledger:
         """The length of ``deleted_models`` when each round was committed."""
         self.early_stops = []
         """The ``spec.best`` of each decision to finish early."""
-        self.rates = defaultdict(set)
-        """The server's learning rate in the spec of each runner that has started a round."""
+        self.recorded = set()
+        """The rounds whose record a runner has written."""
+        self.templates = defaultdict(list)
+        """The template of each runner that has started a round."""
         self.specs = []
         self.dropped = frozenset()
         self.discarded = frozenset()

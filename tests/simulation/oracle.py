@@ -78,7 +78,7 @@ def _optimize(aggregation, change, momentum, variance):
 
 def _matches(ledger, number, name, step):
     """A round may start again after an edit, so the rate of any of its starts is right."""
-    rates = ledger.rates[number]
+    rates = {one["aggregation"].get("serverLearningRate", 1) for one in ledger.templates[number]}
     actual = ledger.models[number][name] - ledger.models[ledger.before(number)][name]
     tolerance = ROUNDING
     if actual.size >= MIN_QUANTIZED:

@@ -61,7 +61,7 @@ class Promptness:
                 yield from self._access_duties(document["member"], document["runner"], members)
         pointer = world.pointer
         if pointer is None or pointer.round > world.spec["rounds"]:
-            return
+            return  # after ``rounds`` is lowered, the open round's result is no longer wanted
         if "evaluation" in world.spec:
             yield from self._evaluation_duties()
         trainers = within(pointer.sample, trainer_names(world.spec))

@@ -12,7 +12,7 @@ from gradsharding.errors import StoreUnreachable
 from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.series.session import SeriesBlocked, SeriesSession
 from gradsharding.series.stepping.position import SeriesPosition
-from gradsharding.series.stepping.step import Decision, SeriesStepper
+from gradsharding.series.stepping.step import Decision, SeriesStepper, StartRound
 
 RETRY_SECONDS = 1.0
 BLOCKED_SECONDS = 10.0
@@ -117,6 +117,9 @@ class Runner:
             decision = self.stepper.step(series, rounds, recorded)
         except SeriesBlocked as error:
             decision = Decision(SeriesPosition(error.reason, str(error)), BLOCKED_SECONDS)
+        if isinstance(decision.command, StartRound):
+            templates = self.world.ledger.templates[decision.command.round.number]
+            templates.append(self.adopted["template"])
         if (position := decision.position) is not None:
             self.position = position
             self.scheduler.log(f"round {position.number} {position.reason}: {position.message}")

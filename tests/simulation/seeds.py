@@ -88,7 +88,8 @@ def _disturb(world, theme, choices, turn):
             return None
         weights = theme.weights(world)
         (drawn,) = choices.choices(list(weights), list(weights.values()))
-        event = opening.pop() if opening else drawn
+        # Faults may have kept the series from getting halfway, or from starting at all.
+        event = opening.pop() if opening and opening[0] in weights else drawn
         scheduler.count(event.__name__.replace("_", " "))
         event(world, choices)
         if choices.random() < 0.5:
@@ -97,13 +98,17 @@ def _disturb(world, theme, choices, turn):
 
     # Some faults need a history, such as pruned rounds, and a round that is still open.
     quiet_rounds = choices.choice([0, 1, world.spec["rounds"] - 1])
+    delay = choices.uniform(0, 2)
     if opening:
-        quiet_rounds = choices.choice([2, 3])
-    scheduler.run(30, until=lambda: len(world.ledger.counted) >= quiet_rounds)
+        halfway = choices.choice([3, 4])
+        scheduler.run(30, until=lambda: world.pointer and world.pointer.round >= halfway)
+        delay = choices.uniform(0, 1)  # before any site has delivered
+    else:
+        scheduler.run(30, until=lambda: len(world.ledger.counted) >= quiet_rounds)
     if theme.has_straggler:
         world.sites["b"].training_seconds = 0.9 * DEADLINE_SECONDS
     # As an actor, the user also moves while a runner is in the middle of a step.
-    scheduler.spawn(user, act, choices.uniform(0, 2))
+    scheduler.spawn(user, act, delay)
     while user.is_alive:
         scheduler.run(1)
 

@@ -12,6 +12,8 @@ from simulation.features import POLICIES, members, random_best
 FAVORED = 12
 """The factor by which a theme's events are more likely."""
 
+SAMPLED = {"sampling": {"count": 2}, "lateUpdates": None}
+"""A spec cannot have both."""
 RANKED = {"best": random_best, "retention": {"rounds": 2}, "rounds": 6, "compression": None}
 CHANGES_OF_EVALUATORS = (
     events.rename_evaluator,
@@ -82,19 +84,14 @@ THEMES = {
         has_straggler=True,
     ),
     "sampling": Theme(
-        {"members": members("abcd"), "sampling": {"count": 2}, "lateUpdates": None, "best": None},
-        (events.change_sampling, events.lose_site, events.start_second_runner),
+        SAMPLED | {"members": members("abcde"), "min_count": 2, "rounds": 5, "best": None},
+        (events.change_sampling, events.lose_sampled_sites, events.start_second_runner),
+        openings=(events.lose_sampled_sites, events.expire_one_member),
     ),
     "sampling with an evaluator": Theme(
-        {
-            "members": members("abcd", "e"),
-            "sampling": {"count": 2},
-            "lateUpdates": None,
-            "evaluation": {},
-            **RANKED,
-        },
+        SAMPLED | RANKED | {"members": members("abcd", "e"), "evaluation": {}},
         (events.change_sampling, events.lose_site, *CHANGES_OF_EVALUATORS),
         scoring_seconds=(1.0, 4.0),
-        openings=(events.change_test_set, events.lose_site),
+        openings=(events.change_test_set, events.lose_sampled_sites, events.empty_site),
     ),
 }
