@@ -113,6 +113,7 @@ class World:
             self.bucket.put(update_key(number, "north"), body)
         session.publish(Announcement(AGGREGATING, number))
         clock = Clock()
+        spec = replace(spec, has_reserve=False)  # no step would widen its sample
         round_ = make_round(self.bucket, f"uid-{number}", clock, spec=spec, started=clock.now - 61)
         run(round_, InlinePlatform(self.bucket.origin))
 
