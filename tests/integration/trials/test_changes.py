@@ -51,7 +51,7 @@ def test_open_round_is_trained_anew(tmp_path, caplog, wrong_round, options):
 
     assert load(trial.model)["w"].tolist() == pytest.approx([2, 2])
     assert [row["train_head"] for row in trial.history] == pytest.approx([1, 2])
-    assert re.search(rf"train function .*\(wrong_round\).* round {wrong_round}", caplog.text)
+    assert re.search(rf"training code .*\(wrong_round\).* round {wrong_round}", caplog.text)
 
 
 @pytest.mark.soak
@@ -87,6 +87,41 @@ def test_command_notices_an_edit_of_a_helper(tmp_path):
 
         (tmp_path / "steps.py").write_text("# Constant.\ndef step(site): return 1")
         assert "warning" not in desk.simulate(*command, "--rounds", "2")
+    finally:
+        desk.close()
+
+
+SCRIPT = """
+import os, time
+from pathlib import Path
+from gradsharding.client import Federation, load
+
+name = os.environ["GRADSHARDING_SITE"]
+invitation, state = os.environ["GRADSHARDING_INVITATION"], os.environ["GRADSHARDING_STATE_DIR"]
+with Federation(urls=invitation, state_dir=state) as federation:
+    while not federation.wait().has_ended:
+        if STEP == 100 and name == "site-1":
+            while not Path("uploaded").exists():
+                time.sleep(0.1)
+            raise SystemExit(1)
+        federation.download(f"{name}.safetensors")
+        trained = {"w": load(f"{name}.safetensors")["w"] + STEP}
+        federation.upload(trained, num_examples=1)
+        Path("uploaded").touch()
+"""
+
+
+@pytest.mark.soak
+def test_edited_script_trains_the_open_round_anew(tmp_path):
+    save_update({"w": np.zeros(2, "f4")}, tmp_path / "initial.safetensors", num_examples=None)
+    command = ["initial.safetensors", "--sites=2", "--rounds=1", "--script", "python script.py"]
+    desk = Desk(tmp_path)
+    try:
+        (tmp_path / "script.py").write_text(f"STEP = 100{SCRIPT}")
+        desk.simulate(*command, status=3)
+        (tmp_path / "script.py").write_text(f"STEP = 1{SCRIPT}")
+        assert "trains anew" in desk.simulate(*command)
+        assert load(tmp_path / "trial/model.safetensors")["w"][0] == 1
     finally:
         desk.close()
 

@@ -5,20 +5,22 @@ import sys
 from importlib import import_module, invalidate_caches
 from textwrap import dedent
 
+import cloudpickle
 import numpy as np
 import pytest
 
-from gradsharding.trials.workers.own_modules import OwnModules
 from gradsharding.trials.workers.pool import worker_pool
 
 HELPERS = """
-import dataclasses, enum, functools, threading
+import csv, dataclasses, enum, functools, logging, threading
 from os import environ
 from random import shuffle
 import numpy as np
 
 STEP = 1
 LOCK = threading.Lock()
+HANDLER = logging.StreamHandler()
+ROWS = csv.reader([])
 MISSING = object()
 RNG = np.random.default_rng()
 SPLIT = RNG.permutation(200)
@@ -54,6 +56,31 @@ def read(expression):
     return eval(expression)
 """
 
+JAX = """
+from types import SimpleNamespace
+
+config = SimpleNamespace(jax_enable_x64=False, update=lambda *item: setattr(config, *item))
+
+def bits():
+    return 64 if config.jax_enable_x64 else 32
+
+class Array:
+    def __reduce__(self):
+        return bits, ()
+"""
+
+KERAS = """
+from types import SimpleNamespace
+
+now = SimpleNamespace(floatx="float32", name="float32")
+backend = SimpleNamespace(
+    floatx=lambda: now.floatx, set_floatx=lambda name: setattr(now, "floatx", name)
+)
+mixed_precision = SimpleNamespace(
+    global_policy=lambda: now, set_global_policy=lambda name: setattr(now, "name", name)
+)
+"""
+
 
 @pytest.fixture
 def write(tmp_path, monkeypatch):
@@ -64,8 +91,9 @@ def write(tmp_path, monkeypatch):
     def write(name, source):
         (tmp_path / f"{name}.py").write_text(dedent(source))
         invalidate_caches()
-        names.append(name)
-        return import_module(name)
+        module = name.replace("/", ".")
+        names.extend([module, module.partition(".")[0]])
+        return import_module(module)
 
     yield write
     for name in names:
@@ -152,18 +180,39 @@ def test_mapped_file_is_mapped_again(run, tmp_path):
     assert results == [([[10, 11], [4, 5]], True)]
 
 
-def test_installed_libraries_are_not_the_users_own(write, tmp_path):
-    helpers = write("helpers", "")
-    libraries = [np, os, sys, import_module("gradsharding.trials")]
-    assert [one for one in [helpers, *libraries] if OwnModules().includes(one)] == [helpers]
+def test_module_that_is_registered_by_value_needs_no_file(write, run, tmp_path):
+    helpers = write("helpers", "STEP = 1\ndef step(): return STEP")
+    (tmp_path / "helpers.py").unlink()
+    cloudpickle.register_pickle_by_value(helpers)
+    try:
+        assert run(lambda _: helpers.step(), None) == ([1], {})
+    finally:
+        cloudpickle.unregister_pickle_by_value(helpers)
 
 
-def test_editable_library_is_not_the_users_own(write, tmp_path, monkeypatch):
-    library = write("library", "")
-    packages = tmp_path / "site-packages"
-    packages.mkdir()
-    (packages / "library.pth").write_text(f"{tmp_path}\n")
-    monkeypatch.setattr("site.getsitepackages", lambda: [packages])
-    assert OwnModules().includes(library)  # as the neighbor of a script
-    monkeypatch.syspath_prepend(tmp_path / "scripts")
-    assert not OwnModules().includes(library)
+def test_open_archive_is_opened_again(run, tmp_path):
+    np.savez(tmp_path / "data.npz", labels=[1, 2])
+    with np.load(tmp_path / "data.npz") as data:
+        assert run(lambda name: data[name].tolist(), "labels") == ([[1, 2]], {})
+
+
+def test_dtypes_of_jax_and_keras_apply_before_values_are_rebuilt(write, run, monkeypatch):
+    monkeypatch.delitem(sys.modules, "jax", raising=False)  # Another test may have the real one.
+    jax = write("jax", JAX)
+    keras = write("keras", KERAS)
+    jax.config.update("jax_enable_x64", True)
+    keras.backend.set_floatx("float64")
+    keras.mixed_precision.set_global_policy("mixed_float16")
+    captured = jax.Array()
+
+    def read(_task):
+        return captured, keras.backend.floatx(), keras.mixed_precision.global_policy().name
+
+    assert run(read, None) == ([(64, "float64", "mixed_float16")], {})
+
+
+def test_relative_import_in_a_function_finds_the_current_state(write, run, tmp_path):
+    (tmp_path / "project").mkdir()
+    write("project/rates", "LR = 1").LR = 5
+    steps = write("project/steps", "def rate(_):\n from .rates import LR\n return LR")
+    assert run(steps.rate, None) == ([5], {})

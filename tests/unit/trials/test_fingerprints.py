@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from gradsharding.trials.fingerprints.fingerprint import ITSELF, PYTHON, Fingerprint
-from gradsharding.trials.fingerprints.taking import take_fingerprint
+from gradsharding.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
 
 PROGRAM = """
 import argparse, dataclasses, functools, math
@@ -216,6 +216,19 @@ def test_files_that_the_function_imports_count_without_being_run(tmp_path, monke
     assert before.differences(take_fingerprint(train)) == []
     (package / "rates.py").write_text("LR = 2")
     assert before.differences(take_fingerprint(train)) == ["the module own_package.rates"]
+
+
+def test_script_counts_with_its_neighbors(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("import json, own_rates\nprint(1)")
+    (tmp_path / "own_rates.py").write_text("LR = 1")
+    before = take_script_fingerprint(script)
+
+    script.write_text("# Trains.\nimport json, own_rates\nprint(1)")
+    assert before.differences(take_script_fingerprint(script)) == []
+    script.write_text("import json, own_rates\nprint(2)")
+    (tmp_path / "own_rates.py").write_text("LR = 2")
+    assert before.differences(take_script_fingerprint(script)) == [ITSELF, "the module own_rates"]
 
 
 def test_command_and_other_python_differ_as_a_whole():

@@ -65,7 +65,8 @@ def _changes(
         parts = recorded.get(role, Fingerprint()).differences(functions.get(role, Fingerprint()))
         if parts:
             named = abbreviate(parts, _NAMED_PARTS)
-            yield role, f"the {role} function has changed since {folder.path} last ran ({named})"
+            subject = "training code" if role == TRAIN else f"{role} function"
+            yield role, f"the {subject} has changed since {folder.path} last ran ({named})"
 
 
 def _is_collecting(bucket: Bucket, current: RoundSummary) -> bool:

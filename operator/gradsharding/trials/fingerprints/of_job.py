@@ -1,11 +1,13 @@
-"""Take the fingerprints of a job's functions."""
+"""Take the fingerprints of a job's functions and scripts."""
 
+import shlex
 from concurrent.futures import wait
+from pathlib import Path
 from typing import Any
 
 from gradsharding.joining.loading import load_function
 from gradsharding.trials.fingerprints.fingerprint import Fingerprint
-from gradsharding.trials.fingerprints.taking import take_fingerprint
+from gradsharding.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
 from gradsharding.trials.fingerprints.versions import TRAIN
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
@@ -21,6 +23,25 @@ def job_fingerprints(job: Job, folder: TrialFolder) -> dict[str, Fingerprint] | 
     """Return them by role, or None if a file cannot be imported, which the sites will report."""
     given = {TRAIN: job.function, "test": job.test, "evaluate": job.evaluate}
     functions = {role: function for role, function in given.items() if function is not None}
+    fingerprints = _of_functions(functions, job, folder)
+    command = job.script or job.trainer
+    # A secure round starts again anyway, with new updates.
+    if fingerprints is not None and command is not None and not job.is_secure:
+        fingerprints[TRAIN] = _of_command(command)
+    return fingerprints
+
+
+def _of_command(command: str) -> Fingerprint:
+    """Describe the first Python file that it names. Its arguments may hold a seed or a device."""
+    for word in shlex.split(command):
+        if word.endswith(".py") and Path(word).is_file():
+            return take_script_fingerprint(Path(word))
+    return Fingerprint()
+
+
+def _of_functions(
+    functions: dict[str, Any], job: Job, folder: TrialFolder
+) -> dict[str, Fingerprint] | None:
     if not any(isinstance(function, str) for function in functions.values()):
         return _take_all(functions)
     # Only workers import the user's files, which may exit, hang or take much memory.

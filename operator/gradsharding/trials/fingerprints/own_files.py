@@ -1,19 +1,17 @@
-"""Tell the user's own code from libraries, and find its files without importing them."""
+"""Describe the user's files by their code, without importing them."""
 
 import sys
-import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import NamedTuple
 
-from gradsharding.trials.fingerprints.bytecode import Import
+from gradsharding.trials import bytecode
+from gradsharding.trials.bytecode import Import
+from gradsharding.trials.own_code import is_own_file
 
-_INSTALLED = frozenset({"site-packages", "dist-packages"})
-_LIBRARY_FOLDERS = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
 
-
-class OwnFile(NamedTuple):
+class _OwnFile(NamedTuple):
     """The source of a module."""
 
     module: str
@@ -21,43 +19,47 @@ class OwnFile(NamedTuple):
     path: Path
 
 
-def is_own(namespace: Mapping[str, object]) -> bool:
-    """Whether these are the globals of a script, a notebook or a module that is not installed."""
-    name = str(namespace.get("__name__"))
-    file = namespace.get("__file__")
-    if name == "__main__":
-        return True
-    if isinstance(file, str):
-        return _is_own_path(Path(file))
-    return name.partition(".")[0] not in sys.stdlib_module_names
+class OwnFiles:
+    """Follows import statements, which search ``first`` before ``sys.path``.
 
+    Attributes:
+        digests: Those of the files that were reached, by the name of a fingerprint's part.
+    """
 
-def imported_files(statement: Import, package: str) -> Iterator[OwnFile]:
-    """Yield the user's files that an import statement in this package would run."""
-    parts = package.split(".")
-    parents = parts[: len(parts) + 1 - statement.level] if statement.level else []
-    module = [part for part in (*parents, *statement.module.split(".")) if part]
-    yield from _files_along(module)
-    for name in statement.names:
-        yield from _files_along([*module, name])
+    def __init__(self, first: Sequence[str] = ()) -> None:
+        self.digests: dict[str, str] = {}
+        self._folders = [*first, *sys.path]
 
-
-def _files_along(parts: list[str]) -> Iterator[OwnFile]:
-    folders = sys.path
-    for count, part in enumerate(parts, 1):
-        spec = PathFinder.find_spec(part, folders)
-        if spec is None:
+    def add_file(self, name: str, path: Path, package: str = "") -> None:
+        """Add a file, and the user's files that it imports."""
+        if name in self.digests:
             return
-        module = ".".join(parts[:count])
-        if spec.origin is not None:
-            path = Path(spec.origin)
-            if path.suffix != ".py" or not _is_own_path(path):
+        try:
+            code = compile(path.read_bytes(), path, "exec", dont_inherit=True)
+        except (OSError, SyntaxError, ValueError):
+            self.digests[name] = "invalid"  # Running it reports why.
+            return
+        self.digests[name] = bytecode.code_digest(code)
+        for statement in bytecode.imports(code):
+            self.add_import(statement, package)
+
+    def add_import(self, statement: Import, package: str) -> None:
+        """Add the user's files that an import statement in this package would run."""
+        for module in statement.modules(package):
+            for file in self._files_along(module.split(".")):
+                self.add_file(f"the module {file.module}", file.path, file.package)
+
+    def _files_along(self, parts: list[str]) -> Iterator[_OwnFile]:
+        folders = self._folders
+        for count, part in enumerate(parts, 1):
+            spec = PathFinder.find_spec(part, folders)
+            if spec is None:
                 return
-            package = module if path.stem == "__init__" else module.rpartition(".")[0]
-            yield OwnFile(module, package, path)
-        folders = list(spec.submodule_search_locations or ())
-
-
-def _is_own_path(path: Path) -> bool:
-    is_installed = not _INSTALLED.isdisjoint(path.parts)
-    return not is_installed and not any(map(path.is_relative_to, _LIBRARY_FOLDERS))
+            module = ".".join(parts[:count])
+            if spec.origin is not None:
+                path = Path(spec.origin)
+                if not is_own_file(module, spec.origin):
+                    return
+                package = module if path.stem == "__init__" else module.rpartition(".")[0]
+                yield _OwnFile(module, package, path)
+            folders = list(spec.submodule_search_locations or ())

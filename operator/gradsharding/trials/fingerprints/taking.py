@@ -14,16 +14,17 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, partial
 from itertools import islice
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
-from gradsharding.trials.fingerprints import bytecode
-from gradsharding.trials.fingerprints.bytecode import Import, Read, Step
+from gradsharding.trials import bytecode
+from gradsharding.trials.bytecode import Read, Step
 from gradsharding.trials.fingerprints.fingerprint import ITSELF, PYTHON, Fingerprint
-from gradsharding.trials.fingerprints.own_files import imported_files, is_own
+from gradsharding.trials.fingerprints.own_files import OwnFiles
+from gradsharding.trials.own_code import is_own
 
 _Name = tuple[Step, ...]
 """The expression by which the code reads a value. It is empty for the function itself."""
@@ -37,11 +38,19 @@ _CONSTRUCTORS = ("__init__", "__post_init__")
 _CONTENTS = ("dataset", "datasets", "collate_fn", "transform", "transforms", "_modules")
 """Where PyTorch's objects hold the user's code. Other attributes may lead to the whole program."""
 _MISSING = object()
+_PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def take_fingerprint(function: Callable[..., object]) -> Fingerprint:
     """Describe a function, a ``partial``, a method or another callable object."""
     return _Walk(function).fingerprint()
+
+
+def take_script_fingerprint(script: Path) -> Fingerprint:
+    """Describe a whole file, and the user's files that it imports."""
+    files = OwnFiles(first=[str(script.resolve().parent)])
+    files.add_file(ITSELF, script)
+    return Fingerprint({PYTHON: _PYTHON_VERSION, **files.digests})
 
 
 class _Walk:
@@ -51,7 +60,8 @@ class _Walk:
         self._waiting: deque[tuple[_Name, object]] = deque([((), function)])
         self._visited: dict[int, object] = {}
         """Holds the values too, so that no other gets the same ID."""
-        self._imported: set[str] = set()
+        self._imported = OwnFiles()
+        """Whole files, because the imports in a function's body may not have run yet."""
         self._code: dict[_Name, list[str]] = defaultdict(list)
         self._constants: dict[_Name, list[str]] = defaultdict(list)
         self._changed: set[object] = set()
@@ -64,10 +74,10 @@ class _Walk:
         for name, values in self._constants.items():
             if self._changed.isdisjoint(step.key for step in name if step.is_attribute):
                 described[name] += values
-        parts = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
+        parts = {PYTHON: _PYTHON_VERSION}
         for name, values in described.items():
             parts[_spell_name(name)] = " ".join(dict.fromkeys(values))
-        return Fingerprint(parts)
+        return Fingerprint(parts | self._imported.digests)
 
     def _add(self, name: _Name, value: object) -> None:
         if value is not _MISSING:
@@ -134,7 +144,7 @@ class _Walk:
         for read in dict.fromkeys(bytecode.reads(code)):
             self._follow_read(read, closure if read.is_free else function.__globals__)
         for statement in bytecode.imports(code):
-            self._follow_import(statement, function.__globals__.get("__package__") or "")
+            self._imported.add_import(statement, function.__globals__.get("__package__") or "")
 
     def _follow_read(self, read: Read, variables: Mapping[str, object]) -> None:
         """Follow only ``args.lr``, so that raising ``args.rounds`` is no change."""
@@ -149,22 +159,6 @@ class _Walk:
             name += (step,)
             value = member
         self._add(name, value)
-
-    def _follow_import(self, statement: Import, package: str) -> None:
-        """Describe whole files, because a function's own imports may not have run yet."""
-        for file in imported_files(statement, package):
-            if file.module in self._imported:
-                continue
-            self._imported.add(file.module)
-            name = (Step(f"the module {file.module}", is_attribute=True),)
-            try:
-                code = compile(file.path.read_bytes(), file.path, "exec", dont_inherit=True)
-            except (OSError, SyntaxError, ValueError):
-                self._code[name].append("invalid")  # The call reports why.
-                continue
-            self._code[name].append(bytecode.code_digest(code))
-            for nested in bytecode.imports(code):
-                self._follow_import(nested, file.package)
 
     def _follow_class(self, name: _Name, kind: type) -> None:
         members = {

@@ -12,6 +12,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import ModuleType
 from typing import Any
 
+from gradsharding.trials.workers.own_modules import is_own_module
 from gradsharding.trials.workers.packing import Packer, unpack
 from gradsharding.trials.workers.pickler import DEFINITIONS, is_named
 
@@ -41,7 +42,7 @@ def _reduce_definition(pickler: Any, value: Any) -> Any:
         pickler.packer = Packer()
     if is_from_script:
         return _find_or_load, (value.__qualname__, pickler.packer.pack(value, [value]))
-    if pickler.packer.own.includes(sys.modules[value.__module__]):
+    if is_own_module(sys.modules[value.__module__]):
         return _load, (pickler.packer.pack(value, [value]),)
     return NotImplemented
 

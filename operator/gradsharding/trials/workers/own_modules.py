@@ -6,22 +6,25 @@ fail on every class that cloudpickle cannot rebuild.
 """
 
 import io
-import os
-import site
 import sys
-import sysconfig
-import threading
 from abc import ABCMeta
 from collections.abc import Iterator
 from functools import cache, cached_property
-from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
+
+from gradsharding.trials.own_code import is_own
 
 CACHED_FUNCTION = type(cache(int))
 
 _WRAPPERS = (FunctionType, staticmethod, classmethod, CACHED_FUNCTION)
-_HANDLES = (io.IOBase, type(threading.Lock()), type(threading.RLock()))
+_HANDLES = frozenset(
+    {"_thread.lock", "_thread.RLock", "_thread._local", "_contextvars.ContextVar"}
+    | {"logging.Handler", "rich.console.Console", "concurrent.futures._base.Executor"}
+    | {"_csv.reader", "_csv.writer", "csv.DictReader", "csv.DictWriter"}
+    | {"zipfile.ZipFile", "tarfile.TarFile", "re.Match"}
+)
+"""Classes that cannot be pickled, and hold no model. As names, so that none has to be imported."""
 _CONSTANTS = (type(None), int, float, str, bytes, tuple, frozenset)
 _SENT_BY_NAME = (type, FunctionType, CACHED_FUNCTION, ModuleType)
 
@@ -33,24 +36,13 @@ class Assignment(NamedTuple):
     value: object
 
 
+def is_own_module(module: object) -> bool:
+    """Whether this is one of the user's modules that a worker imports, unlike the script."""
+    return type(module) is ModuleType and module.__name__ != "__main__" and is_own(vars(module))
+
+
 class OwnModules:
-    """Tells the user's modules from installed ones, and reads their state."""
-
-    def __init__(self) -> None:
-        self._folders = _own_folders()
-
-    def includes(self, module: object) -> bool:
-        """Whether a module was imported from one of the user's folders."""
-        if type(module) is not ModuleType:
-            return False
-        package = module.__name__.partition(".")[0]
-        if package in ("__main__", "gradsharding", "gradsharding_reducer"):
-            return False
-        # A namespace package has no file.
-        file = vars(module).get("__file__")
-        locations = [file] if file else vars(module).get("__path__", ())
-        homes = [f"{folder}{os.sep}{package}" for folder in self._folders]
-        return any(_is_source(location, home) for location in locations for home in homes)
+    """Reads the state of the user's modules."""
 
     def state(self, module: ModuleType) -> Iterator[Assignment]:
         """Yield a module's globals, its classes' attributes, and its functions' code and defaults."""
@@ -99,7 +91,7 @@ class OwnModules:
             # Subclasses may be lazy, and would be loaded by a look at them.
             if type(module) is not ModuleType or module.__name__ in ("__main__", "builtins"):
                 continue
-            if self.includes(module):
+            if is_own_module(module):
                 continue
             for name, value in list(vars(module).items()):
                 if not name.startswith("_") and id(value) not in found:
@@ -125,14 +117,6 @@ class _LibraryObject:
         return getattr, self._location
 
 
-def _is_source(location: str, home: str) -> bool:
-    """Whether a file or folder is Python source of the module or package at ``home``."""
-    location = os.path.abspath(location)  # noqa: PTH100 - a Path is too slow for every module
-    if location in (home, f"{home}.py"):
-        return True
-    return location.startswith(home + os.sep) and Path(location).suffix in (".py", "")
-
-
 def _is_written_in(module: ModuleType, value: Any) -> bool:
     """Whether this is a function from the module's file, unlike the methods of a dataclass."""
     return type(value) is FunctionType and value.__code__.co_filename == module.__file__
@@ -143,35 +127,11 @@ def _is_special(name: str) -> bool:
 
 
 def _is_made_by_import(name: str, value: object) -> bool:
-    """Whether a worker keeps its own: a file, a lock, or a compiled function such as TorchScript's."""
-    if issubclass(type(value), _HANDLES):
+    """Whether a worker keeps its own: a handle, or a compiled function such as TorchScript's."""
+    classes = (f"{kind.__module__}.{kind.__name__}" for kind in type(value).__mro__)
+    if issubclass(type(value), io.IOBase) or not _HANDLES.isdisjoint(classes):
         return True
     if issubclass(type(value), _SENT_BY_NAME) or not callable(value):
         return False
     is_torch_script = type(value).__name__ == "ScriptFunction"  # which has no __name__
     return is_torch_script or getattr(value, "__name__", None) == name
-
-
-def _own_folders() -> list[str]:
-    """List the folders of the import path into which nothing was installed."""
-    editable = set(_editable_folders())
-    # A script's neighbors are the user's own, even if its project is installed too.
-    nearby = {Path.cwd(), Path(sys.path[0]).resolve()}
-    standard = Path(sysconfig.get_path("stdlib")).resolve()
-    folders = []
-    for entry in sys.path:
-        folder = Path(entry).resolve()
-        if folder.is_relative_to(standard) or folder.name in ("site-packages", "dist-packages"):
-            continue
-        is_installed = folder in editable or any(folder.glob("*.dist-info"))
-        if folder in nearby or not is_installed:
-            folders.append(os.path.abspath(entry))  # noqa: PTH100 - as in __file__, with its links
-    return folders
-
-
-def _editable_folders() -> Iterator[Path]:
-    for packages in map(Path, [*site.getsitepackages(), site.getusersitepackages()]):
-        for file in packages.glob("*.pth"):
-            for line in file.read_text(errors="replace").splitlines():
-                if not line.startswith(("#", "import ")):
-                    yield (packages / line).resolve()

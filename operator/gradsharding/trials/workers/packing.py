@@ -49,13 +49,13 @@ class Packer:
     """Serializes values for one receiver, which gets the state of each module once."""
 
     def __init__(self) -> None:
-        self.own = OwnModules()
+        self._own = OwnModules()
         self._sent: set[str] = set()
 
     def pack(self, value: object, functions: Collection[object] = ()) -> bytes:
         """Serialize a value. If one of the ``functions`` in it fails, the UsageError names it."""
         buffer = io.BytesIO()
-        pickler = Pickler(buffer, self.own)
+        pickler = Pickler(buffer)
         labels = [*map(_label, functions), _ALL_FUNCTIONS]
         pickler.dump(labels)
         for label, part in zip(labels, [*functions, value], strict=True):
@@ -78,13 +78,13 @@ class Packer:
     def _dump_module(self, pickler: Pickler, module: ModuleType) -> None:
         """Send all of a module's state or none, or a copied model would part from its trainer."""
         name = module.__name__
-        probe = Pickler(_Discard(), self.own)
+        probe = Pickler(_Discard())
         probe.dump(module)  # so that it treats the module's functions as the pickler does
         state = []
         current = name
         warnings = []
         try:
-            for assignment in self.own.state(module):
+            for assignment in self._own.state(module):
                 current = ".".join((name, *assignment.path))
                 probe.dump(assignment)
                 state.append(assignment)
@@ -113,7 +113,7 @@ class Packer:
             if any(value is earlier for earlier in visited):
                 continue
             try:
-                Pickler(_Discard(), self.own).dump(value)
+                Pickler(_Discard()).dump(value)
             except Exception:  # noqa: BLE001
                 return [name, *self._path_to_fault(value, visited)]
         return []
@@ -131,6 +131,7 @@ def unpack(packed: bytes) -> Unpacked:
     main = sys.modules["__main__"]
     if main_file is not None:
         main.__file__ = main_file
+    settings.apply_dtypes()
     load = pickle.Unpickler(buffer).load  # noqa: S301
     for label in load():
         try:

@@ -1,10 +1,9 @@
 """Extend cloudpickle, so that a function finds in a worker what it has in the caller."""
 
-import dis
 import linecache
 import marshal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
 from importlib import import_module
 from mmap import mmap
@@ -14,9 +13,11 @@ from typing import Any
 
 import cloudpickle
 import numpy as np
+from numpy.lib.npyio import NpzFile
 
+from gradsharding.trials import bytecode
 from gradsharding.trials.workers import generators
-from gradsharding.trials.workers.own_modules import CACHED_FUNCTION, OwnModules
+from gradsharding.trials.workers.own_modules import CACHED_FUNCTION, is_own_module
 
 DEFINITIONS = (type, FunctionType, CACHED_FUNCTION)
 
@@ -30,12 +31,11 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         generators: The random generators that were copied.
     """
 
-    def __init__(self, file: object, own: OwnModules) -> None:
+    def __init__(self, file: object) -> None:
         super().__init__(file)
         self.modules: list[ModuleType] = []
         self.definitions: dict[str, object] = {}
         self.generators: list[object] = []
-        self._own = own
         self._storage_type = getattr(sys.modules.get("torch"), "TypedStorage", None)
         self._storages: dict[object, object] = {}
         self._seen_modules: set[str] = set()
@@ -50,7 +50,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._note_definition(value)
         if kind is CACHED_FUNCTION and (value.__module__ == "__main__" or not is_named(value)):
             return _cached, (value.__wrapped__, value.cache_parameters())
-        if issubclass(kind, ModuleType) and _is_imported(value):
+        if issubclass(kind, ModuleType) and _is_sent_by_name(value):
             return self._reduce_module(value)
         if kind is CodeType:
             return self._reduce_code(value)
@@ -62,6 +62,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 return _identity, (first,)
         if kind is np.memmap and value.mode == "r":
             return _reduce_mapped(value)
+        if kind is NpzFile and value.zip is not None and value.zip.filename is not None:
+            return np.load, (Path(value.zip.filename).absolute(), None, value.allow_pickle)
         if id(value) in self._global_generators:
             # ``from random import shuffle`` must draw from the generator that the worker seeds.
             return _attribute, self._global_generators[id(value)]
@@ -90,9 +92,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return
         self._seen_modules.add(name)
         module = sys.modules.get(name)
-        if module is not None and self._own.includes(module):
+        if module is not None and is_own_module(module) and _is_sent_by_name(module):
             self.modules.append(module)
             self._share_globals(module)
+
+    def _note_imports(self, code: CodeType) -> None:
+        packages = {vars(module).get("__file__"): module.__package__ for module in self.modules}
+        for statement in bytecode.imports(code):
+            for name in statement.modules(packages.get(code.co_filename) or ""):
+                self._note_module(name)
 
     def _share_globals(self, module: ModuleType) -> None:
         """Let a module's functions that go by value use its globals, and not a copy."""
@@ -105,9 +113,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_code(self, code: CodeType) -> tuple[Any, ...]:
         """Keep the file's name, which cloudpickle drops, and the text of a notebook's cell."""
-        for name in _imported_by(code):
-            self._note_module(name)
         file = code.co_filename
+        self._note_imports(code)
         lines = [] if Path(file).is_file() else linecache.getlines(file)
         return _code, (marshal.dumps(code), lines)
 
@@ -128,16 +135,12 @@ def is_named(value: Any) -> bool:
     return found is value
 
 
-def _is_imported(module: ModuleType) -> bool:
-    return sys.modules.get(module.__name__) is module
-
-
-def _imported_by(code: CodeType) -> Iterator[str]:
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "IMPORT_NAME":
-            yield instruction.argval
-        elif isinstance(instruction.argval, CodeType):
-            yield from _imported_by(instruction.argval)
+def _is_sent_by_name(module: ModuleType) -> bool:
+    """False for one that the user has registered with cloudpickle, since no import may find it."""
+    name = module.__name__
+    registered = cloudpickle.list_registry_pickle_by_value()
+    is_by_value = any(f"{name}.".startswith(f"{package}.") for package in registered)
+    return sys.modules.get(name) is module and not is_by_value
 
 
 def _reduce_mapped(array: Any) -> Any:

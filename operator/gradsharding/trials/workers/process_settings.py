@@ -31,27 +31,43 @@ _TORCH_DEFAULTS = {
     "backends.cudnn.rnn.fp32_precision": "tf32",
 }
 """Attributes of ``torch``, or the names after its ``get_`` and ``set_``, with defaults as text."""
+_KERAS_DEFAULTS = ("float32", "float32")
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessSettings:
-    """PyTorch's values are text, so that loading them does not import it."""
+    """The values are plain, so that loading them imports no library. None is for an unused one."""
 
     start_method: str | None
     numpy_errors: Any
     torch: dict[str, str]
+    jax_x64: bool | None
+    keras_dtypes: tuple[str, str] | None
 
     @classmethod
     def read(cls) -> "ProcessSettings":
         """Return those of this process."""
         start_method = multiprocessing.get_start_method(allow_none=True)
-        return cls(start_method, np.geterr(), _read_torch())
+        return cls(start_method, np.geterr(), _read_torch(), _read_jax(), _read_keras())
+
+    def apply_dtypes(self) -> None:
+        """Apply those that decide how arrays and layers are rebuilt, such as JAX's float64 ones."""
+        if self.jax_x64 or (self.jax_x64 is not None and "jax" in sys.modules):
+            import_module("jax").config.update("jax_enable_x64", self.jax_x64)
+        if self.keras_dtypes is None:
+            return
+        if self.keras_dtypes != _KERAS_DEFAULTS or "keras" in sys.modules:
+            keras = import_module("keras")
+            floatx, policy = self.keras_dtypes
+            keras.backend.set_floatx(floatx)
+            keras.mixed_precision.set_global_policy(policy)
 
     def apply(self) -> None:
         """Make them those of this process."""
         if self.start_method is not None:
             multiprocessing.set_start_method(self.start_method, force=True)
         np.seterr(**self.numpy_errors)
+        self.apply_dtypes()
         # Importing PyTorch takes seconds, and the functions may not need it.
         if any(value != _TORCH_DEFAULTS[name] for name, value in self.torch.items()):
             import_module("torch")
@@ -60,6 +76,20 @@ class ProcessSettings:
         for name, value in self.torch.items():
             if _read_torch_setting(name) != value:
                 _write_torch_setting(name, value)
+
+
+def _read_jax() -> bool | None:
+    jax = sys.modules.get("jax")
+    return None if jax is None else bool(jax.config.jax_enable_x64)
+
+
+def _read_keras() -> tuple[str, str] | None:
+    """Return the default float type, and the name of the dtype policy."""
+    keras: Any = sys.modules.get("keras")
+    try:
+        return keras.backend.floatx(), keras.mixed_precision.global_policy().name
+    except AttributeError:  # It is absent, or too old.
+        return None
 
 
 def _read_torch() -> dict[str, str]:

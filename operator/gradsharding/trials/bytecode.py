@@ -48,6 +48,13 @@ class Import(NamedTuple):
     level: int
     names: tuple[str, ...]
 
+    def modules(self, package: str) -> list[str]:
+        """Return the full names that it may import, if it is written in this package."""
+        parts = package.split(".")
+        parents = parts[: len(parts) + 1 - self.level] if self.level else []
+        module = ".".join(part for part in (*parents, self.module) if part)
+        return [module, *(f"{module}.{name}" for name in self.names)]
+
 
 def digest(text: str) -> str:
     """Return a short hash, which never looks like an integer."""
