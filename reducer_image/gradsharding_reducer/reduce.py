@@ -33,7 +33,7 @@ from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import Refused
-from gradsharding_reducer.network.s3_client import Channel, RetryPolicy
+from gradsharding_reducer.network.s3_client import Channel, RetryPolicy, new_watchdog
 from gradsharding_reducer.output.patching import PatchWriter
 from gradsharding_reducer.output.upload import Uploader
 from gradsharding_reducer.reading.buffers import Buffers
@@ -141,9 +141,14 @@ class _Invocation:
         # An invocation that writes no record can abort its upload: the part would not be counted.
         self._abort_upload = Cancellation()
         cancellation.on_cancel(self._abort_upload.cancel)
-        self._channel = Channel(allowed, self._abort_upload, self._deadline, retry_policy)
+        self._watchdog = new_watchdog()
+        self._channel = Channel(
+            allowed, self._abort_upload, self._deadline, retry_policy, self._watchdog
+        )
         self._uploader = uploader(self._channel)
-        self._sources = Sources(task, allowed, self._stop, self._deadline, retry_policy)
+        self._sources = Sources(
+            task, allowed, self._stop, self._deadline, retry_policy, self._watchdog
+        )
         self._seconds = {"read": 0.0, "fold": 0.0, "write": 0.0}
         self._findings = Findings()
         self._method = task.work
@@ -174,6 +179,7 @@ class _Invocation:
             self._uploader.abandon()
             self._channel.close()
             self._sources.close()
+            self._watchdog.close()
         return result
 
     def _check_origins(self) -> None:

@@ -17,6 +17,8 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
+from gradsharding_reducer.network import watchdog
+
 GRACE_SECONDS = 10.0
 """Time for threads that were told to stop. It is generous, because only a leak uses all of it."""
 
@@ -44,7 +46,9 @@ class ThreadCheck:
         start = threading.Thread.start
 
         def start_with_origin(thread):
-            self._origins[thread] = self._origin(sys._getframe(1))
+            # A watchdog ends by itself, one sample after its last request.
+            if thread.name != watchdog.THREAD_NAME:
+                self._origins[thread] = self._origin(sys._getframe(1))
             start(thread)
 
         patch = pytest.MonkeyPatch()

@@ -179,18 +179,12 @@ class AllowedOrigins:
     def connect(self, address: Address, timeout: float) -> http.client.HTTPConnection:
         """Create an unopened connection to an allowed address. ``timeout`` is in seconds."""
         proxy = self.proxy(address)
-        if proxy is None and self._policy is not None:
+        if proxy is None:
             tls = self._tls_context() if address.scheme == "https" else None
             return CheckedConnection(address.host, address.port, timeout, self._policy, tls)
         if address.scheme == "http":
-            if proxy is not None:
-                return ForwardingConnection(proxy, address.netloc, timeout)
-            return http.client.HTTPConnection(address.host, address.port, timeout=timeout)
-        if proxy is not None:
-            return TunnelConnection(proxy, address.host, address.port, timeout, self._tls_context())
-        return http.client.HTTPSConnection(
-            address.host, address.port, timeout=timeout, context=self._tls_context()
-        )
+            return ForwardingConnection(proxy, address.netloc, timeout)
+        return TunnelConnection(proxy, address.host, address.port, timeout, self._tls_context())
 
     def _tls_context(self) -> ssl.SSLContext:
         with self._lock:  # prefetch threads call this concurrently, and a context takes megabytes

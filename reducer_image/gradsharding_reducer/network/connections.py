@@ -20,6 +20,7 @@ from gradsharding_reducer.network.addresses import (
     parse_ip,
     resolve_host,
 )
+from gradsharding_reducer.network.watchdog import watch_socket
 
 if TYPE_CHECKING:
     import ssl
@@ -70,14 +71,14 @@ class AddressPolicy:
 
 
 class CheckedConnection(http.client.HTTPConnection):
-    """Validates the host's addresses on every connect. With ``tls``, verifies the host's name."""
+    """With ``policy``, validates the host's addresses on every connect. With ``tls``, its name."""
 
     def __init__(
         self,
         host: str,
         port: int,
         timeout: float,
-        policy: AddressPolicy,
+        policy: AddressPolicy | None,
         tls: ssl.SSLContext | None,
     ) -> None:
         super().__init__(host, port, timeout=timeout)
@@ -86,8 +87,11 @@ class CheckedConnection(http.client.HTTPConnection):
 
     def connect(self) -> None:
         """Connect to a validated address. Raises ReducerFailure for a forbidden one."""
-        addresses = self._policy.addresses(self.host, self.port)
+        addresses = [self.host]
+        if self._policy is not None:
+            addresses = self._policy.addresses(self.host, self.port)
         self.sock = connect_first(addresses, self.port, self.timeout)
+        watch_socket(self.sock)
         if self._tls is not None:
             try:
                 self.sock = self._tls.wrap_socket(self.sock, server_hostname=self.host)
@@ -147,6 +151,7 @@ class TunnelConnection(http.client.HTTPConnection):
     def connect(self) -> None:
         """Open the tunnel and verify the store's certificate. Raises TunnelRejectedError."""
         super().connect()
+        watch_socket(self.sock)
         host, port = self._store
         authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         headers = {"Host": authority, **self._proxy.headers}

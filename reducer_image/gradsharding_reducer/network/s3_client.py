@@ -13,11 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
+from gradsharding_reducer.invocation import small_threads
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused, cancelled
 from gradsharding_reducer.network.batches import receive_batch
 from gradsharding_reducer.network.certificates import certificate_advice
 from gradsharding_reducer.network.connections import TunnelRejectedError
 from gradsharding_reducer.network.etags import etag_mismatch
+from gradsharding_reducer.network.lag import range_length
 from gradsharding_reducer.network.responses import (
     MAX_ERROR_BYTES,
     RETRYABLE_STATUSES,
@@ -26,6 +28,7 @@ from gradsharding_reducer.network.responses import (
     classify,
     proxy_rejection,
 )
+from gradsharding_reducer.network.watchdog import Attempt, Watchdog
 from gradsharding_reducer.task import Header, Outcome, Refusal, UrlKind
 
 if TYPE_CHECKING:
@@ -66,10 +69,22 @@ _FIX_MISSING_CA = "configure its CA certificate (spec.store.caSecretName, or GRA
 _FIX_WRONG_CA = "the configured CA is not its issuer, so configure the issuer's certificate"
 
 
+def new_watchdog() -> Watchdog:
+    """Create a watchdog for the channels of one invocation."""
+    return Watchdog(lambda thread: small_threads.start([thread]))
+
+
+class _Cut(Exception):
+    """The watchdog has cut an attempt's connection."""
+
+
 class Channel:
     """One keep-alive connection per origin, for use by one thread at a time.
 
-    ``requests`` counts all requests sent, and ``retries`` the repeated ones.
+    Attributes:
+        requests: The number of requests sent.
+        retries: The number of those that were repeated, after a failure or because they lagged.
+        received: The bytes that the last ``receive_into`` or ``read_more`` filled, even if it failed.
     """
 
     def __init__(
@@ -78,10 +93,12 @@ class Channel:
         cancellation: Cancellation,
         deadline: float,
         retry_policy: RetryPolicy,
+        watchdog: Watchdog | None = None,
         receive_buffer: int | None = None,
     ) -> None:
         """``deadline`` is the end of the task's time budget in ``time.monotonic`` seconds.
 
+        Channels that share a ``watchdog`` are judged by each other's speed.
         ``receive_buffer`` is the socket buffer size in bytes, or None for the kernel's default.
         """
         self._allowed = allowed
@@ -89,14 +106,18 @@ class Channel:
         self._deadline = deadline
         self._retry_policy = retry_policy
         self._receive_buffer = receive_buffer
-        self._unfinished: tuple[Address, http.client.HTTPResponse] | None = None
-        """A partially read response and its address."""
+        self._watchdog = watchdog or new_watchdog()
+        self._unfinished: tuple[Address, http.client.HTTPResponse, Attempt] | None = None
+        """A partially read response, with its address and attempt."""
+        self._cuts = 0
+        """The cut attempts of the current request. They include those of the one that it resumes."""
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._socket: socket.socket | None = None
         self._needs_content_md5 = False
         """The store's ETags have proved not to be MD5s, and it accepts an unsigned Content-MD5."""
         self.requests = 0
         self.retries = 0
+        self.received = 0
         cancellation.on_cancel(self.interrupt)
 
     def interrupt(self) -> None:
@@ -155,6 +176,10 @@ class Channel:
                 raise cancelled()
             try:
                 return self._once(address, request, expected, receive)
+            except _Cut:
+                self._drop(address)
+                self._cuts += 1
+                self.retries += 1
             except ssl.SSLCertVerificationError as error:
                 reason = error.verify_message
                 how_to_trust = _FIX_WRONG_CA if self._allowed.has_ca else _FIX_MISSING_CA
@@ -201,28 +226,45 @@ class Channel:
         expected: int,
         receive: Callable[[http.client.HTTPResponse], T],
     ) -> T:
-        response = self._send(address, request)
+        is_upload = request.method == "PUT"
+        size = len(request.body) if is_upload else range_length(request.headers or {})
+        attempt = self._watchdog.begin(size, is_upload=is_upload, repeats=self._cuts)
+        response = None
         try:
-            if response.status != expected:
-                is_forwarded = address.scheme == "http" and self._allowed.proxy(address) is not None
-                raise classify(request, response, expected, is_forwarded)
-            result = receive(response)
-        except BaseException:
-            response.close()  # after Connection: close, the response owns the socket
+            with attempt.waiting():
+                response = self._send(address, request, attempt)
+                if response.status != expected:
+                    is_proxied = self._allowed.proxy(address) is not None
+                    is_forwarded = address.scheme == "http" and is_proxied
+                    raise classify(request, response, expected, is_forwarded)
+                result = receive(response)
+            if attempt.was_cut:
+                raise _Cut
+        except BaseException as error:
+            self._watchdog.end(attempt, is_complete=False)
+            if response is not None:
+                response.close()  # after Connection: close, the response owns the socket
+            if attempt.was_cut and isinstance(error, Exception):
+                raise _Cut from None
             raise
-        self._keep_or_release(address, response)
+        self._keep_or_release(address, response, attempt)
         return result
 
     def read_more(self, view: memoryview) -> bool:
         """Fill ``view`` from the rest of the last response.
 
-        Returns False if nothing is left or the connection broke; the bytes must then be requested.
+        Returns False if nothing is left or the connection broke. The bytes after the first
+        ``received`` must then be requested.
         """
+        self.received = 0
         if self._unfinished is None:
             return False
-        address, response = self._unfinished
+        address, response, attempt = self._unfinished
+        assert self._socket is not None  # set by _send
         try:
-            self.receive_into(response, view)
+            with attempt.waiting():
+                attempt.watch(self._socket)
+                self.receive_into(response, view)
         except (OSError, http.client.HTTPException, RetryableError):
             self._drop_unfinished()
             if self._cancellation.requested:
@@ -230,14 +272,20 @@ class Channel:
             self.retries += 1
             return False
         self._unfinished = None
-        self._keep_or_release(address, response)
+        self._keep_or_release(address, response, attempt)
         return True
 
-    def _keep_or_release(self, address: Address, response: http.client.HTTPResponse) -> None:
+    def _keep_or_release(
+        self, address: Address, response: http.client.HTTPResponse, attempt: Attempt
+    ) -> None:
         """Keep a partially read response for ``read_more``, or release its connection."""
         if response.length and not response.isclosed():
-            self._unfinished = address, response
-        elif response.will_close or not (response.isclosed() or response.length == 0):
+            self._unfinished = address, response, attempt
+            return
+        self._watchdog.end(attempt, is_complete=True)
+        self._cuts = 0
+        is_drained = response.isclosed() or response.length == 0
+        if response.will_close or attempt.was_cut or not is_drained:
             response.close()
             self._drop(address)  # the unread body would be parsed as the next response
         else:
@@ -245,12 +293,16 @@ class Channel:
 
     def _drop_unfinished(self) -> None:
         if self._unfinished is not None:
-            address, response = self._unfinished
+            address, response, attempt = self._unfinished
             self._unfinished = None
+            self._watchdog.end(attempt, is_complete=False)
+            self._cuts += attempt.was_cut
             response.close()
             self._drop(address)
 
-    def _send(self, address: Address, request: Request) -> http.client.HTTPResponse:
+    def _send(
+        self, address: Address, request: Request, attempt: Attempt
+    ) -> http.client.HTTPResponse:
         connection = self._connections.get(address.origin)
         if connection is None:
             connection = self._connections[address.origin] = self._allowed.connect(
@@ -265,6 +317,7 @@ class Channel:
             connection.putheader(name, value)
         try:
             connection.endheaders()
+            attempt.watch(connection.sock)
             if self._socket is not connection.sock:
                 self._socket = connection.sock
                 if self._receive_buffer is not None:
@@ -275,9 +328,10 @@ class Channel:
             if self._cancellation.requested:
                 raise cancelled()
             body = memoryview(request.body)
-            # Send in slices, because the socket's timeout applies to each send as a whole.
-            for start in range(0, len(body), _SLICE):
-                connection.send(body[start : start + _SLICE])
+            with attempt.sending():
+                # Send in slices, because the socket's timeout applies to each send as a whole.
+                for start in range(0, len(body), _SLICE):
+                    connection.send(body[start : start + _SLICE])
         except (BrokenPipeError, ConnectionResetError) as error:
             if connection.sock is None:  # failed while connecting, so there is no response
                 raise
@@ -301,13 +355,16 @@ class Channel:
         deadline = time.monotonic() + seconds
         # Bytes that arrived with the headers are already in the response's buffer, so do not wait
         # for them on the socket.
+        self.received = 0
         at = response.fp.readinto1(view[: len(response.fp.peek())]) if len(view) else 0
+        self.received = at
         assert self._socket is not None  # set by _send
         while at < len(view):
             received = receive_batch(self._socket, view[at:], deadline)
             if not received:
                 raise RetryableError(f"the body ended after {at} of {len(view)} bytes")
             at += received
+            self.received = at
             if at < len(view) and time.monotonic() > deadline:
                 raise RetryableError(
                     f"received only {at} of {len(view)} bytes within {seconds:.1f} seconds"

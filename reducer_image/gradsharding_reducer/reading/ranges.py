@@ -36,27 +36,28 @@ def read_range(
     """Fill ``view`` from ``offset`` of the object, which must still have its pinned ETag.
 
     The request extends to ``end``, or only as far as ``view`` if ``end`` is None. Bytes beyond
-    ``view`` are left for ``Channel.read_more``.
+    ``view`` are left for ``Channel.read_more``. A repeated request resumes where the last one ended.
 
     Raises Refused (SourceGone) if the object was deleted or replaced, and ReducerFailure for any
     other unexpected response.
     """
-    length = len(view) if end is None else end - offset
-    last = offset + length - 1
-    etag = f'"{bare_etag(target.etag)}"'
-    request = Request(
-        "GET",
-        target.url,
-        UrlKind.SOURCE,
-        source,
-        {"Range": f"bytes={offset}-{last}", "If-Match": etag},
-    )
+    last = (offset + len(view) if end is None else end) - 1
+    headers = {"Range": f"bytes={offset}-{last}", "If-Match": f'"{bare_etag(target.etag)}"'}
+    request = Request("GET", target.url, UrlKind.SOURCE, source, headers)
+
+    def skip(received: int) -> None:
+        """Let the next attempt start after the bytes that have arrived."""
+        nonlocal offset, view
+        received = min(received, len(view) - 1)  # an empty range is invalid
+        offset += received
+        view = view[received:]
+        headers["Range"] = f"bytes={offset}-{last}"
 
     def receive(response: http.client.HTTPResponse) -> None:
         content_range = response.getheader("Content-Range", "")
         if (
             not re.fullmatch(rf"bytes {offset}-{last}/(\d+|\*)", content_range)
-            or response.length != length
+            or response.length != last + 1 - offset
         ):
             raise ReducerFailure(
                 f"{request}: requested bytes {offset}-{last}, but the store sent {response.length} "
@@ -70,7 +71,10 @@ def read_range(
             raise Refused(
                 Outcome.SOURCE_GONE, Refusal(UrlKind.SOURCE, source, response.status, "ETagChanged")
             )
-        channel.receive_into(response, view)
+        try:
+            channel.receive_into(response, view)
+        finally:
+            skip(channel.received)
 
     channel.send(request, 206, receive)
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.invocation.cancellation import Cancellation
     from gradsharding_reducer.network.allowed_origins import AllowedOrigins
     from gradsharding_reducer.network.s3_client import RetryPolicy
+    from gradsharding_reducer.network.watchdog import Watchdog
     from gradsharding_reducer.reading.blocks import Block
     from gradsharding_reducer.task import ReduceTask
 
@@ -31,6 +32,7 @@ class Sources:
         stop: Cancellation,
         deadline: float,
         retry_policy: RetryPolicy,
+        watchdog: Watchdog,
     ) -> None:
         """``stop`` cancels the reads, and ``deadline`` is passed to ``Channel``."""
         self._task = task
@@ -43,7 +45,7 @@ class Sources:
             channel_count = task.tuning.prefetch
             stream_buffer = None
         self._channels = [
-            Channel(allowed, stop, deadline, retry_policy, stream_buffer)
+            Channel(allowed, stop, deadline, retry_policy, watchdog, stream_buffer)
             for _ in range(channel_count)
         ]
 

@@ -31,7 +31,7 @@ class Stream:
 
     Gaps of up to ``MAX_GAP`` bytes are received and discarded. Between blocks, the response waits
     in the socket buffer and at the store. If it is interrupted, a new request resumes at the
-    current range of the current block.
+    first missing byte.
     """
 
     def __init__(
@@ -66,23 +66,25 @@ class Stream:
     def _receive(self, start: int, end: int, until: int, slot: memoryview) -> None:
         for read in self._index.reads(start, end):
             view = slot[read.at : read.at + read.length]
-            if not self._continue(read, view):
+            filled = self._continue(read, view)
+            if filled < len(view):
                 self._response_end = _reach(self._index.reads(start + read.at, until))
                 read_range(
                     self._channel, self._number, self._objects[read.object],
-                    read.offset, view, self._response_end,
+                    read.offset + filled, view[filled:], self._response_end,
                 )  # fmt: skip
             self._last = read
 
-    def _continue(self, read: Read, view: memoryview) -> bool:
-        """Fill ``view`` from the open response. Returns False if a request is needed."""
+    def _continue(self, read: Read, view: memoryview) -> int:
+        """Fill ``view`` from the open response as far as possible, and return the byte count."""
         last = self._last
         if not (last and _is_near(last, read) and read.offset + read.length <= self._response_end):
-            return False
+            return 0
         for at in range(last.offset + last.length, read.offset, len(_DISCARDED)):
             if not self._channel.read_more(_DISCARDED[: read.offset - at]):
-                return False
-        return self._channel.read_more(view)
+                return 0
+        self._channel.read_more(view)
+        return self._channel.received
 
 
 def _is_near(last: Read, read: Read) -> bool:

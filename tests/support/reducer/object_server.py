@@ -148,6 +148,13 @@ def reply(handler, status, body=b"", headers=None, bytes_per_second=None):
         handler.wfile.flush()
 
 
+def send_start_of_range(handler, body, count):
+    """Announce the requested range of an object, but send only ``count`` bytes of it."""
+    first, last = map(int, re.findall(r"\d+", handler.headers["Range"]))
+    headers = {"Content-Range": f"bytes {first}-{last}/*", "Content-Length": str(last + 1 - first)}
+    reply(handler, 206, body[first : first + count], headers)
+
+
 def error(handler, status, code, headers=None):
     if handler.command == "PUT":
         handler.rfile.read(int(handler.headers["Content-Length"]))

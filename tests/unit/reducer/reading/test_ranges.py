@@ -1,12 +1,12 @@
 """The ranged reader against a server that misbehaves."""
 
-import http.client
+import socket
 import time
 from dataclasses import replace
 from urllib.parse import urlsplit
 
 import pytest
-from support.reducer.object_server import ObjectServer, error, reply, reset
+from support.reducer.object_server import ObjectServer, error, reply, reset, send_start_of_range
 
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
@@ -81,12 +81,13 @@ def test_range_request_is_pinned_with_quoted_etag():
         assert scene.channel.retries == 0
 
 
+def short_body(handler):
+    send_start_of_range(handler, BODY, 1000)
+    handler.close_connection = True
+
+
 def reset_in_mid_body(handler):
-    handler.send_response(206)
-    handler.send_header("Content-Length", str(LENGTH))
-    handler.send_header("Content-Range", RANGE)
-    handler.end_headers()
-    handler.wfile.write(WANTED[:2000])
+    send_start_of_range(handler, BODY, 1000)
     reset(handler)
 
 
@@ -112,7 +113,7 @@ def shut_down(handler):
         lambda handler: error(handler, 500, "InternalError"),
         lambda handler: error(handler, 429, "TooManyRequests"),
         lambda handler: error(handler, 400, "RequestTimeout"),
-        partial(body=WANTED[:1000]),
+        short_body,
         reset_in_mid_body,
         slow_drip,
         silence,
@@ -168,14 +169,14 @@ def test_refused_connection_is_reported():
 
 
 def test_reset_while_connecting_is_retried(monkeypatch):
-    connect, resets = http.client.HTTPConnection.connect, [ConnectionResetError()]
+    connect, resets = socket.create_connection, [ConnectionResetError()]
 
-    def reset_once(connection):
+    def reset_once(*arguments):
         if resets:
             raise resets.pop()
-        connect(connection)
+        return connect(*arguments)
 
-    monkeypatch.setattr(http.client.HTTPConnection, "connect", reset_once)
+    monkeypatch.setattr(socket, "create_connection", reset_once)
     with Scene() as scene:
         assert scene.read() == WANTED
         assert scene.channel.retries == 1

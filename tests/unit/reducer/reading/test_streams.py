@@ -76,7 +76,7 @@ def test_only_the_tasks_bytes_are_requested(server):
     assert ranges(server) == ["bytes=8-80007", "bytes=9-80008"]
 
 
-def test_interrupted_response_resumes_at_current_block(server):
+def test_interrupted_response_resumes_at_first_missing_byte(server):
     shard = make_shard(
         server, [("F32", 30_000)], [1, 2], 40_000, range_bytes=8192, is_streamed=True
     )
@@ -95,8 +95,7 @@ def test_interrupted_response_resumes_at_current_block(server):
     result = run(server, shard.task)
     assert (result.gets, result.retries) == (3, 1)
     assert body_of(server, result) == shard.header + shard.expected
-    # One part of 40,000 bytes and one block of the next had arrived.
-    again = f"bytes={9 + 40_000 + 8192}-120008"
+    again = "bytes=50009-120008"
     assert ranges(server) == sorted(["bytes=8-120007", "bytes=9-120008", again])
 
 
@@ -163,8 +162,10 @@ def test_nearby_ranges_share_a_request(server, gap, is_streamed, requests):
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-@pytest.mark.parametrize(("sent", "resumed"), [(500, 0), (3500, 4000), (4500, 4000), (5024, 8000)])
-def test_merged_request_resumes_at_current_range(server, is_streamed, sent, resumed):
+@pytest.mark.parametrize(
+    ("sent", "resumed"), [(500, 500), (3500, 4000), (4500, 4500), (5024, 8000)]
+)
+def test_merged_request_resumes_at_first_missing_byte(server, is_streamed, sent, resumed):
     """The response breaks in the first tensor, in a gap, in a later tensor, or after one."""
     shard = spread(server, 4000 - 1024, is_streamed, range_bytes=65536)
     whole, last = server.objects["update-0"], 11 * 4000 + 1023

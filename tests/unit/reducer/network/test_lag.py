@@ -1,0 +1,224 @@
+"""The rule for lagging connections, on a virtual clock."""
+
+import random
+from dataclasses import dataclass, field
+
+import pytest
+
+from gradsharding_reducer.network.lag import MAX_REPEATS, SAMPLE_SECONDS, LagRule, range_length
+
+MB = 1_000_000
+USUAL = 1.5 * MB
+TRICKLE = 50_000
+
+
+def steady(rate, latency=0.0):
+    return lambda seconds: max(0.0, seconds - latency) * rate
+
+
+def changing(rate, after, later_rate):
+    return lambda seconds: min(seconds, after) * rate + max(0.0, seconds - after) * later_rate
+
+
+@dataclass
+class Call:
+    """A request. Each of ``connections`` maps an attempt's seconds to its bytes; the last repeats."""
+
+    size: int
+    connections: list
+    is_upload: bool = False
+    response_after: float = 0.0
+    """The earliest end of an attempt, however soon its bytes have gone."""
+    is_our_turn: bool = False
+    cuts: list = field(default_factory=list)
+    repeated: int = 0
+    done: int = 0
+    finished: float | None = None
+    transfer: object = None
+
+
+def play(rule, *calls):
+    """Run calls side by side until all have finished, as the watchdog and its callers would."""
+    now = 0.0
+    while running := [call for call in calls if call.finished is None]:
+        now += SAMPLE_SECONDS
+        assert now < 3600
+        for call in running:
+            advance(rule, call)
+        for call in running:
+            transfer = call.transfer
+            if transfer.moved == transfer.size and transfer.seconds >= call.response_after:
+                rule.end(transfer, is_complete=True)
+                call.finished = now
+            elif rule.should_cut(transfer):
+                rule.end(transfer, is_complete=False)
+                call.cuts.append(now)
+                call.repeated += transfer.moved if call.is_upload else 0
+                call.done += 0 if call.is_upload else transfer.moved
+                call.transfer = None
+    return calls
+
+
+def advance(rule, call):
+    repeats = len(call.cuts)
+    if call.transfer is None:
+        size = call.size - call.done
+        call.transfer = rule.begin(size, is_upload=call.is_upload, repeats=repeats)
+    transfer = call.transfer
+    connection = call.connections[min(repeats, len(call.connections) - 1)]
+    total = min(transfer.size, int(connection(transfer.seconds + SAMPLE_SECONDS)))
+    rule.observe(transfer, SAMPLE_SECONDS, total - transfer.moved, is_our_turn=call.is_our_turn)
+
+
+def healthy(is_upload=False, size=8 * MB):
+    return Call(size, [steady(USUAL)], is_upload)
+
+
+def experienced(is_upload=False):
+    rule = LagRule()
+    play(rule, healthy(is_upload))
+    return rule
+
+
+def small(*latencies):
+    return Call(500, [steady(USUAL, latency) for latency in latencies])
+
+
+both_directions = pytest.mark.parametrize("is_upload", [False, True])
+
+
+def test_small_request_without_response_is_repeated_after_two_seconds():
+    (call,) = play(LagRule(), small(10, 0))
+    assert call.cuts == [2.0]
+
+
+def test_patience_grows_with_each_repeat_until_cuts_stop():
+    (call,) = play(LagRule(), small(100))
+    assert call.cuts == [2.0, 8.0, 26.0]
+    assert len(call.cuts) == MAX_REPEATS
+
+
+def test_store_that_is_always_late_costs_one_cut():
+    rule = LagRule()
+    cuts = [play(rule, small(4))[0].cuts for _ in range(50)]
+    assert cuts == [[2.0], *[[]] * 49]
+
+
+def test_patience_returns_once_the_store_has_recovered():
+    rule = LagRule()
+    play(rule, small(4))
+    for _ in range(40):
+        play(rule, small(0))
+    assert play(rule, small(10, 0))[0].cuts == [2.0]
+
+
+@both_directions
+@pytest.mark.parametrize("rate", [0, TRICKLE])
+def test_lagging_connection_is_cut_beside_healthy_siblings(is_upload, rate):
+    bad = Call(1 * MB, [steady(rate), steady(USUAL)], is_upload)
+    _, *siblings = play(LagRule(), bad, healthy(is_upload), healthy(is_upload))
+    assert len(bad.cuts) == 1
+    assert bad.cuts[0] <= 3
+    assert [sibling.cuts for sibling in siblings] == [[], []]
+
+
+@both_directions
+def test_lone_trickle_is_judged_by_recent_requests(is_upload):
+    (call,) = play(experienced(is_upload), Call(MB, [steady(TRICKLE), steady(USUAL)], is_upload))
+    assert call.cuts == [2.0]
+
+
+def test_downloads_say_nothing_about_uploads():
+    (call,) = play(experienced(), Call(MB, [steady(TRICKLE)], is_upload=True))
+    assert call.cuts == []
+
+
+@both_directions
+@pytest.mark.parametrize("rate", [0, TRICKLE])
+@pytest.mark.parametrize("after", [0, 3, 7])
+def test_first_transfer_takes_at_most_twice_as_long(is_upload, rate, after):
+    size = 21 * MB
+    (call,) = play(LagRule(), Call(size, [changing(USUAL, after, rate), steady(USUAL)], is_upload))
+    assert len(call.cuts) == 1
+    assert call.finished <= 2 * size / USUAL
+
+
+def test_upload_whose_response_is_lost_is_repeated():
+    call = Call(6 * MB, [steady(USUAL)], is_upload=True, response_after=100)
+    play(LagRule(), call)
+    assert call.cuts[0] == 6.0
+
+
+@both_directions
+@pytest.mark.parametrize("count", [1, 2, 4])
+@pytest.mark.parametrize("rate", [10_000, TRICKLE, 400_000, USUAL])
+def test_uniformly_slow_link_loses_at_most_five_percent(is_upload, count, rate):
+    size = 16 * MB
+    calls = play(LagRule(), *(Call(size, [steady(rate)], is_upload) for _ in range(count)))
+    assert sum(len(call.cuts) for call in calls) <= (count == 1)
+    assert sum(call.repeated for call in calls) <= 0.05 * count * size
+    assert max(call.finished for call in calls) <= 1.05 * size / rate + SAMPLE_SECONDS
+
+
+@both_directions
+def test_link_that_slows_down_for_all_siblings_is_not_cut(is_upload):
+    calls = [Call(8 * MB, [changing(USUAL, 3, TRICKLE)], is_upload) for _ in range(4)]
+    play(experienced(is_upload), *calls)
+    assert [call.cuts for call in calls] == [[]] * 4
+
+
+@both_directions
+def test_link_that_has_become_slow_costs_one_cut(is_upload):
+    rule = experienced(is_upload)
+    cuts = [play(rule, Call(MB, [steady(TRICKLE)], is_upload))[0].cuts for _ in range(6)]
+    assert cuts == [[2.0], *[[]] * 5]
+
+
+def test_uploads_are_not_cut_while_the_whole_store_pauses():
+    def paused(seconds):
+        return USUAL * (min(seconds, 3) + max(0, seconds - 40))
+
+    calls = play(experienced(True), *(Call(16 * MB, [paused], True) for _ in range(4)))
+    assert [call.cuts for call in calls] == [[]] * 4
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_uploads_are_not_cut_behind_a_proxy_that_buffers_them(count):
+    rule = LagRule()
+    for _ in range(3):
+        calls = [Call(16 * MB, [steady(100 * MB)], True, 30 + 5 * n) for n in range(count)]
+        assert [call.cuts for call in play(rule, *calls)] == [[]] * count
+        for _ in range(100):  # the polls between two rounds
+            play(rule, small(0))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_starved_store_repeats_at_most_five_percent(seed):
+    """It takes each upload in bursts, with irregular pauses of seconds between them."""
+    generator = random.Random(seed)
+
+    def bursts():
+        times = [0.0]
+        for _ in range(20):
+            times.append(times[-1] + generator.uniform(0.5, 6))
+        return lambda seconds: MB * sum(time < seconds for time in times)
+
+    rule = LagRule()
+    calls = []
+    for _ in range(3):
+        calls += play(rule, *(Call(16 * MB, [bursts()], is_upload=True) for _ in range(4)))
+    assert sum(call.repeated for call in calls) <= 0.05 * sum(call.size for call in calls)
+
+
+@both_directions
+def test_time_that_our_own_process_causes_is_no_lag(is_upload):
+    slow = Call(MB, [steady(TRICKLE)], is_upload, is_our_turn=True)
+    play(experienced(is_upload), slow, healthy(is_upload))
+    assert slow.cuts == []
+
+
+@pytest.mark.parametrize(
+    ("headers", "length"), [({"Range": "bytes=10-19"}, 10), ({"Range": "bytes=10-"}, 0), ({}, 0)]
+)
+def test_range_length(headers, length):
+    assert range_length(headers) == length
