@@ -24,7 +24,7 @@ class Network:
     def __init__(self, store):
         self._store = store
 
-    def send(self, method, url, headers, body, _limit, _timeouts):
+    def send(self, method, url, headers, body, _limit, _timeouts, _into=None):
         """Stand in for ``Connections.send``."""
         assert method in ("GET", "HEAD", "PUT"), method
         claims = self._claims(url)

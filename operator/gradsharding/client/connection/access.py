@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from gradsharding.errors import StoreRefused
+    from gradsharding.store.wire.pinned_range import PinnedRange
     from gradsharding.store.wire.response import Response
     from gradsharding.store.wire.retry import RetryPolicy
 
@@ -61,6 +62,7 @@ class Access(ABC):
         limit: int = MAX_BODY,
         accept: tuple[int, ...] = (200, 204, 206),
         until: float = inf,
+        into: PinnedRange | None = None,
     ) -> Response:
         """Send one request, with retries.
 
@@ -75,6 +77,7 @@ class Access(ABC):
             limit: The longest response body to accept, in bytes.
             accept: The statuses to return.
             until: No retry starts after this time of ``time.monotonic``.
+            into: A range to read, which then receives the body.
 
         Returns:
             The response.
@@ -85,7 +88,7 @@ class Access(ABC):
             StoreUnreachable: No attempt got a definite response.
             UpdateError: ``signed`` is not empty, but presigned URLs cannot sign further headers.
         """
-        request = Request(action, method, headers or {}, body, limit, until)
+        request = Request(action, method, headers or {}, body, limit, until, into=into)
         response = self._send(request, key, query or {}, signed or {})
         if response.status not in accept:
             raise self._rejection(response, action)

@@ -20,6 +20,7 @@ from gradsharding.store.s3.multipart import (
     upload_query,
 )
 from gradsharding.store.wire import xml as s3_xml
+from gradsharding.store.wire.pinned_range import PinnedRange
 from gradsharding.store.wire.requests import MAX_BODY, content_md5, range_headers
 from gradsharding.store.wire.response import METADATA_PREFIX
 
@@ -108,10 +109,17 @@ def read_if_exists(
 
 def read_range(store: Access, key: str, start: int, length: int, etag: str) -> Response:
     """Read exactly this range of the object with this ETag. Raises ObjectGone."""
-    headers = range_headers(start, length, etag)
-    limit = max(length, 1 << 16)
+    pieces: list[bytes] = []
+    wanted = PinnedRange(start, length, etag, lambda _offset, data: pieces.append(data))
+    response = read_range_into(store, key, wanted)
+    return dataclasses.replace(response, body=b"".join(pieces))
+
+
+def read_range_into(store: Access, key: str, wanted: PinnedRange) -> Response:
+    """Pass a range to its writer as it arrives, and return the last response. Raises ObjectGone."""
+    limit = max(wanted.length, 1 << 16)
     response = store.ask(
-        f"read {key!r}", "GET", key, headers=headers, limit=limit, accept=(206, 404, 412)
+        f"read {key!r}", "GET", key, limit=limit, accept=(206, 404, 412), into=wanted
     )
     if response.status != 206:
         raise ObjectGone(
@@ -120,12 +128,15 @@ def read_range(store: Access, key: str, start: int, length: int, etag: str) -> R
             "download it again.",
             response.status,
         )
-    if len(response.body) != length:
+    returned = wanted.length - wanted.missing + len(response.body)
+    if returned != wanted.length:
         raise StoreRefused(
-            f"The store returned {len(response.body)} bytes of {key!r} instead of the "
-            f"requested {length}: check the endpoint.",
+            f"The store returned {returned} bytes of {key!r} instead of the "
+            f"requested {wanted.length}: check the endpoint.",
             "InvalidRange",
         )
+    if response.body:  # its Content-Range was not the usual one
+        wanted.add(response.body)
     return response
 
 

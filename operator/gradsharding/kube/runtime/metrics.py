@@ -3,9 +3,19 @@
 from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client.core import CounterMetricFamily
+from prometheus_client.registry import Collector
 
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.state.outcome import Attempt
+from gradsharding.store.wire.requests import LAGGED_REQUESTS
+
+
+class _LaggedRequests(Collector):
+    def collect(self) -> list[CounterMetricFamily]:
+        description = "Requests that the operator repeated because their connection lagged."
+        name = "gradsharding_lagged_requests"
+        return [CounterMetricFamily(name, description, LAGGED_REQUESTS.count)]
 
 
 class Metrics:
@@ -41,6 +51,12 @@ class Metrics:
         self.bytes_read = Counter(
             "gradsharding_read_bytes", "Bytes read by reducers.", registry=self.registry
         )
+        self.repeated_requests = Counter(
+            "gradsharding_reducer_repeated_requests",
+            "Store requests that reducers repeated, because they failed or lagged.",
+            registry=self.registry,
+        )
+        self.registry.register(_LaggedRequests())
         self.retries = Counter(
             "gradsharding_retries",
             "Invocations without a usable result, by cause.",
@@ -76,5 +92,6 @@ class Metrics:
                     max(0.0, attempt.finished - attempt.started)
                 )
                 self.bytes_read.inc(attempt.bytes_read)
+                self.repeated_requests.inc(attempt.retries)
             else:
                 self.retries.labels(attempt.outcome).inc()

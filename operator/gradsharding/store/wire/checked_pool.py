@@ -14,6 +14,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, NewConnectionError
 
 from gradsharding.store.wire.error_mapping import UNRESOLVED
+from gradsharding.store.wire.watched_pool import WatchedConnection, WatchedPool, WatchedTlsPool
 from gradsharding_reducer.network.addresses import connect_first
 
 CheckHost = Callable[[str, int], Sequence[str]]
@@ -23,7 +24,7 @@ It is called for every new direct connection, which then goes to no other addres
 """
 
 
-class _Connection(HTTPConnection):
+class _CheckedConnection(HTTPConnection):
     def __init__(self, *args: Any, check_host: CheckHost, **options: Any) -> None:
         super().__init__(*args, **options)
         self._check_host = check_host
@@ -41,15 +42,19 @@ class _Connection(HTTPConnection):
             raise NewConnectionError(self, "no connection") from error
 
 
+class _Connection(WatchedConnection, _CheckedConnection):
+    pass
+
+
 class _TlsConnection(_Connection, HTTPSConnection):
     pass
 
 
-class _Pool(urllib3.HTTPConnectionPool):
+class _Pool(WatchedPool):
     ConnectionCls = _Connection
 
 
-class _TlsPool(urllib3.HTTPSConnectionPool):
+class _TlsPool(WatchedTlsPool):
     ConnectionCls = _TlsConnection
 
 

@@ -10,6 +10,7 @@ import logging
 import os
 import re
 import threading
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -20,14 +21,16 @@ from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
 from gradsharding.store.wire.web_pages import KnownStores
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
+from gradsharding_reducer.network.watchdog import Watchdog
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     import urllib3
 
     from gradsharding.store.wire.checked_pool import CheckHost
+    from gradsharding.store.wire.pinned_range import PinnedRange
 
 _POOL_SIZE = 64
 _UNAUTHENTICATED = (401, 407)
@@ -56,6 +59,10 @@ class NoResponse(Exception):
         self.was_sent = was_sent
 
 
+class Lagged(Exception):
+    """An attempt was cut because its connection lagged. It may have taken effect."""
+
+
 class Connections:
     """Keep-alive connections that many threads share. The constructor makes no requests.
 
@@ -77,12 +84,40 @@ class Connections:
         self._check_host = check_host
         self._environment = os.environ if proxies is None else proxies
         self._routes: dict[str, tuple[urllib3.PoolManager, Proxy | None]] = {}
+        self._watchdogs: dict[str, Watchdog] = {}
         self._lock = threading.Lock()
         self.known_stores = KnownStores()
 
     def pool(self, url: str) -> urllib3.PoolManager:
         """Return the pool that reaches a URL. It never retries."""
         return self._route_to(origin_of(url))[0]
+
+    @contextmanager
+    def watched(self, url: str, size: int, *, is_upload: bool, repeats: int) -> Iterator[None]:
+        """Cut the connection of the ``send`` in this block if it lags, and then raise Lagged.
+
+        The arguments after ``url`` are those of ``Watchdog.begin``.
+        """
+        origin = origin_of(url)
+        with self._lock:
+            if origin not in self._watchdogs:
+                self._watchdogs[origin] = Watchdog()
+            watchdog = self._watchdogs[origin]
+        attempt = watchdog.begin(size, is_upload=is_upload, repeats=repeats)
+        is_complete = False
+        try:
+            with attempt.waiting():
+                yield
+            is_complete = True
+        except NoResponse:
+            if not attempt.was_cut:
+                raise
+        finally:
+            watchdog.end(attempt, is_complete=is_complete)
+        if attempt.was_cut:
+            # The repeat needs a new connection: a NAT that forgets one forgets all idle ones.
+            self.pool(url).clear()
+            raise Lagged
 
     def send(
         self,
@@ -92,10 +127,12 @@ class Connections:
         body: Any,
         limit: int,
         timeouts: tuple[float, float],
+        into: PinnedRange | None = None,
     ) -> Response:
         """Make one attempt, and read a body of at most ``limit`` bytes.
 
-        ``timeouts`` are the connect and read timeouts in seconds.
+        ``timeouts`` are the connect and read timeouts in seconds. The bytes of the range ``into``
+        go there as they arrive, and not into the response.
 
         Raises:
             NoResponse: The connection failed, broke or timed out.
@@ -125,6 +162,9 @@ class Connections:
             )
             date = raw.headers.get("Date")
             offset = clock_offset(date, sent, datetime.now(UTC)) if date else None
+            if into is not None and into.is_continued_by(raw.status, raw.headers):
+                _read_into(raw, into)
+                limit = 0
             content = _read_body(raw, limit)
         except urllib3.exceptions.HTTPError as error:
             raise _translate(error, origin, route) from None
@@ -151,6 +191,8 @@ class Connections:
     def _open(self, origin: str) -> tuple[urllib3.PoolManager, Proxy | None]:
         import urllib3
 
+        from gradsharding.store.wire.watched_pool import watched_pools
+
         try:
             proxy = proxy_for(origin, self._environment)
         except ValueError as error:
@@ -163,9 +205,12 @@ class Connections:
 
             return checked_pool(self._check_host, **options), None
         if proxy is None:
-            return urllib3.PoolManager(**options), None
-        headers = dict(proxy.headers)
-        return urllib3.ProxyManager(proxy.origin, proxy_headers=headers, **options), proxy
+            manager = urllib3.PoolManager(**options)
+        else:
+            headers = dict(proxy.headers)
+            manager = urllib3.ProxyManager(proxy.origin, proxy_headers=headers, **options)
+        manager.pool_classes_by_scheme = watched_pools()
+        return manager, proxy
 
 
 def origin_of(url: str) -> str:
@@ -203,6 +248,18 @@ def _rejected_by_proxy(origin: str, status: int, route: str) -> StoreRefused:
         f"The proxy rejected the connection to the store {origin} (HTTP {status}): {fix}.{route}",
         "ProxyRejected",
     )
+
+
+def _read_into(response: urllib3.BaseHTTPResponse, into: PinnedRange) -> None:
+    try:
+        while more := response.read(into.next_bytes, decode_content=False):
+            into.add(more)
+            if not into.missing:
+                return
+    except BaseException:
+        response.close()  # the rest would be taken for the next response
+        response.release_conn()
+        raise
 
 
 def _read_body(response: urllib3.BaseHTTPResponse, limit: int) -> bytes:

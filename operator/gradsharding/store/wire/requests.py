@@ -4,23 +4,28 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import threading
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.store.wire.connections import NoResponse, origin_of
+from gradsharding.store.wire.connections import Lagged, NoResponse, origin_of
 from gradsharding.store.wire.error_mapping import (
     TOO_MANY_HEADERS,
     rejection_error,
     unreachable_error,
 )
 from gradsharding.store.wire.outages import Watch
+from gradsharding_reducer.network.lag import range_length
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from contextlib import AbstractContextManager
 
     from gradsharding.store.wire.connections import Connections
+    from gradsharding.store.wire.pinned_range import PinnedRange
     from gradsharding.store.wire.response import Response
     from gradsharding.store.wire.retry import RetryPolicy
 
@@ -43,6 +48,7 @@ class Request:
         until: No retry starts after this time of ``time.monotonic``.
         idempotent: If false, the request is retried only if it was never sent or was throttled.
         retry_codes: Further S3 error codes to retry.
+        into: The range to read. Each attempt asks for the bytes that it still lacks.
     """
 
     action: str
@@ -53,6 +59,21 @@ class Request:
     until: float = inf
     idempotent: bool = True
     retry_codes: frozenset[str] = frozenset()
+    into: PinnedRange | None = None
+
+
+class _Counter:
+    def __init__(self) -> None:
+        self.count = 0
+        self._lock = threading.Lock()
+
+    def increment(self) -> None:
+        with self._lock:
+            self.count += 1
+
+
+LAGGED_REQUESTS = _Counter()
+"""The requests that this process has repeated because their connection lagged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,16 +114,37 @@ class Sender:
         policy = self.policy
         ambiguous = False
         failures = 0
+        repeats = 0
         while True:
             left = request.until - time.monotonic()
             requested_delay = 0.0
             timeouts = (policy.connect, min(policy.read, max(left, _MIN_READ_TIMEOUT)))
             url = sign()
             watch.start(origin_of(url), self.connections)
+            headers = request.headers
+            if request.into is not None:
+                headers = {**headers, **request.into.headers()}
             try:
-                response = self.connections.send(
-                    request.method, url, request.headers, request.body, request.limit, timeouts
-                )
+                with self._watched(request, url, headers, repeats):
+                    response = self.connections.send(
+                        request.method,
+                        url,
+                        headers,
+                        request.body,
+                        request.limit,
+                        timeouts,
+                        request.into,
+                    )
+            except Lagged:
+                if self.is_cancelled():
+                    cause = "the connection lagged"
+                    raise unreachable_error(
+                        origin_of(url), bucket, request.action, cause, ""
+                    ) from None
+                LAGGED_REQUESTS.increment()
+                ambiguous = True
+                repeats += 1
+                continue
             except NoResponse as error:
                 cause = error.cause
                 origin = error.origin
@@ -134,6 +176,21 @@ class Sender:
             if not may_retry or failures >= policy.tries or left <= 0 or self.is_cancelled():
                 raise unreachable_error(origin, bucket, request.action, cause, route)
             policy.wait(failures, left, requested_delay)
+
+    def _watched(
+        self, request: Request, url: str, headers: Mapping[str, str], repeats: int
+    ) -> AbstractContextManager[None]:
+        """Return the block in which an attempt is cut if it lags, or one that never cuts."""
+        # A store may take minutes to join the parts, and a second Complete would race the first.
+        is_completion = request.method == "POST" and "uploadId=" in url
+        has_time = request.until - time.monotonic() > _MIN_READ_TIMEOUT
+        if is_completion or not request.idempotent or not has_time:
+            return nullcontext()
+        if request.body is None:
+            size = range_length(headers)
+            return self.connections.watched(url, size, is_upload=False, repeats=repeats)
+        size = int(headers.get("Content-Length") or len(request.body))
+        return self.connections.watched(url, size, is_upload=True, repeats=repeats)
 
 
 def range_headers(start: int, length: int, etag: str | None = None) -> dict[str, str]:

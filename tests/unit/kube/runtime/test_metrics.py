@@ -2,6 +2,7 @@ import pytest
 
 from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.rounds.state.outcome import Attempt
+from gradsharding.store.wire.requests import LAGGED_REQUESTS
 
 
 def attempt(outcome, **changes):
@@ -40,3 +41,15 @@ def test_registries_are_independent():
     first, second = Metrics(), Metrics()
     first.running.set(3)
     assert second.registry.get_sample_value("gradsharding_rounds_running") == 0
+
+
+def test_repeated_requests_are_counted():
+    metrics = Metrics()
+    get = metrics.registry.get_sample_value
+    before = get("gradsharding_lagged_requests_total")
+
+    metrics.attempts([attempt("Done", retries=2), attempt("Partial", retries=1)], "FedAvg")
+    LAGGED_REQUESTS.increment()
+
+    assert get("gradsharding_reducer_repeated_requests_total") == 3
+    assert get("gradsharding_lagged_requests_total") == before + 1

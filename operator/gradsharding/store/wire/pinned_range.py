@@ -1,0 +1,46 @@
+"""A range of one version of an object, which several attempts may fill one after another."""
+
+from collections.abc import Callable, Mapping
+
+from gradsharding.store.wire.requests import range_headers
+
+_CHUNK_BYTES = 8 << 20
+"""The most that one connection holds in memory."""
+
+
+class PinnedRange:
+    """Passes each byte of a range to ``write`` once and in order, with its offset in the object."""
+
+    def __init__(
+        self, start: int, length: int, etag: str, write: Callable[[int, bytes], object]
+    ) -> None:
+        self.length = length
+        self.missing = length
+        self._end = start + length
+        self._etag = etag
+        self._write = write
+
+    @property
+    def next_bytes(self) -> int:
+        """The number of bytes to read at once."""
+        return min(self._requested, _CHUNK_BYTES)
+
+    @property
+    def _requested(self) -> int:
+        # An attempt can fail after its last byte, and an empty range is invalid.
+        return max(1, self.missing)
+
+    def headers(self) -> dict[str, str]:
+        """Build the headers that request the rest."""
+        return range_headers(self._end - self._requested, self._requested, self._etag)
+
+    def is_continued_by(self, status: int, headers: Mapping[str, str]) -> bool:
+        """Check whether a response has the bytes that ``headers`` requests."""
+        expected = self.headers()["Range"].replace("=", " ") + "/"
+        return status == 206 and headers.get("Content-Range", "").startswith(expected)
+
+    def add(self, data: bytes) -> None:
+        """Write the next bytes."""
+        if self.missing:
+            self._write(self._end - self.missing, data)
+            self.missing -= len(data)
