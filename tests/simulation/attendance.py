@@ -128,8 +128,17 @@ class Attendance:
                 break
             if origin < number and origin in ledger.manifests:
                 awaited -= {training.site for training in ledger.participants(origin)}
+                awaited -= self._rejected_as_strangers(origin)
             # A runner must not get rid of a late update by not listing its prefix.
             found = view.updates.get(origin, ledger.stored_updates(origin))
             updates += [update for site, update in found.items() if site in awaited]
             awaited -= set(found)
         return updates
+
+    def _rejected_as_strangers(self, number):
+        """An update that was rejected because its site was no member does not return as a late one."""
+        manifest = self._ledger.manifests[number]
+        rejected = {row["etag"] for row in manifest["rejected"]}
+        updates = self._ledger.stored_updates(number)
+        sites = {site for site, update in updates.items() if update.etag in rejected}
+        return sites - set(manifest["members"])
