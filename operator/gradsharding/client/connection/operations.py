@@ -20,8 +20,8 @@ from gradsharding.store.s3.multipart import (
     upload_query,
 )
 from gradsharding.store.wire import xml as s3_xml
-from gradsharding.store.wire.pinned_range import PinnedRange
-from gradsharding.store.wire.requests import MAX_BODY, content_md5, range_headers
+from gradsharding.store.wire.pinned_range import PinnedRange, range_headers
+from gradsharding.store.wire.requests import MAX_BODY, content_md5
 from gradsharding.store.wire.response import METADATA_PREFIX
 
 if TYPE_CHECKING:

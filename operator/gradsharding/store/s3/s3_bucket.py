@@ -24,7 +24,8 @@ from gradsharding.store.s3.transport import Transport
 from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.error_mapping import unreachable_error
-from gradsharding.store.wire.requests import Request, Sender, content_md5, range_headers
+from gradsharding.store.wire.pinned_range import range_headers
+from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import TRANSIENT_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
 from gradsharding.store.wire.tls import context_from_pem

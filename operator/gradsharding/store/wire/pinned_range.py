@@ -2,10 +2,14 @@
 
 from collections.abc import Callable, Mapping
 
-from gradsharding.store.wire.requests import range_headers
-
 _CHUNK_BYTES = 8 << 20
 """The most that one connection holds in memory."""
+
+
+def range_headers(start: int, length: int, etag: str | None = None) -> dict[str, str]:
+    """Build the headers that read a range, of any object or only of the one with this ETag."""
+    condition = {} if etag is None else {"If-Match": f'"{etag}"'}
+    return {"Range": f"bytes={start}-{start + length - 1}"} | condition
 
 
 class PinnedRange:

@@ -193,12 +193,6 @@ class Sender:
         return self.connections.watched(url, size, is_upload=True, repeats=repeats)
 
 
-def range_headers(start: int, length: int, etag: str | None = None) -> dict[str, str]:
-    """Build the headers that read a range, of any object or only of the one with this ETag."""
-    condition = {} if etag is None else {"If-Match": f'"{etag}"'}
-    return {"Range": f"bytes={start}-{start + length - 1}"} | condition
-
-
 def content_md5(body: bytes) -> dict[str, str]:
     """Build the header by which the store verifies a body. AWS S3 accepts it only if it is signed."""
     digest = hashlib.md5(body, usedforsecurity=False).digest()
