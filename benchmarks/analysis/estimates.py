@@ -9,8 +9,8 @@ from analysis.table_cells import MODELS
 from harness.updates import workload_named
 
 from gradsharding.planning.estimates.compare import together
-from gradsharding.planning.estimates.cost import Work, effort
-from gradsharding.platforms.aws_lambda.prices import RATES, egress_usd, estimate
+from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
+from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd, estimate
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
 from gradsharding_reducer.methods import METHODS
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.methods.base import AggregationMethod
 
 CLIENTS = 20
+_HEADER_BYTES = 8_000
 
 
 class MethodCost(NamedTuple):
@@ -59,12 +60,22 @@ def egress_per_round(model: str, encoding: str = "F32") -> float:
     return egress_usd(CLIENTS, stored_bytes(encoding, elements))
 
 
+def clients_usd(size: int, clients: int = CLIENTS) -> float:
+    """Return the price of the requests with which clients upload and download a file each."""
+    return of_updates(size, clients).puts * PRICES.put + of_readers(clients, size) * PRICES.get
+
+
+def clients_usd_of(model: str) -> float:
+    """Return ``clients_usd`` for a model of the paper's table."""
+    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES)
+
+
 def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
     """Estimate a round on 16 functions of 256 MiB whose cores are this many times slower."""
     platform = RATES.platform
     assert platform.mib_per_processor is not None
     slower = replace(platform, mib_per_processor=platform.mib_per_processor * cpu_slowdown)
-    work = Work(MODELS[model].layout.size, 8_000, CLIENTS, 300)
+    work = Work(MODELS[model].layout.size, _HEADER_BYTES, CLIENTS, 300)
     return effort(work, 256, 16, 16, replace(RATES, platform=slower)).seconds
 
 

@@ -149,3 +149,15 @@ def test_large_model_at_most_doubles_the_cost_of_an_hour(start_polling, sites):
     large = waiting_cost(sites, has_members=True, multipart_rounds=1)
     assert meter.usd(MAIN) + sites * small.usd_training_site <= 2 * small.usd, str(meter)
     assert meter.usd(MAIN) == pytest.approx(large.usd_coordinator, rel=0.1), str(meter)
+
+
+def test_parts_that_a_put_can_replace_add_nothing_to_an_hour(start_polling):
+    world = start_polling(members=members("abcd"), lateUpdates={"maxStaleness": 2})
+    world.stop_sites()
+    enlarge(world.bucket, model_key(0), 48 << 20)
+    world.reach(1)
+    assert world.bucket.list_uploads("1/updates/a.safetensors")
+    meter = Meter(world)
+    world.scheduler.run(HOUR)
+    assert not any(operation == "list_uploads" for _, operation, _ in meter.counts), str(meter)
+    assert meter.usd(MAIN) <= 1.1 * waiting_cost(4, has_members=True).usd_coordinator, str(meter)

@@ -9,8 +9,8 @@ import safetensors.numpy
 from support.strict_s3 import Profile
 
 from gradsharding.client import UrlAccess, upload
-from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.client.issuing import Issuer, UrlRequest
+from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 
 class Client:

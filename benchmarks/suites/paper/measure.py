@@ -57,14 +57,14 @@ class Bench:
         spec = GradsSharding(None).spec(self._backend, work, None, "out/plan.safetensors")
         document = preview(spec, self._bucket, self._bucket, False)
         # The prediction includes the clients' requests, which the table counts for no system.
-        uploads = of_updates(document["output"]["bytes"], work.clients, ())
-        clients_usd = _store_usd(of_readers(work.clients, 0), uploads.puts)
+        size = document["output"]["bytes"]
+        uploads = of_updates(size, work.clients)
+        clients_usd = _store_usd(of_readers(work.clients, size), uploads.puts)
         return {
             "shards": document["shards"]["total"],
             "memory_mib": spec.function.memory_mib,
             "seconds": document["estimate"]["seconds"],
             "usd": document["estimate"]["usd"] - clients_usd,
-            "clients_usd": clients_usd,
         }
 
     def width(self, cell: Cell) -> int:

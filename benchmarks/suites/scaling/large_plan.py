@@ -18,7 +18,7 @@ from harness.updates import Workload, safetensors_header
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.estimates.cost import TIMEOUT_MARGIN, UPLOAD_LIMIT, UPLOAD_PART, Work
+from gradsharding.planning.estimates.cost import TIMEOUT_MARGIN, Work, of_updates
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.pace import BYTES_PER_SECOND
 from gradsharding.planning.sizing.task_size import MAX_TASK_BYTES
@@ -31,6 +31,7 @@ from gradsharding.rounds.state.keys import Keys
 from gradsharding.store import ObjectInfo
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.transfer_sizes import part_size
 from gradsharding_reducer.task import Outcome, ReduceResult
 from gradsharding_reducer.task.reduce_result import PartResult
 
@@ -99,7 +100,7 @@ class Headers:
     def stat(self, key: str, _version: str | None = None) -> ObjectInfo:
         """Return the metadata that the full object would have."""
         size = len(self._headers[key]) + self._size
-        etag = f"{hashlib.md5(key.encode()).hexdigest()}-{ceil(size / UPLOAD_PART)}"
+        etag = f"{hashlib.md5(key.encode()).hexdigest()}-{ceil(size / part_size(size))}"
         return ObjectInfo(key, size, etag, "2026-01-01T00:00:00Z")
 
     def read(self, key: str, start: int, length: int, *_: object) -> bytes:
@@ -147,7 +148,7 @@ def limits(plan: Plan, estimated: Estimate, tasks: dict[str, float]) -> list[Lim
     """Return every limit of S3 and Lambda that a round could reach."""
     size = plan.layout.size + plan.header_length
     lengths = plan.model_file(1).sizes
-    uploads = 1 if size <= UPLOAD_LIMIT else ceil(size / UPLOAD_PART)
+    uploads = ceil(size / part_size(size))
     peak = memory.Footprint(
         header_bytes=plan.header_length,
         sources=len(plan.participants),
@@ -160,7 +161,7 @@ def limits(plan: Plan, estimated: Estimate, tasks: dict[str, float]) -> list[Lim
     keys = [p.key for p in plan.participants] + [plan.output_key]
     return [
         Limit("S3", "update size (bytes)", size, OBJECT_BYTES),
-        Limit("S3", f"upload parts of {UPLOAD_PART >> 20} MiB", uploads, PARTS),
+        Limit("S3", "upload parts", uploads, PARTS),
         Limit("S3", "output size (bytes)", size, OBJECT_BYTES),
         Limit("S3", "output parts", len(plan.parts), PARTS),
         Limit("S3", "smallest part except the last (bytes)", min(lengths[:-1]), PART_BYTES[0], True),
@@ -198,7 +199,9 @@ def _estimated(estimated: Estimate, plan: Plan) -> dict[str, float]:
         "usd_functions": estimated.usd_functions,
         "usd_store": estimated.usd_store,
         "gets_per_second": gets_per_second(estimated),
-        "upload_puts": len(plan.participants) * (ceil(plan.layout.size / UPLOAD_PART) + 2),
+        "upload_puts": of_updates(
+            plan.layout.size + plan.header_length, len(plan.participants)
+        ).puts,
     }
 
 
@@ -236,6 +239,7 @@ def _work(spec: RoundSpec, plan: Plan) -> Work:
         plan.header_length,
         len(plan.participants),
         spec.function.timeout_seconds,
+        readers=0,  # the page adds the clients' requests
         tasks=plan.tasks,
         method=plan.aggregation,
     )

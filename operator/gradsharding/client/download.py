@@ -18,7 +18,6 @@ from gradsharding.client.connection.access import Access
 from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
 from gradsharding.client.transfer.manifest import model_digest, read_manifest
 from gradsharding.client.transfer.options import (
-    PIECE_BYTES,
     POLL_SECONDS,
     DownloadOptions,
     Progress,
@@ -34,6 +33,7 @@ from gradsharding.formats.names import INDEX_NAMES, is_config_path
 from gradsharding.model_files.filesystem import sha256_of
 from gradsharding.reason import WarningCode
 from gradsharding.store.wire.response import Response
+from gradsharding.transfer_sizes import PIECE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -136,7 +136,7 @@ def download(
         wait_seconds: How long to wait for a round's output and its manifest. Outages are retried
             during this time, once the store has responded.
         poll_seconds: Interval between polls while waiting.
-        piece_bytes: Size of each range request.
+        piece_bytes: Size of each range request. By default, ranges grow with the file from 8 MiB.
         parallel: Number of requests in flight.
         progress: Callback receiving (bytes_done, total_bytes).
         config: Names of the config files next to ``key``, if no manifest lists any. Names that are

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradsharding.client.connection.access import PART_BYTES, Access
+from gradsharding.client.connection.access import Access
 from gradsharding.client.sources.content import Content, FileContent, header_of
 from gradsharding.client.sources.conversion import converted, needs_conversion
 from gradsharding.client.sources.model_folder import (
@@ -26,6 +26,7 @@ from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
 from gradsharding.formats.names import LOADED_STEMS, incomplete_reason, is_config_path, weights_stem
 from gradsharding.reason import WarningCode
+from gradsharding.transfer_sizes import PART_BYTES
 
 _LOADED = re.compile(
     r"(.*(config|tokenizer|vocab|merges|tokens|normalizer|template).*|modules|model_index)"

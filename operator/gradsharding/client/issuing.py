@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, timedelta
 
-from gradsharding.client.connection.access import MAX_PARTS, PART_BYTES
 from gradsharding.client.connection.operations import begin_upload, head_if_permitted
 from gradsharding.client.connection.store import Store
 from gradsharding.client.connection.waiting import warn
@@ -19,12 +18,13 @@ from gradsharding.documents.urls import (
 )
 from gradsharding.store.credentials import credentials_for
 from gradsharding.store.s3.multipart import MIN_PART_BYTES, upload_query
+from gradsharding.transfer_sizes import MAX_PARTS, MAX_PUT_BYTES, PART_BYTES, part_size
 from gradsharding.update_key import update_key
 
 _TARGET_PARTS = 256
 """Large updates get larger parts instead of more, to keep the URL file small."""
 _MAX_PART_BYTES = 512 << 20
-"""Limits the memory of a client, which holds several parts at a time."""
+"""Sites of earlier releases send parts of exactly the issued size, and repeat one that breaks."""
 _DEFAULT_SESSION = timedelta(hours=1)
 """Default duration of an assumed role; the estimate for a session token of unknown expiration."""
 
@@ -184,6 +184,9 @@ def update_urls(
 
 def part_layout(up_to: int) -> tuple[int, int]:
     """Return the part size and count for an update of up to ``up_to`` bytes."""
+    if up_to <= MAX_PUT_BYTES:  # few URLs, since a member has them for every open round
+        part_bytes = part_size(up_to)
+        return part_bytes, max(1, -(-up_to // part_bytes))
     preferred = -(-up_to // _TARGET_PARTS)
     part_bytes = min(max(PART_BYTES, -(-preferred // (1 << 20)) << 20), _MAX_PART_BYTES)
     part_bytes = max(part_bytes, MIN_PART_BYTES, -(-up_to // MAX_PARTS))

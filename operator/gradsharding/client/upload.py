@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.sources.content import (
     Content,
@@ -34,6 +33,7 @@ from gradsharding.formats.metadata.metrics import (
     marked_metrics,
 )
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, written
+from gradsharding.transfer_sizes import PART_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -86,7 +86,8 @@ def upload(
         replace: Overwrite other content under the key.
         snapshot: Copy the tensors first. Use this if another thread may modify them during the
             upload.
-        part_bytes: Preferred part size. A URL file specifies its own.
+        part_bytes: Preferred part size. By default, parts grow with the file from 16 MiB.
+            Presigned URLs always use the default.
         parallel: Number of parts in flight.
         progress: Callback receiving (bytes_done, total_bytes).
         check: Callback receiving the update's header before anything is sent. It may raise

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Validation
-from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.series.model_check import read_model_header
 from gradsharding.client.series.transfers.delta import lineage_of
 from gradsharding.client.sources import conversion
@@ -30,6 +29,7 @@ from gradsharding.planning.estimates.site_needs import (
     half_precision_bytes,
     site_needs,
 )
+from gradsharding.transfer_sizes import PART_BYTES
 from gradsharding.update_key import update_key
 from gradsharding_reducer.task import DELTAS
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import NUMBER, SeriesSpec
-from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.documents.invitation import UnscoredModel
 from gradsharding.documents.keys import MANIFEST_SUFFIX, PATCH_SUFFIX
@@ -19,6 +18,7 @@ from gradsharding.formats.names import is_config_path
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
 from gradsharding.store import Bucket
+from gradsharding.transfer_sizes import MAX_PUT_BYTES, PART_BYTES
 from gradsharding.update_key import update_key
 
 RECENT_ROUNDS = 10
@@ -26,6 +26,9 @@ RECENT_ROUNDS = 10
 
 _WIDEST = 4
 """An update may have a wider dtype than the model, such as F64 for F16."""
+
+_PARTS_FROM_BYTES = 3 * PART_BYTES
+"""For a smaller model, parallel parts save too little to pay for the runner's requests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +41,7 @@ class Grant:
         best: The best model, which is one of ``reads``.
         writes: The round and location of each update to upload.
         evaluations: The location of each evaluation to upload.
-        up_to: The size to allow for in a multipart upload, or None if a single PUT suffices.
+        up_to: The size to allow for in a multipart upload, or None for a single PUT.
         messages: The location of each message to upload in a secure round, and of the notice.
         phases: The objects that close its phases, which may not exist yet.
         backlog: The earlier models that an evaluator has yet to score. None for a trainer.
@@ -53,6 +56,11 @@ class Grant:
     messages: tuple[ObjectLocation, ...] = ()
     phases: tuple[ObjectLocation, ...] = ()
     backlog: tuple[UnscoredModel, ...] | None = None
+
+    @property
+    def needs_parts(self) -> bool:
+        """Whether an update may exceed a single PUT, to which a site can otherwise fall back."""
+        return self.up_to is not None and self.up_to > MAX_PUT_BYTES
 
 
 def member_grant(
@@ -158,9 +166,8 @@ def published_objects(series: SeriesSpec, output: Bucket, pointer: Pointer) -> G
 
 
 def multipart_bytes(model_bytes: int) -> int | None:
-    """Return the size to allow for in an update's multipart upload, or None if a PUT suffices."""
-    size = _WIDEST * model_bytes
-    return size if size > MAX_PUT_BYTES else None
+    """Return the size to allow for in an update's multipart upload, or None for a single PUT."""
+    return _WIDEST * model_bytes if model_bytes >= _PARTS_FROM_BYTES else None
 
 
 def _recent(series: SeriesSpec, output: Bucket, model: str) -> list[str]:

@@ -463,13 +463,15 @@ class AccessKeeper:
         closed = set(entry.uploads)
         if grant.up_to is not None and entry.record.round is not None:
             closed.add(entry.record.round)  # a crash may have left an upload that no document names
-        self._abort_all(member, closed - {number for number, _ in grant.writes})
+        with self.receipts.unless_optional(grant):
+            self._abort_all(member, closed - {number for number, _ in grant.writes})
         offer = self.receipts.offer(entry, pointer, grant)
         document, is_certain = self._document(entry, pointer, grant, offer)
         # Keys that changed during this pass may have ended the stored URLs, which is marked first.
         is_written = not self._keys.have_changed() and self._documents.write(entry, document)
         for key, upload in offer.unused if is_written else offer.started:
-            self._updates.abort_upload(key, upload)
+            with self.receipts.unless_optional(grant):
+                self._updates.abort_upload(key, upload)
         if not is_written:
             _log.debug(
                 "series %s: another process has changed the access of %r", self._series.name, member

@@ -12,16 +12,21 @@ started, even while parts arrive. Only the runner can tell the two cases apart:
 
 The ID of a completed upload stays in the document. Sites of earlier releases ignore receipts, and
 would send their whole update again if they found an open upload, or fail if they found none.
+
+A site whose update fits into a single PUT falls back to that if its upload has ended. The runner
+therefore spends no requests on watching such uploads, and issues receipts only for rejections.
 """
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.documents.invitation import Receipt
+from gradsharding.errors import StoreRefused
 from gradsharding.members.documents import Entry
 from gradsharding.members.grants import Grant
 from gradsharding.members.update_watch import UpdateWatch
@@ -78,6 +83,7 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
+        self._has_warned = False
         self.watch = UpdateWatch(updates, clock)
         self.rejections: RoundRejections | None = None
         """The last report of the collecting round, or None if this process has had none."""
@@ -88,7 +94,7 @@ class Receipts:
             return True
         rejected = self._rejected(entry, pointer, grant)
         has_rejections = rejected == _with_cause(entry.receipts)
-        if grant.up_to is None or not grant.writes:
+        if not grant.needs_parts or not grant.writes:
             return has_rejections
         now = self._clock()
         keys = {location.key for _, location in grant.writes}
@@ -107,7 +113,7 @@ class Receipts:
 
     def next_check(self, member: str, signed: float, grant: Grant) -> float:
         """Return when to check the uploads of a document that was ``signed`` at this time."""
-        if grant.up_to is None or not grant.writes:
+        if not grant.needs_parts or not grant.writes:
             return math.inf
         checked = max(signed, self._checked.get(member, 0.0))
         # All members fall due at the same moments, so that they share a listing of the documents.
@@ -122,27 +128,61 @@ class Receipts:
             return Offer(list(rejected.values()))
         offer = Offer()
         for number, location in grant.writes:
-            key = location.key
-            found = self._inspect(entry, pointer, number, key, rejected.get(number))
-            upload = entry.uploads.get(number)
-            if upload is None or not (found.is_final or found.is_open):
-                upload = self._updates.create_upload(key)
-                if found.is_final:  # a new document needs the ID of an upload that has ended
-                    self._updates.abort_upload(key, upload)
-                else:
-                    offer.started.append((key, upload))
-                    if number in entry.uploads:
-                        _log.info(
-                            "series %s: reissuing the multipart upload of %r for round %d",
-                            pointer.series,
-                            entry.member,
-                            number,
-                        )
-            offer.uploads[number] = upload
-            offer.unused += [(key, stray) for stray in found.strays]
-            if found.receipt is not None:
-                offer.receipts.append(found.receipt)
+            if number < pointer.round and not grant.needs_parts:
+                if number in entry.uploads:  # a late upload may still be running
+                    offer.uploads[number] = entry.uploads[number]
+                continue
+            with self.unless_optional(grant):
+                self._add_upload(offer, entry, pointer, number, location.key, rejected.get(number))
+        if not grant.needs_parts:
+            offer.receipts = list(rejected.values())
         return offer
+
+    @contextmanager
+    def unless_optional(self, grant: Grant) -> Iterator[None]:
+        """Raise the store's refusal to manage uploads only if a single PUT cannot replace them."""
+        try:
+            yield
+        except StoreRefused as error:
+            if grant.needs_parts:
+                raise
+            if not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "cannot manage the members' multipart uploads, so sites may have to send each "
+                    "update in one request. Grant s3:ListBucketMultipartUploads and "
+                    "s3:AbortMultipartUpload on the updates. %s",
+                    error,
+                )
+
+    def _add_upload(
+        self,
+        offer: Offer,
+        entry: Entry,
+        pointer: Pointer,
+        number: int,
+        key: str,
+        rejected: Receipt | None,
+    ) -> None:
+        found = self._inspect(entry, pointer, number, key, rejected)
+        upload = entry.uploads.get(number)
+        if upload is None or not (found.is_final or found.is_open):
+            upload = self._updates.create_upload(key)
+            if found.is_final:  # a new document needs the ID of an upload that has ended
+                self._updates.abort_upload(key, upload)
+            else:
+                offer.started.append((key, upload))
+                if number in entry.uploads:
+                    _log.info(
+                        "series %s: reissuing the multipart upload of %r for round %d",
+                        pointer.series,
+                        entry.member,
+                        number,
+                    )
+        offer.uploads[number] = upload
+        offer.unused += [(key, stray) for stray in found.strays]
+        if found.receipt is not None:
+            offer.receipts.append(found.receipt)
 
     def _rejected(self, entry: Entry, pointer: Pointer, grant: Grant) -> dict[int, Receipt]:
         """Return a receipt for each of the member's updates that is rejected, by round."""

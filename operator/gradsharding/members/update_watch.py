@@ -37,8 +37,8 @@ class UpdateWatch:
         self._prefixes = {}
 
     def add(self, member: str, grant: Grant) -> None:
-        """Watch a member's updates, if they have multipart uploads."""
-        if grant.up_to is None:
+        """Watch a member's updates, if they depend on multipart uploads."""
+        if not grant.needs_parts:
             return
         file_name = update_key("", member)
         for _, location in grant.writes:

@@ -18,13 +18,6 @@ if TYPE_CHECKING:
     from gradsharding.store.wire.response import Response
     from gradsharding.store.wire.retry import RetryPolicy
 
-PART_BYTES = 16 << 20
-"""Default part size of a multipart upload."""
-
-MAX_PARTS = 10_000
-MAX_PUT_BYTES = 5 << 30
-"""S3's upload limits."""
-
 CANNOT_SIGN = (
     "a presigned URL cannot store the number of examples as object metadata: "
     "write num_examples into the file's __metadata__"

@@ -13,10 +13,20 @@ T = TypeVar("T")
 _thread = threading.local()
 
 
+class _CancelledError(Exception):
+    pass
+
+
 def is_cancelled() -> bool:
     """Check whether this thread's transfer failed elsewhere or was interrupted, so retries stop."""
     stop = getattr(_thread, "stop", None)
     return stop is not None and stop.is_set()
+
+
+def stop_if_cancelled() -> None:
+    """End a long request early. ``run_all`` raises the cause instead of this error."""
+    if is_cancelled():
+        raise _CancelledError
 
 
 def run_all(work: Callable[[T], None], items: Iterable[T], parallel: int) -> None:
@@ -33,6 +43,8 @@ def run_all(work: Callable[[T], None], items: Iterable[T], parallel: int) -> Non
         _thread.stop = stop
         try:
             work(item)
+        except _CancelledError:
+            pass
         except Exception as error:
             errors.append(error)
             raise

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from functools import partial
 
-from gradsharding.client.connection.access import MAX_PARTS, Access
+from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.parallel import is_cancelled
 from gradsharding.errors import StoreRefused
 from gradsharding.store.credentials import (
@@ -25,6 +25,7 @@ from gradsharding.store.wire.requests import Request, Sender
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding.store.wire.tls import context_from_file, context_from_pem
+from gradsharding.transfer_sizes import part_size
 
 
 class Store(Access):
@@ -211,7 +212,7 @@ class Store(Access):
     def cut(self, key: str, size: int, part_bytes: int) -> tuple[int, str | None]:
         """Return the part size for an upload, and None: this client starts its own uploads."""
         del key
-        return max(part_bytes, MIN_PART_BYTES, -(-size // MAX_PARTS)), None
+        return max(part_size(size, part_bytes), MIN_PART_BYTES), None
 
 
 def open_sender(retry_policy: RetryPolicy | None, ca_file: str | None) -> Sender:

@@ -8,10 +8,11 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from gradsharding.client.connection.access import CANNOT_SIGN, MAX_PUT_BYTES, Access
+from gradsharding.client.connection.access import CANNOT_SIGN, Access
 from gradsharding.client.connection.store import open_sender
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.store.wire.requests import Request, Sender
+from gradsharding.transfer_sizes import MAX_PUT_BYTES, PART_BYTES, part_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -134,7 +135,7 @@ class UrlAccess(Access):
         return response.as_head(size)
 
     def cut(self, key: str, size: int, part_bytes: int) -> tuple[int, str | None]:
-        """Return the part size and upload ID that the URL set specifies; ``part_bytes`` is ignored.
+        """Return a part size that suits the URLs, and their upload ID; ``part_bytes`` is ignored.
 
         Raises:
             UpdateError: The update is too large for the URLs.
@@ -142,10 +143,10 @@ class UrlAccess(Access):
         del part_bytes
         multipart = self._multipart(key)
         max_bytes = MAX_PUT_BYTES
-        if multipart is not None and size > multipart.part_bytes:
+        if multipart is not None and size > (part := _part_size(size, multipart)):
             capacity = multipart.part_bytes * len(multipart.parts)
             if size <= capacity:
-                return multipart.part_bytes, multipart.upload_id
+                return part, multipart.upload_id
             max_bytes = max(max_bytes, capacity)
         if size > max_bytes:
             raise UpdateError(
@@ -184,6 +185,14 @@ class UrlAccess(Access):
             case "GET", ["uploadId"]:
                 return multipart.list
         return None
+
+
+def _part_size(size: int, multipart: Multipart) -> int:
+    """Fit the parts to the update. Those of the URLs were chosen for the largest possible one."""
+    if multipart.part_bytes < PART_BYTES or not multipart.parts:
+        return multipart.part_bytes  # an issuer that asks for short parts has a reason
+    needed = min(-(-size // len(multipart.parts)), multipart.part_bytes)
+    return max(part_size(size), needed)
 
 
 def url_sender(retry_policy: RetryPolicy | None = None, ca_file: str | None = None) -> Sender:

@@ -6,9 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
-from gradsharding.client.connection.access import PART_BYTES
+from gradsharding.transfer_sizes import PART_BYTES, PIECE_BYTES
 
-PIECE_BYTES = 8 << 20
 POLL_SECONDS = 2.0
 
 _SIZE = re.compile(r"(\d{1,20}(?:\.\d{1,20})?(?:e\d{1,2})?) *(?:([kmgt])(i?))?b?", re.ASCII)

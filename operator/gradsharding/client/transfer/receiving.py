@@ -14,8 +14,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TextIO
 
-from gradsharding.client.connection.operations import read_range
-from gradsharding.client.connection.parallel import is_cancelled, run_all
+from gradsharding.client.connection.operations import read_range_into
+from gradsharding.client.connection.parallel import is_cancelled, run_all, stop_if_cancelled
 from gradsharding.errors import StoreRefused
 from gradsharding.model_files.filesystem import (
     LockHeld,
@@ -24,6 +24,8 @@ from gradsharding.model_files.filesystem import (
     remove_path,
     replace_file,
 )
+from gradsharding.store.wire.pinned_range import PinnedRange
+from gradsharding.transfer_sizes import range_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -241,11 +243,14 @@ class PartialDownload:
         ):
             self._hashed = self._partial.path.stat()
 
-            def fetch(number: int) -> None:
-                self._piece(write, journal, number)
+            def finish_piece(number: int) -> None:
+                self._record(journal, number)
                 self._verify_so_far(written)
 
-            run_all(fetch, missing, self._options.parallel)
+            def fetch(pieces: range) -> None:
+                self._fetch_range(pieces, write, finish_piece)
+
+            run_all(fetch, self._ranges(missing), self._options.parallel)
         return self._done - before
 
     def verify_existing(self) -> str | None:
@@ -301,16 +306,42 @@ class PartialDownload:
         start = number * self._piece_bytes
         return min(self._piece_bytes, self._size - start)
 
-    def _piece(self, write: Write, journal: TextIO, number: int) -> None:
-        start = number * self._piece_bytes
-        length = self._length(number)
-        response = read_range(self._store, self._source.key, start, length, self._source.etag)
-        write(start, response.body)  # first, since the journal must never be ahead of the data
+    def _ranges(self, missing: Iterable[int]) -> list[range]:
+        """Join consecutive pieces into the ranges to request."""
+        longest = range_size(self._size, self._piece_bytes) // self._piece_bytes
+        ranges: list[range] = []
+        for number in missing:
+            if ranges and ranges[-1].stop == number and len(ranges[-1]) < longest:
+                ranges[-1] = range(ranges[-1].start, number + 1)
+            else:
+                ranges.append(range(number, number + 1))
+        return ranges
+
+    def _fetch_range(
+        self, pieces: range, write: Write, finish_piece: Callable[[int], None]
+    ) -> None:
+        unfinished = deque(pieces)
+
+        def receive(offset: int, data: bytes) -> None:
+            write(offset, data)  # first, since the journal must never be ahead of the data
+            while unfinished and self._end(unfinished[0]) <= offset + len(data):
+                finish_piece(unfinished.popleft())
+            if unfinished:
+                stop_if_cancelled()
+
+        start = pieces.start * self._piece_bytes
+        wanted = PinnedRange(start, self._end(pieces[-1]) - start, self._source.etag, receive)
+        read_range_into(self._store, self._source.key, wanted)
+
+    def _end(self, number: int) -> int:
+        return number * self._piece_bytes + self._length(number)
+
+    def _record(self, journal: TextIO, number: int) -> None:
         with self._lock:
             journal.write(f"{number}.\n")
             journal.flush()
             self._finished.add(number)
-            self._done += length
+            self._done += self._length(number)
             self._report()
 
     def _report(self) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from gradsharding.client.connection.access import CANNOT_SIGN, MAX_PUT_BYTES
+from gradsharding.client.connection.access import CANNOT_SIGN
 from gradsharding.client.connection.operations import UploadLost
 from gradsharding.client.transfer.single_put import SinglePut, is_own_write
 from gradsharding.client.transfer.stored import Destination, collision_warning
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
+from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -16,6 +16,7 @@ from gradsharding.client.connection.operations import IgnoreDenied, read_if_unch
 from gradsharding.errors import ModelWarning, StoreRefused
 from gradsharding.reason import WarningCode
 from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS
+from gradsharding.transfer_sizes import PART_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -115,7 +116,7 @@ class Destination:
         ):
             return False
         is_kms = stored.encryption.startswith("aws:kms")
-        if not is_kms and stored.etag == self.content.etag(self.part_bytes):
+        if not is_kms and stored.etag == self.content.etag(self._part_bytes_of(stored.etag)):
             return True
         with IgnoreDenied():
             return self._has_same_bytes(stored.etag)
@@ -135,6 +136,14 @@ class Destination:
             has_other_origin=self.saw_other_origin,
             is_unreadable=self.is_unreadable,
         )
+
+    def _part_bytes_of(self, etag: str) -> int:
+        """Guess an object's part size. Earlier releases sent the smallest parts, or a single PUT."""
+        count = etag.partition("-")[2] or "1"
+        size = self.content.size
+        candidates = (self.part_bytes, PART_BYTES, max(size, 1))
+        fitting = (part for part in candidates if str(-(-size // part)) == count)
+        return next(fitting, self.part_bytes)
 
     def _has_same_bytes(self, etag: str) -> bool:
         start = 0

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING
 
-from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.connection.operations import Payload
-from gradsharding.client.connection.parallel import is_cancelled
+from gradsharding.client.connection.parallel import is_cancelled, stop_if_cancelled
 from gradsharding.client.sources.content import Body
 from gradsharding.client.sources.digests import Fingerprint, md5_each
 from gradsharding.errors import StoreRefused, UpdateError
+from gradsharding.transfer_sizes import PART_BYTES
 from gradsharding_reducer.network.etags import etag_mismatch
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ class Writer:
         self.options = options
         self._lock = threading.Lock()
         self._done = self._reported = self._sent = 0
+        self._in_flight: dict[int, int] = {}
+        """The bytes that unfinished requests have sent, by their offset."""
         self._mismatches = Counter[str]()
         self._verified = set[str]()
         """MD5s of the bodies that the store has verified through an unsigned Content-MD5."""
@@ -86,8 +89,7 @@ class Writer:
         body: Iterable[bytes | memoryview] = Body(content, *span)
         if not store.can_sign:
             body = _VerifiedBody(content, span, self._fingerprints[md5])
-        if span == (0, content.size):
-            body = _ReportedBody(body, self._report)
+        body = _ReportedBody(body, span[1] - span[0], partial(self._report, span[0]))
         failures = 0
         while True:
             unsigned = self._takes_unsigned_md5
@@ -119,6 +121,9 @@ class Writer:
                     self._takes_unsigned_md5 = True
                     self._verified.add(md5)
                 return response
+            finally:
+                with self._lock:
+                    self._in_flight.pop(span[0], None)
 
     def is_damaged(self, response: Response, md5: str) -> bool:
         """Check whether a successful ``put`` stored other bytes than were sent."""
@@ -144,10 +149,12 @@ class Writer:
             self._reported = max(self._reported, self._done)
             self.options.progress(self._reported, self.destination.content.size)
 
-    def _report(self, done: int) -> None:
+    def _report(self, start: int, sent: int) -> None:
         """Report bytes that are sent but not yet stored. Only ``count`` reports the end."""
         size = self.destination.content.size
         with self._lock:
+            self._in_flight[start] = sent
+            done = self._done + sum(self._in_flight.values())
             if self._reported < done < size:
                 self._reported = done
                 self.options.progress(done, size)
@@ -159,19 +166,23 @@ class Writer:
 
 
 class _ReportedBody:
-    """The body of a single PUT, which may have 5 GiB. It reports as often as parts would."""
+    """A body that reports, and can be cancelled, as often as the smallest parts would."""
 
-    def __init__(self, body: Iterable[bytes | memoryview], report: Callable[[int], None]) -> None:
+    def __init__(
+        self, body: Iterable[bytes | memoryview], size: int, report: Callable[[int], None]
+    ) -> None:
         self._body = body
+        self._size = size
         self._report = report
 
     def __iter__(self) -> Iterator[bytes | memoryview]:
         sent = 0
-        due = PART_BYTES
+        due: int = PART_BYTES
         for block in self._body:
             yield block
             sent += len(block)
-            if sent >= due:
+            if due <= sent < self._size:
+                stop_if_cancelled()
                 self._report(sent)
                 due += PART_BYTES
 

@@ -45,15 +45,14 @@ from gradsharding.planning.sizing.scatter import Scatter
 from gradsharding.planning.sizing.sizes import choose
 from gradsharding.planning.sizing.task_size import Tasks
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
+from gradsharding.transfer_sizes import part_size, patch_piece_size, range_size
 from gradsharding_reducer.methods import DEFAULT as DEFAULT_METHOD
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
 from gradsharding_reducer.methods.measurements import Distances
 
-UPLOAD_LIMIT = 5 << 30
-"""S3's limit for a single PUT. Clients upload larger files in parts of ``UPLOAD_PART``."""
-
-UPLOAD_PART = 64 << 20
+_MULTIPART_PUTS = 3
+"""Requests at a PUT's price besides the parts: to find an interrupted upload, start and complete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +95,7 @@ in another invocation."""
 class Work:
     """A round's workload: ``sources`` updates and an output with ``size`` bytes of data.
 
-    ``readers`` download the output with one GET per file. None means that every client does.
+    ``readers`` download the output, or its patch. None means that every client does.
     """
 
     size: int
@@ -207,7 +206,8 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         )
     outputs = work.method.outputs
     clients = work.sources if work.clients is None else work.clients
-    reading = of_readers(clients if work.readers is None else work.readers, work.files)
+    readers = clients if work.readers is None else work.readers
+    reading = of_readers(readers, work.size + work.header_bytes, work.files, work.patch_bytes)
     fixed = total((1, ROUND), (outputs - 1 + work.files, VECTOR)) if outputs else MEASURING
     operator = total(
         (1, fixed),
@@ -412,11 +412,19 @@ def repeated_checks(companions: int) -> Requests:
     return Requests(3 * companions * max(0, companions - 2), 0)
 
 
-def of_readers(readers: int, files: int) -> int:
-    """Count the GETs that download the output, including the index if it has ``files``."""
-    return readers * (files + 1 if files else 1)
+def of_readers(readers: int, size: int, files: int = 0, patch_bytes: int = 0) -> int:
+    """Count the GETs that download an output of ``size`` bytes, or its patch if it has one.
+
+    ``files`` is the file count of a multi-file output, which also has an index.
+    """
+    if patch_bytes:
+        return readers * ceil(patch_bytes / range_size(patch_bytes, patch_piece_size(patch_bytes)))
+    file_bytes = max(1, ceil(size / max(1, files)))
+    ranges = ceil(file_bytes / range_size(file_bytes))
+    return readers * (files * ranges + 1 if files else ranges)
 
 
 def _upload_puts(size: int) -> int:
-    """Count the requests that upload a file: one PUT, or the parts plus create and complete."""
-    return 1 if size <= UPLOAD_LIMIT else ceil(size / UPLOAD_PART) + 2
+    """Count the requests that upload a file: one PUT, or those of a multipart upload."""
+    parts = ceil(size / part_size(size))
+    return 1 if parts <= 1 else parts + _MULTIPART_PUTS

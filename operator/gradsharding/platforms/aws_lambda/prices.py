@@ -169,7 +169,10 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     begin = {file["parts"][0] for file in files} or {1}
     headers = outputs * sum(attempt["first_part"] in begin for attempt in wrote)
     parts = outputs * sum(attempt["last_part"] - attempt["first_part"] + 1 for attempt in wrote)
-    readers = of_readers(len(sent), len(files)) if done else 0
+    readers = 0
+    if done:
+        patch_bytes = done.download if "patch" in document else 0
+        readers = of_readers(len(sent), done.model, len(files), patch_bytes)
     gets = (
         operator.gets + updates.gets + sum(attempt["gets"] for attempt in ran) + headers + readers
     )

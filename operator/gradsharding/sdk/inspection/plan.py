@@ -8,7 +8,7 @@ from typing import Any
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
-from gradsharding.members.grants import multipart_bytes
+from gradsharding.members.grants import Grant, multipart_bytes
 from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.warnings import warnings_in
@@ -191,10 +191,10 @@ def _waiting_hour(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> dict[s
 
 
 def _multipart_rounds(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> int:
-    """Return for how many rounds at once an invited member may have a multipart upload."""
+    """Return for how many rounds at once the runner watches a member's multipart upload."""
     model = spec.aggregation.base or spec.updates.model
     info = None if model is None else output.stat(model.key)
-    if info is None or multipart_bytes(info.size) is None:
+    if info is None or not Grant(up_to=multipart_bytes(info.size)).needs_parts:
         return 0
     return 1 + len(series.rounds_in_reach(series.last_round))
 

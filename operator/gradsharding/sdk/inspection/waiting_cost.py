@@ -46,7 +46,7 @@ def waiting_cost(
 ) -> WaitingCost:
     """Price the first ``seconds`` of a round in which no update arrives. Members are invited.
 
-    ``multipart_rounds`` is the number of rounds for which each member has a multipart upload.
+    ``multipart_rounds`` is the number of rounds in which each member's upload is watched.
     """
     document_reads = seconds / MAX_INTERVAL if has_members else 0
     coordinator = _coordinator_usd(sites, seconds, has_members=has_members)

@@ -5,6 +5,9 @@ from collections.abc import Callable, Mapping
 _CHUNK_BYTES = 8 << 20
 """The most that one connection holds in memory."""
 
+_PROGRESS_BYTES = 1 << 20
+"""An attempt that receives less before it breaks counts as a failure."""
+
 
 def range_headers(start: int, length: int, etag: str | None = None) -> dict[str, str]:
     """Build the headers that read a range, of any object or only of the one with this ETag."""
@@ -20,6 +23,7 @@ class PinnedRange:
     ) -> None:
         self.length = length
         self.missing = length
+        self._missing_at_break = length
         self._end = start + length
         self._etag = etag
         self._write = write
@@ -42,6 +46,12 @@ class PinnedRange:
         """Check whether a response has the bytes that ``headers`` requests."""
         expected = self.headers()["Range"].replace("=", " ") + "/"
         return status == 206 and headers.get("Content-Range", "").startswith(expected)
+
+    def note_break(self) -> bool:
+        """Record a failed attempt, and return whether the range has advanced since the last one."""
+        received = self._missing_at_break - self.missing
+        self._missing_at_break = self.missing
+        return received >= _PROGRESS_BYTES
 
     def add(self, data: bytes) -> None:
         """Write the next bytes."""

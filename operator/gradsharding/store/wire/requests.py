@@ -170,6 +170,8 @@ class Sender:
                 ambiguous |= is_intercepted or response.status >= 500
                 may_retry = request.idempotent or response.status in (429, 503)
                 requested_delay = _requested_delay(response, policy)
+            if request.into is not None and request.into.note_break():
+                failures = 0  # a long range may break more often than a short one
             failures += 1
             watch.failed(cause)
             left = request.until - time.monotonic()

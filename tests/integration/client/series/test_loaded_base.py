@@ -9,7 +9,6 @@ from support.sweeps import soak
 
 from gradsharding.api.series import parse_series
 from gradsharding.client import Federation, UrlAccess
-from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.transfers.restored import restored_weights
 from gradsharding.client.sources.shards import OpenFiles
@@ -22,6 +21,7 @@ from gradsharding.model_files.overlay import overlay
 from gradsharding.model_files.reading import stored_tensors
 from gradsharding.model_files.writing import TensorToWrite, write_update
 from gradsharding.numpy import save_update
+from gradsharding.transfer_sizes import MAX_PUT_BYTES
 from gradsharding.verification.verify import verify
 
 INITIAL = {

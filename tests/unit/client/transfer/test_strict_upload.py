@@ -34,9 +34,9 @@ from support.upload_client import (
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, RetryPolicy, Store, UrlAccess, upload
-from gradsharding.client.connection.access import MAX_PUT_BYTES
 from gradsharding.client.transfer.folder import stored_etag
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
+from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 PART = 256 << 10
 """Small, but a client needs a second read to compare an object of two parts."""

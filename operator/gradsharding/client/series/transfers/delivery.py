@@ -11,7 +11,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.client.connection.access import PART_BYTES
 from gradsharding.client.connection.operations import IgnoreDenied
 from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.series.model_check import check_against_model, read_model_header
@@ -26,6 +25,7 @@ from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats.selection import TensorPatterns
+from gradsharding.transfer_sizes import PART_BYTES
 from gradsharding.update_key import update_key
 
 if TYPE_CHECKING:

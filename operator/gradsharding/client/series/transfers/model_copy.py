@@ -21,13 +21,10 @@ from gradsharding.model_files.filesystem import (
     sha256_of,
 )
 from gradsharding.model_files.patching import apply_patch
+from gradsharding.transfer_sizes import patch_piece_size
 
 _RECORD = "model"
 _FILE = "model.safetensors"
-
-_PIECES = 32
-_MIN_PIECE_BYTES = 1 << 20
-"""A patch's pieces are small, because those that arrive last are applied after the download."""
 
 
 class NeedsFullModel(Exception):
@@ -89,7 +86,7 @@ class ModelCopy:
         total = sum(patch.size for patch, _, _ in rounds)
         file = self._state.scratch / f"{RESUMABLE}.patch"
         for patch, version, manifest in rounds:
-            piece_bytes = min(options.piece_bytes, max(patch.size // _PIECES, _MIN_PIECE_BYTES))
+            piece_bytes = patch_piece_size(patch.size, options.piece_bytes)
             settings = replace(options.within(done, total), piece_bytes=piece_bytes)
             transfer = PartialDownload(lineage.store, patch, file, settings)
             try:

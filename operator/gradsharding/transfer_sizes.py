@@ -1,0 +1,54 @@
+"""The sizes of the parts that sites upload and the ranges that they download. No I/O.
+
+Clients and the cost estimate share this rule. Stores bill each request, so a large file takes about
+32 of them. Both directions are streamed, so a larger request needs no more memory.
+"""
+
+_MIB = 1 << 20
+
+MAX_PARTS = 10_000
+MAX_PUT_BYTES = 5 << 30
+"""S3's upload limits."""
+
+_REQUESTS = 32
+"""Enough to keep all connections busy until near the end, and for a break to repeat little."""
+_MAX_REQUEST_BYTES = 256 * _MIB
+"""A part that breaks is sent again from its start."""
+_MIN_PATCH_PIECE_BYTES = _MIB
+
+
+class Default(int):
+    """The default of a size argument, which grows with the file. A caller's own number does not."""
+
+
+PART_BYTES = Default(16 * _MIB)
+"""The smallest part of an upload."""
+
+PIECE_BYTES = Default(8 * _MIB)
+"""The unit in which a download is recorded and verified. A range consists of whole pieces."""
+
+
+def part_size(size: int, requested: int = PART_BYTES) -> int:
+    """Return the size of the parts in which a file of ``size`` bytes is uploaded."""
+    part = _grown(size, _MIB) if isinstance(requested, Default) else 0
+    return max(part, int(requested), _divide_up(size, MAX_PARTS))
+
+
+def range_size(size: int, piece: int = PIECE_BYTES) -> int:
+    """Return the size of the ranges in which a file of ``size`` bytes is downloaded."""
+    return _grown(size, piece) if isinstance(piece, Default) else piece
+
+
+def patch_piece_size(size: int, piece: int = PIECE_BYTES) -> int:
+    """Return a patch's piece size. It is small, since the last pieces are applied afterwards."""
+    small = max(size // _REQUESTS, _MIN_PATCH_PIECE_BYTES)
+    return small if small < piece else piece
+
+
+def _grown(size: int, unit: int) -> int:
+    wanted = min(_divide_up(size, _REQUESTS), _MAX_REQUEST_BYTES)
+    return max(1, _divide_up(wanted, unit)) * unit
+
+
+def _divide_up(size: int, divisor: int) -> int:
+    return -(-size // divisor)

@@ -1,0 +1,24 @@
+"""Parts and ranges grow with the file, unless the caller chooses a size."""
+
+import pytest
+
+from gradsharding.transfer_sizes import MAX_PARTS, part_size, range_size
+
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("size", "part", "span"),
+    [(0, 16, 8), (64, 16, 8), (512, 16, 16), (5121, 161, 168), (100_000, 256, 256)],
+)
+def test_default_sizes_in_mib(size, part, span):
+    assert (part_size(size * MIB), range_size(size * MIB)) == (part * MIB, span * MIB)
+
+
+def test_callers_size_stays_even_if_it_equals_the_default():
+    assert part_size(5 << 30, 16 * MIB) == 16 * MIB
+    assert range_size(5 << 30, 8 * MIB) == 8 * MIB
+
+
+def test_largest_object_stays_within_the_number_of_parts():
+    assert MAX_PARTS * min(part_size(5 << 40), part_size(5 << 40, 5 * MIB)) >= 5 << 40
