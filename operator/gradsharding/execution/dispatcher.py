@@ -14,6 +14,9 @@ the tasks, and results that still arrive for the old one are ignored. A shard's 
 when its missing parts change, so ``backoffLimit`` limits only attempts without progress. The
 dispatcher never ends a round. It marks a shard as failed and sets ``changed``, and the next
 reconciliation decides.
+
+A shard's task may race a slow invocation against a duplicate, once per plan. Only the winner
+affects the shard's state, and the task ends when both have stopped.
 """
 
 import asyncio
@@ -27,7 +30,9 @@ from functools import partial
 from math import inf
 
 from gradsharding.errors import RoundFailed, StoreError
+from gradsharding.execution.race import End, race
 from gradsharding.execution.retries import Limits, ShardState, after, terminal_failure
+from gradsharding.execution.stragglers import Pace, input_bytes
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing import memory
@@ -36,6 +41,7 @@ from gradsharding.platforms.base import (
     FunctionSpec,
     InvocationError,
     Platform,
+    ReportsCapacity,
     Throttled,
     Unreachable,
     WaitReason,
@@ -87,6 +93,10 @@ class Dispatcher:
         self._attempts: list[Attempt] = []
         self._awaits_platform = False
         self._invocation_counts: dict[int, int] = {}
+        self._pace = Pace(limits.pauses.straggler_floor)
+        self._wanted = frozenset[int]()
+        """The shards that the last reconciliation requested. A suspended round requests none."""
+        self._duplicated: set[int] = set()
         self._last_progress = self._last_requested = clock()
         self._missing = 0
         """Number of shards with missing parts in the last reconciliation."""
@@ -164,6 +174,7 @@ class Dispatcher:
             self._last_progress += now - self._last_requested
         self._last_requested = now
         self._missing = len(missing)
+        self._wanted = frozenset(missing)
         known = {
             shard: parts for shard, parts in missing.items() if self._ended.get(shard, 0) <= ends
         }
@@ -279,6 +290,7 @@ class Dispatcher:
 
     def hold(self) -> None:
         """Cancel queued invocations. Running ones finish, and their results count."""
+        self._wanted = frozenset()
         for task in self._tasks.values():
             if task not in self._underway:
                 task.cancel()
@@ -297,6 +309,8 @@ class Dispatcher:
         self._tasks = {}
         self._states = {}
         self._ended = {}
+        self._pace = Pace(self._limits.pauses.straggler_floor)
+        self._duplicated = set()
 
     async def _call(
         self,
@@ -318,8 +332,7 @@ class Dispatcher:
                 self._underway.add(asyncio.current_task())
                 task = await asyncio.to_thread(self._sign, plan, shard, parts, sizing)
                 self.store_error = None
-                self._invocation_counts[shard] = self._invocation_counts.get(shard, 0) + 1
-                end = await self._platform.invoke(task, self._invocation_counts[shard])
+                end = await self._invoke_with_duplicate(plan, task, parts, sizing)
         except StoreError as error:
             self.store_error = error
             end = Unreachable(str(error))
@@ -347,6 +360,69 @@ class Dispatcher:
             self._states[shard] = after(
                 state, end, max_sizing, self._limits, self._clock(), jitter, plan.lowered
             )
+
+    async def _invoke(self, task: ReduceTask) -> ReduceResult:
+        number = self._invocation_counts.get(task.shard, 0) + 1
+        self._invocation_counts[task.shard] = number
+        pace = self._pace  # a new plan may replace it meanwhile
+        started = self._clock()
+        result = await self._platform.invoke(task, number)
+        if result.outcome is Outcome.DONE:
+            pace.add(self._clock() - started, input_bytes(task))
+        return result
+
+    async def _invoke_with_duplicate(
+        self, plan: Plan, task: ReduceTask, parts: tuple[PlannedPart, ...], sizing: memory.Sizing
+    ) -> ReduceResult:
+        """Invoke a task, and once more if it straggles. The loser is recorded as an attempt."""
+        platform = self._platform
+        shard = task.shard
+        if not isinstance(platform, ReportsCapacity) or shard in self._duplicated:
+            return await self._invoke(task)
+        if not (platform.stops_on_cancel or self._limits.sweeps_late_writes):
+            return await self._invoke(task)  # the loser's record could outlast the cleanup
+        started = self._clock()
+        duplicate_started: float | None = None
+
+        async def duplicate() -> ReduceResult:
+            nonlocal duplicate_started
+            await self._until_straggling(platform, task, started)
+            # Neither waits, so nothing can take the spare capacity first.
+            async with self._slots, self._platform.turn(plan.round):
+                self._duplicated.add(shard)
+                # The first task's URLs would expire too early.
+                again = await asyncio.to_thread(self._sign, plan, shard, parts, sizing)
+                duplicate_started = self._clock()
+                return await self._invoke(again)
+
+        def record_loser(is_duplicate: bool, end: End) -> None:
+            if not isinstance(end, ReduceResult | InvocationError | RoundFailed):
+                # The text of an unknown error may contain a signed URL.
+                end = FunctionFailed(f"unexpected {type(end).__name__} in the platform")
+            since = duplicate_started if is_duplicate and duplicate_started else started
+            self._attempts.append(self._attempt(plan, shard, parts, sizing, since, end))
+
+        original = partial(self._invoke, task)
+        return await race(original, duplicate, lambda: duplicate_started is not None, record_loser)
+
+    async def _until_straggling(
+        self, platform: ReportsCapacity, task: ReduceTask, started: float
+    ) -> None:
+        """Wait until an invocation is overdue, and there is capacity that nothing else needs."""
+        pauses = self._limits.pauses
+        size = input_bytes(task)
+        await asyncio.sleep(pauses.straggler_floor)
+        while True:
+            patience = self._pace.patience(size, unfinished=len(self._tasks))
+            is_overdue = task.shard in self._wanted and self._clock() - started > patience
+            if is_overdue and self._has_room() and platform.has_spare_capacity(patience):
+                return
+            await asyncio.sleep(pauses.straggler_poll)
+
+    def _has_room(self) -> bool:
+        """Return whether the round is below its concurrency, and has not run out of memory."""
+        lacked_memory = any(state.step for state in self._states.values())
+        return not self._slots.locked() and not lacked_memory
 
     def _notify(self, end: ReduceResult | Exception | None) -> None:
         """Trigger a reconciliation, at once or soon. ``end`` is None after a cancellation."""

@@ -47,6 +47,13 @@ class Pauses:
     """Reconciliations are at most 30 s apart. A gap longer than this means that the store was
     unreachable and nothing was invoked, so it does not count as time without progress."""
 
+    straggler_floor: float = 15.0
+    """Time for which an invocation runs at least before it is duplicated. Shorter delays are
+    usually cold starts or a busy machine."""
+
+    straggler_poll: float = 0.25
+    """Interval at which a running invocation is compared with the finished ones."""
+
     def before(self, number: int, jitter: float) -> float:
         """Return the backoff after ``number`` attempts, scaled by 0.5 + ``jitter`` (in [0, 1))."""
         return (0.5 + jitter) * min(self.longest, self.first * 2.0 ** min(number, 10))
@@ -82,6 +89,8 @@ class Limits:
     backoff_limit: int
     max_concurrency: int
     pauses: Pauses = field(default_factory=Pauses)
+    sweeps_late_writes: bool = False
+    """Whether this process later removes what a cancelled function writes after the round."""
 
 
 def after(

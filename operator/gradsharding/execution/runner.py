@@ -45,6 +45,8 @@ class Runner:
 
     ``ca_pem`` holds additional CA certificates for reducers. ``noise_secret`` seeds the noise.
     ``before_peek`` receives the interval of a peek, and holds it back until it may run.
+    ``sweeps_late_writes`` promises that the caller removes what functions write after the round,
+    so that a slow shard may be duplicated even if the loser cannot be stopped.
     """
 
     def __init__(
@@ -58,10 +60,13 @@ class Runner:
         noise_secret: bytes | None = None,
         before_peek: Callable[[float], Awaitable[None]] | None = None,
         members_poll_seconds: float = MEMBERS_POLL_SECONDS,
+        sweeps_late_writes: bool = False,
     ) -> None:
         self.round = round_
         self.platform = platform
-        self.dispatcher = make_dispatcher(round_, platform, ca_pem, pauses, noise_secret)
+        self.dispatcher = make_dispatcher(
+            round_, platform, ca_pem, pauses, noise_secret, sweeps_late_writes=sweeps_late_writes
+        )
         self._sleep = sleep
         self._before_peek = before_peek
         self._members_poll_seconds = members_poll_seconds
@@ -188,6 +193,8 @@ def make_dispatcher(
     ca_pem: str | None = None,
     pauses: Pauses | None = None,
     noise_secret: bytes | None = None,
+    *,
+    sweeps_late_writes: bool = False,
 ) -> Dispatcher:
     """Create a round's dispatcher.
 
@@ -214,6 +221,7 @@ def make_dispatcher(
         function.backoff_limit,
         function.max_concurrency,
         pauses or Pauses(),
+        sweeps_late_writes,
     )
 
     def spec(plan: Plan) -> FunctionSpec:

@@ -192,6 +192,26 @@ class ChecksEarly(Protocol):
         ...
 
 
+@runtime_checkable
+class ReportsCapacity(Protocol):
+    """A platform on which a slow shard may get a second invocation."""
+
+    stops_on_cancel: bool
+    """Whether a cancelled invocation has stopped writing once ``invoke`` has ended."""
+
+    def has_spare_capacity(self, seconds: float) -> bool:
+        """Check whether one more invocation would start at once, without delaying any other.
+
+        Args:
+            seconds: How long no admitted invocation may have waited for a function. One that has
+                waited is not slow, but started late.
+
+        Returns:
+            True only if ``turn`` would not wait.
+        """
+        ...
+
+
 class Pricing(Protocol):
     """The cost model of a platform that bills for invocations. It performs no I/O."""
 

@@ -20,6 +20,11 @@ class Slots:
         self._served = 0
         """Number of calls served in the turn of the first waiting round."""
 
+    @property
+    def has_spare(self) -> bool:
+        """Whether a slot is free, and no call waits for one."""
+        return self.in_use < self.limit and not self._waiting
+
     def resize(self, limit: int) -> None:
         """Change the number of slots. Calls that hold one keep it."""
         self.limit = limit
@@ -28,7 +33,7 @@ class Slots:
     @asynccontextmanager
     async def take(self, round_: str) -> AsyncIterator[None]:
         """Hold a slot for a call of this round."""
-        if self.in_use < self.limit and not self._waiting:
+        if self.has_spare:
             self.in_use += 1
         else:
             await self._wait(round_)

@@ -149,7 +149,7 @@ def _retries(attempts: Sequence[Attempt]) -> Iterator[Event]:
 
 def describe_retry(attempt: Attempt) -> str:
     """Describe an attempt that is retried. Returns "" for any other."""
-    if attempt.outcome in RESPONDED or attempt.outcome == "RoundFailed":
+    if attempt.outcome in RESPONDED or attempt.outcome in ("RoundFailed", "Superseded"):
         return ""
     detail = f": {attempt.detail}" if attempt.detail else ""
     return one_line(f"retrying shard {attempt.shard} after {attempt.outcome}{detail}")

@@ -210,6 +210,7 @@ class RunnerFactory:
             noise_secret=keys.noise,
             before_peek=partial(self.queue.before_peek, identity.store),
             members_poll_seconds=math.inf,  # a watch reports them
+            sweeps_late_writes=True,  # see LateWrites
         )
 
 

@@ -65,6 +65,7 @@ class LambdaPlatform:
 
     name = LAMBDA.label
     capabilities = LAMBDA.capabilities
+    stops_on_cancel = False
 
     def __init__(
         self,
@@ -140,6 +141,10 @@ class LambdaPlatform:
     def turn(self, round_: str) -> AbstractAsyncContextManager[None]:
         """Admit the invocation immediately or, after throttling, when another one ends."""
         return self._quota.take(round_)
+
+    def has_spare_capacity(self, seconds: float) -> bool:  # noqa: ARG002 (protocol)
+        """Return False after throttling, when other rounds may be waiting for the same quota."""
+        return not self._quota.is_limited
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task. Cancelling abandons the call but does not stop the function."""

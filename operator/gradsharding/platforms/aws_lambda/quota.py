@@ -26,6 +26,11 @@ class ObservedQuota:
         self._slots = Slots(_UNLIMITED)
         self._expiry: asyncio.TimerHandle | None = None
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether Lambda has recently throttled the round."""
+        return self._slots.limit != _UNLIMITED
+
     @asynccontextmanager
     async def take(self, round_: str) -> AsyncIterator[None]:
         """Hold a slot for one invocation, and lower the limit if it raises Throttled."""

@@ -57,6 +57,7 @@ class KnativePlatform:
 
     name = KNATIVE.label
     capabilities = KNATIVE.capabilities
+    stops_on_cancel = False  # the reducer stops only when it notices the closed connection
 
     def __init__(
         self, functions: KnativeFunctions, namespace: str, owner: Mapping[str, Any]
@@ -147,6 +148,15 @@ class KnativePlatform:
             slots.resize(function.max_concurrency)
         async with self._watched(), slots.take(round_):
             yield
+
+    def has_spare_capacity(self, seconds: float) -> bool:
+        """Return whether a slot is free, a ready pod is idle, and no pod was recently lacking."""
+        function = self._function
+        if function is None or self.trouble is not None:
+            return False
+        slots = self._slots(function)
+        had_enough_pods = time.monotonic() - self._last_pod_shortage > seconds
+        return slots.has_spare and self._ready_pods > slots.in_use and had_enough_pods
 
     def _fit_slots_to_pods(self, function: FunctionSpec) -> None:
         """Make surplus invocations wait for a slot, where no timeout runs, instead of for a pod.

@@ -73,6 +73,7 @@ class LocalPlatform:
 
     name = LOCAL.label
     capabilities = LOCAL.capabilities
+    stops_on_cancel = True
     trouble: WaitReason | None = None
 
     def __init__(
@@ -145,6 +146,10 @@ class LocalPlatform:
             is_loopback(urlsplit(origin).hostname or "") for origin in origins
         )
         return self._running if is_nearby else contextlib.nullcontext()
+
+    def has_spare_capacity(self, seconds: float) -> bool:  # noqa: ARG002 (protocol)
+        """Return whether a reducer can start at once. It takes the memory of a finished shard."""
+        return not self._running.locked() and not self._starts.locked()
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task in a subprocess. Cancelling terminates it, after a grace period."""
