@@ -30,7 +30,7 @@ from functools import partial
 from math import inf
 
 from gradsharding.errors import RoundFailed, StoreError
-from gradsharding.execution.race import End, race
+from gradsharding.execution.race import End, Entrant, race
 from gradsharding.execution.retries import Limits, ShardState, after, terminal_failure
 from gradsharding.execution.stragglers import Pace, input_bytes
 from gradsharding.planning.outputs.parts import PlannedPart
@@ -382,28 +382,23 @@ class Dispatcher:
         if not (platform.stops_on_cancel or self._limits.sweeps_late_writes):
             return await self._invoke(task)  # the loser's record could outlast the cleanup
         started = self._clock()
-        duplicate_started: float | None = None
 
-        async def duplicate() -> ReduceResult:
-            nonlocal duplicate_started
+        async def duplicate(entrant: Entrant) -> ReduceResult:
             await self._until_straggling(platform, task, started)
             # Neither waits, so nothing can take the spare capacity first.
             async with self._slots, self._platform.turn(plan.round):
                 self._duplicated.add(shard)
                 # The first task's URLs would expire too early.
                 again = await asyncio.to_thread(self._sign, plan, shard, parts, sizing)
-                duplicate_started = self._clock()
-                return await self._invoke(again)
+                return await entrant.run(partial(self._invoke, again), self._clock)
 
-        def record_loser(is_duplicate: bool, end: End) -> None:
-            if not isinstance(end, ReduceResult | InvocationError | RoundFailed):
-                # The text of an unknown error may contain a signed URL.
-                end = FunctionFailed(f"unexpected {type(end).__name__} in the platform")
-            since = duplicate_started if is_duplicate and duplicate_started else started
-            self._attempts.append(self._attempt(plan, shard, parts, sizing, since, end))
+        def record(loser: Entrant, end: End) -> None:
+            attempt = self._attempt(plan, shard, parts, sizing, loser.started or started, end)
+            if isinstance(end, Exception) and loser.finished is not None:
+                attempt = replace(attempt, finished=loser.finished)  # it failed long before
+            self._attempts.append(attempt)
 
-        original = partial(self._invoke, task)
-        return await race(original, duplicate, lambda: duplicate_started is not None, record_loser)
+        return await race(partial(self._invoke, task), duplicate, self._clock, record)
 
     async def _until_straggling(
         self, platform: ReportsCapacity, task: ReduceTask, started: float

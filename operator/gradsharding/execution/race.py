@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any
 
-from gradsharding.platforms.base import InvocationError
+from gradsharding.errors import RoundFailed
+from gradsharding.platforms.base import FunctionFailed, InvocationError
 from gradsharding.rounds.report import RESPONDED
 from gradsharding_reducer.task import Outcome, ReduceResult
 
@@ -16,33 +18,52 @@ class Superseded(InvocationError):
     """The shard's other invocation responded first. The name is stored as an attempt's outcome."""
 
 
+@dataclass(slots=True)
+class Entrant:
+    """One of a shard's two invocations. It may wait before it starts, and never start."""
+
+    started: float | None = None
+    finished: float | None = None
+
+    async def run(self, invoke: Invocation, clock: Callable[[], float]) -> ReduceResult:
+        """Invoke, and note when."""
+        self.started = clock()
+        try:
+            return await invoke()
+        finally:
+            self.finished = clock()
+
+
 async def race(
     first: Invocation,
-    second: Invocation,
-    second_has_started: Callable[[], bool],
-    on_loss: Callable[[bool, End], None],
+    second: Callable[[Entrant], Coroutine[Any, Any, ReduceResult]],
+    clock: Callable[[], float],
+    on_loss: Callable[[Entrant, End], None],
 ) -> ReduceResult:
     """Return the result that counts for the shard, once both invocations have stopped.
 
-    ``second`` waits by itself until it is due. Only a result makes it win, so its failure never
-    counts against the shard. If it has started, ``on_loss`` receives whether it is the loser, and
-    how the loser ended.
+    ``second`` waits until it is due, and then runs its entrant. Only a result makes it win, so its
+    failure never counts against the shard. If both started, ``on_loss`` receives the loser.
     """
-    original = asyncio.create_task(first())
-    duplicate = asyncio.create_task(second())
+    first_entrant = Entrant()
+    second_entrant = Entrant()
+    original = asyncio.create_task(first_entrant.run(first, clock))
+    duplicate = asyncio.create_task(second(second_entrant))
     both = (original, duplicate)
     try:
         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
         if not original.done() and not _has_responded(duplicate):
             await asyncio.wait([original])
-        elif second_has_started() and not _has_finished_shard(original):
+        if second_entrant.started is None:
+            return original.result()
+        if not _has_finished_shard(original):
             await asyncio.wait([duplicate])
-        has_duplicate_won = _has_responded(duplicate) and not _has_finished_shard(original)
-        winner, loser = (duplicate, original) if has_duplicate_won else both
-        # Report before the loser has stopped, since the round may be committed meanwhile.
-        if second_has_started():
-            on_loss(loser is duplicate, _end(loser))
-        return winner.result()
+        # Report the loser before it has stopped, since the round may be committed meanwhile.
+        if _has_responded(duplicate) and not _has_finished_shard(original):
+            on_loss(first_entrant, _end(original))
+            return duplicate.result()
+        on_loss(second_entrant, _end(duplicate))
+        return original.result()
     finally:
         for task in both:
             task.cancel()
@@ -53,7 +74,12 @@ def _end(task: asyncio.Task[ReduceResult]) -> End:
     if not task.done():
         return Superseded("the shard's other invocation responded first")
     error = task.exception()
-    return error if isinstance(error, Exception) else task.result()
+    if error is None:
+        return task.result()
+    if isinstance(error, InvocationError | RoundFailed):
+        return error
+    # The text of an unknown error may contain a signed URL.
+    return FunctionFailed(f"unexpected {type(error).__name__} in the platform")
 
 
 def _has_responded(task: asyncio.Task[ReduceResult]) -> bool:

@@ -167,3 +167,27 @@ def test_slots_follow_ready_pods_after_a_timeout_until_idle():
                 assert slots.limit == 16
 
     asyncio.run(run())
+
+
+def test_spare_capacity_needs_an_idle_pod_a_free_slot_and_no_recent_shortage():
+    async def until(condition):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+    async def run():
+        async with world(ready=False) as here:
+            here.api.pods = [READY]
+            platform = await here.make()
+            await platform.prepare(replace(FUNCTION, max_concurrency=3))
+            async with platform.turn("a"):
+                assert not platform.has_spare_capacity(0)
+                async with platform.turn("a"):
+                    platform.trouble = stale = ("Reducing", "until the next inspection")
+                    await until(lambda: platform.trouble != stale)
+                    here.api.pods = [READY] * 4
+                    await until(lambda: platform.has_spare_capacity(0))
+                    assert not platform.has_spare_capacity(3600)
+                    async with platform.turn("b"):
+                        assert not platform.has_spare_capacity(0)
+
+    asyncio.run(run())
