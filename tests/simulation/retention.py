@@ -102,7 +102,13 @@ class Retention:
     def _spared(self, rankings):
         if any(ranking.best is None for ranking in rankings):
             return set(self._ledger.models) if "best" in self._world.spec else self._once_kept
-        return _tolerated(rankings)
+        return _tolerated(rankings) | self._with_ignored_scores(self._once_kept)
+
+    def _with_ignored_scores(self, numbers):
+        if "evaluation" in self._world.spec:
+            return set()
+        objects = self._ledger.objects
+        return {number for number in numbers if f"{POINTER}.evaluations/{number}.json" in objects}
 
 
 def _is_old(number, counted, spec):

@@ -52,6 +52,18 @@ def test_former_best_is_deleted_once_later_updates_beat_it(start):
     assert (remaining(world), warnings(world)) == ([6, 7], {})
 
 
+def test_removing_the_evaluation_keeps_the_model_that_it_found_best(start):
+    world = start(members=members("a", "e"), evaluation=EVALUATION)
+    world.test_noise = lambda _site, number: 0 if number == 1 else 50
+    world.reach(5)
+    assert world.pointer.best.key == model_key(1)
+    world.edit(members=members("a"), evaluation=None)
+    world.start_runner()
+    assert world.settle() is Reason.FINISHED
+    assert world.pointer.best.key == model_key(6)
+    assert remaining(world) == [1, 6, 7]
+
+
 @pytest.mark.parametrize(
     ("before", "after"), [("f", "e"), ("e", ""), ("", "e")], ids=["renamed", "removed", "added"]
 )

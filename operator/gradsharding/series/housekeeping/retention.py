@@ -16,9 +16,11 @@ from typing import Any, NamedTuple
 from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.config_limits import MAX_BYTES as MAX_CONFIG_BYTES
+from gradsharding.documents.evaluation import record_key
 from gradsharding.documents.keys import MANIFEST_SUFFIX, PATCH_SUFFIX, ROUND_STORE_SUFFIX
 from gradsharding.documents.manifest import Manifest, StoredObject
 from gradsharding.errors import ResourceError
+from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.formats.names import incomplete_reason, is_candidate, is_config_path
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.secure.phases import FOLDER as SECURE_FOLDER
@@ -110,7 +112,7 @@ class Pruner:
         return bool(self._expired_updates(number, None) or self._evaluations(number))
 
     def prune(self, number: int, kept: KeptModels, confirms_loss: Callable[[int], bool]) -> bool:
-        """Prune a round, and return whether its model is one of ``kept``.
+        """Prune a round, and return whether its model is kept.
 
         Raises ResourceError if the manifest belongs to another round, and RankingInDoubt.
         """
@@ -132,6 +134,8 @@ class Pruner:
             return False
         was_best = self._mark(key, manifest, is_best=key in kept.keys)
         is_kept = has_model and (kept.every or key in kept.keys or (was_best and kept.former))
+        if has_model and not is_kept and was_best:
+            is_kept = self._has_ignored_evaluations(number)
         if has_model and not is_kept and not confirms_loss(number):
             raise RankingInDoubt(key)
         _delete(self._updates, updates)
@@ -145,6 +149,18 @@ class Pruner:
             remark = ", but kept its model" if is_kept else ""
             _log.info("series %s: pruned round %d%s", self._series.name, number, remark)
         return is_kept
+
+    def _has_ignored_evaluations(self, number: int) -> bool:
+        """Return whether a model was evaluated, in a series that has since stopped evaluating.
+
+        The metrics in updates are measured on other data, so they cannot show that it has lost.
+        """
+        pointer = self._series.pointer
+        if pointer is None or self._home is None or publishes_evaluations(self._series):
+            return False
+        if self._series.restarts.drops(number):
+            return False
+        return self._home.stat(record_key(pointer.key, number)) is not None
 
     def _state_and_patch(self, spec: RoundSpec, manifest: Manifest) -> list[str]:
         """List the outputs that expire even if the model is kept, since it is complete alone."""
