@@ -130,6 +130,25 @@ def test_evaluator_is_told_whether_its_score_counts(start, idle, scoring, new_de
     world.run_until(lambda: not world.ledger.awaits_scores(0))
     assert scorers(world, [0]) == ["e" if counts else ""]
     assert [model_key(0) in message for message in told] == ([] if counts else [True])
+    assert all("deadlineSeconds" in message for message in told)
+
+
+def test_evaluator_whose_url_is_withdrawn_is_told_the_remedy(start):
+    world = start(rounds=3, evaluation={"deadlineSeconds": 40})
+    evaluator = world.sites["e"]
+    evaluator.stop()
+    world.reach(1)
+    told = []
+    with Federation(urls=evaluator.invitation) as federation:
+        federation.wait(tell=told.append)
+        federation.download(evaluator.folder / "model.safetensors")
+        world.settle()
+        world.edit(rounds=5)  # the new rounds' access has no URL for a frozen model
+        world.reach(5)
+        assert not federation.submit_evaluation({"loss": 1})
+    (message,) = told
+    assert message.startswith("no evaluation was sent")
+    assert "deadlineSeconds" in message
 
 
 def test_former_evaluator_is_not_told_of_its_old_deadline(start):

@@ -139,6 +139,7 @@ class Totals:
     bytes_received: int
     bytes_sent: int
     participation: RoundCounts
+    is_evaluator: bool
 
 
 Event = (

@@ -58,7 +58,10 @@ class JoinLoop:
             return self._follow()
         finally:
             participation = self._federation.participation
-            self._on_event(events.Totals(site.bytes_received, site.bytes_sent, participation))
+            totals = events.Totals(
+                site.bytes_received, site.bytes_sent, participation, self._is_evaluator
+            )
+            self._on_event(totals)
 
     def _follow(self) -> SeriesState:
         options = self._options

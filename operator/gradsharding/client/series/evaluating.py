@@ -56,7 +56,10 @@ def send_evaluation(
         if not is_withdrawn or error.code != "AccessDenied":
             raise
         # A member's URL is withdrawn some time after the series has moved on.
-        tell(f"no evaluation was sent: the series no longer takes any for {pointer.model.key}")
+        tell(
+            f"no evaluation was sent: the series no longer takes any for {pointer.model.key}. If "
+            "this recurs, score fewer examples, or ask for a higher spec.evaluation.deadlineSeconds"
+        )
         return False
     return True
 

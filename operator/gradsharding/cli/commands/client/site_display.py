@@ -110,7 +110,7 @@ def _show_totals(totals: events.Totals) -> None:
         received = format_bytes(totals.bytes_received)
         sent = format_bytes(totals.bytes_sent)
         print_message(f"in total: downloaded {received}, uploaded {sent}")
-    if totals.participation.rounds:
+    if totals.participation.rounds and not totals.is_evaluator:
         print_message(_summary(totals.participation))
 
 

@@ -1,0 +1,15 @@
+"""What ``join`` prints when it ends."""
+
+import pytest
+
+from gradsharding.cli.commands.client.site_display import SiteDisplay
+from gradsharding.client.series.participation import RoundCounts
+from gradsharding.joining.events import Totals
+
+
+@pytest.mark.parametrize("is_evaluator", [False, True])
+def test_only_a_trainer_is_told_how_many_rounds_used_its_update(capsys, is_evaluator):
+    counts = RoundCounts("lab")
+    counts.rounds = 12
+    SiteDisplay()(Totals(100, 0, counts, is_evaluator))
+    assert ("0 of 12 rounds" in capsys.readouterr().err) is not is_evaluator
