@@ -66,7 +66,8 @@ class RoundObserver(ABC):
 
     def read(self, shard: int, count: int) -> None:
         """Record that the running invocation of ``shard`` has read ``count`` bytes so far."""
-        self._in_flight[shard] = count
+        # A slow shard may have two invocations, and the bar must not jump between them.
+        self._in_flight[shard] = max(count, self._in_flight.get(shard, 0))
         if self._step is not None:
             self._report(self._step)
 
