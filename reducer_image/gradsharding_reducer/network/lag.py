@@ -27,6 +27,9 @@ SMALL_BYTES = 64 << 10
 _PATIENCE_SECONDS = 2.0
 """AWS advises repeating a small request after this time."""
 
+_DOUBTFUL_PATIENCE_SECONDS = 2 * _PATIENCE_SECONDS
+"""For a cut that is costly, or whose cause may be a pause of the whole store."""
+
 _PATIENCE_GROWTH = 3
 """Patience is multiplied by this for each repeat, and is this multiple of a lag that has passed."""
 
@@ -39,8 +42,8 @@ _PROBE_SECONDS = 40.0
 """With nothing to compare, a transfer that needs longer gets one cut. On a link that is just this
 slow, that wastes at most 5% of its time."""
 
-_PROBE_SHARE = 0.05
-"""The share of all bytes that such cuts may repeat."""
+_WASTE_SHARE = 0.05
+"""The share of all bytes that such cuts may repeat. Any other cut is costly beyond it."""
 
 _WINDOW_SAMPLES = 7
 _REMEMBERED_RATES = 4
@@ -63,6 +66,7 @@ class Transfer:
         repeats: The earlier attempts of this request that were cut.
         longest_lag: The longest lag that has passed without a cut.
         steady_rate: Its rate when it last kept pace, if it has done so for a while.
+        pace: The lowest rate that is no lag, or None if that must be computed again.
     """
 
     size: int
@@ -74,6 +78,7 @@ class Transfer:
     moved_in_lag: int = 0
     longest_lag: float = 0.0
     steady_rate: float | None = None
+    pace: float | None = None
     samples: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=_WINDOW_SAMPLES))
 
     @property
@@ -98,6 +103,7 @@ class Transfer:
         sampled_at = self.samples[-1][0] if self.samples else 0.0
         if self.seconds - sampled_at >= SAMPLE_SECONDS:
             self.samples.append((self.seconds, self.moved))
+            self.pace = None
 
     def current_rate(self) -> float | None:
         """Return the bytes per second of the last samples, or None if they are too few."""
@@ -137,7 +143,11 @@ class LagRule:
         transfer.advance(seconds, moved)
         if is_our_turn:
             transfer.clear_lag()
-        elif moved and transfer.moved_in_lag >= self._pace(transfer) * transfer.lag:
+            return
+        # Once per sample, since it looks at every sibling, and hundreds of streams report each block.
+        if transfer.pace is None:
+            transfer.pace = self._pace(transfer)
+        if moved and transfer.moved_in_lag >= transfer.pace * transfer.lag:
             transfer.longest_lag = max(transfer.longest_lag, transfer.lag)
             transfer.steady_rate = transfer.current_rate()
             transfer.clear_lag()
@@ -147,7 +157,7 @@ class LagRule:
         if transfer.repeats >= MAX_REPEATS or transfer.lag < _PATIENCE_SECONDS:
             return False
         patience = max(
-            _PATIENCE_SECONDS,
+            _DOUBTFUL_PATIENCE_SECONDS if self._is_doubtful(transfer) else _PATIENCE_SECONDS,
             _PATIENCE_GROWTH * self._longest_harmless_lag(transfer),
             _REDO_SHARE * self._redo_seconds(transfer),
         )
@@ -171,9 +181,12 @@ class LagRule:
         usual = self._usual_rate(transfer)
         if usual is not None:
             return usual / _SLOWDOWN
-        if self._may_probe(transfer):
-            return max(0, transfer.size - transfer.moved) / _PROBE_SECONDS
-        return 0.0
+        if not self._may_probe(transfer):
+            return 0.0
+        # Links are asymmetric, so the other direction can excuse a low rate, but never condemn it.
+        opposite = min(self._rates[not transfer.is_upload], default=inf)
+        remaining = max(0, transfer.size - transfer.moved)
+        return min(remaining / _PROBE_SECONDS, opposite / _SLOWDOWN)
 
     def _usual_rate(self, transfer: Transfer) -> float | None:
         """Return the rate that a new connection would probably have, or None if nothing tells."""
@@ -192,8 +205,20 @@ class LagRule:
         return transfer.steady_rate
 
     def _may_probe(self, transfer: Transfer) -> bool:
-        budget = _PROBE_SHARE * (self._completed_bytes + transfer.size)
-        return not transfer.repeats and self._wasted_bytes + transfer.lost_by_cut <= budget
+        return not transfer.repeats and self._is_affordable(transfer)
+
+    def _is_affordable(self, transfer: Transfer) -> bool:
+        budget = _WASTE_SHARE * (self._completed_bytes + transfer.size)
+        return self._wasted_bytes + transfer.lost_by_cut <= budget
+
+    def _is_doubtful(self, transfer: Transfer) -> bool:
+        others = self._running - {transfer}
+        # Connections that began to lag at about the same time probably share a cause.
+        if any(other.lag >= _PATIENCE_SECONDS / 2 for other in others):
+            return True
+        is_costly = transfer.lost_by_cut > 0 and not self._is_affordable(transfer)
+        # An upload that keeps pace shows that the store has not paused.
+        return is_costly and not any(other.is_large_upload for other in others)
 
     def _redo_seconds(self, transfer: Transfer) -> float:
         """Estimate the time that a repeat needs to get as far as this attempt."""

@@ -128,7 +128,15 @@ def test_lone_trickle_is_judged_by_recent_requests(is_upload):
     assert call.cuts == [2.0]
 
 
-def test_downloads_say_nothing_about_uploads():
+@pytest.mark.parametrize(("download_rate", "cuts"), [(TRICKLE, 0), (USUAL, 1)])
+def test_slow_downloads_excuse_a_slow_first_upload(download_rate, cuts):
+    rule = LagRule()
+    play(rule, Call(MB, [steady(download_rate)]))
+    (call,) = play(rule, Call(8 * MB, [steady(TRICKLE)], is_upload=True))
+    assert len(call.cuts) == cuts
+
+
+def test_fast_downloads_do_not_condemn_a_slow_upload():
     (call,) = play(experienced(), Call(MB, [steady(TRICKLE)], is_upload=True))
     assert call.cuts == []
 
@@ -146,7 +154,7 @@ def test_first_transfer_takes_at_most_twice_as_long(is_upload, rate, after):
 def test_upload_whose_response_is_lost_is_repeated():
     call = Call(6 * MB, [steady(USUAL)], is_upload=True, response_after=100)
     play(LagRule(), call)
-    assert call.cuts[0] == 6.0
+    assert call.cuts[0] == 8.0
 
 
 @both_directions
@@ -215,6 +223,40 @@ def test_time_that_our_own_process_causes_is_no_lag(is_upload):
     slow = Call(MB, [steady(TRICKLE)], is_upload, is_our_turn=True)
     play(experienced(is_upload), slow, healthy(is_upload))
     assert slow.cuts == []
+
+
+def pausing(after, pause):
+    return lambda seconds: USUAL * (min(seconds, after) + max(0, seconds - after - pause))
+
+
+def test_downloads_are_not_cut_in_the_first_short_pause_of_the_store():
+    calls = play(LagRule(), *(Call(8 * MB, [pausing(2, 3.5)]) for _ in range(4)))
+    assert [call.cuts for call in calls] == [[]] * 4
+
+
+def test_downloads_that_all_die_are_cut_a_little_later():
+    calls = play(LagRule(), *(Call(8 * MB, [pausing(2, 999), steady(USUAL)]) for _ in range(4)))
+    assert all(call.cuts and call.cuts[0] <= 6 for call in calls)
+
+
+def test_lone_upload_is_not_sent_again_for_a_short_pause():
+    (call,) = play(experienced(), Call(8 * MB, [pausing(3, 3.5)], is_upload=True))
+    assert call.cuts == []
+
+
+def test_streams_consult_their_siblings_once_per_sample_and_not_for_each_block():
+    class CountingRule(LagRule):
+        consulted = 0
+
+        def _usual_rate(self, transfer):
+            self.consulted += 1
+            return super()._usual_rate(transfer)
+
+    rule = CountingRule()
+    stream = rule.begin(1000 * MB, is_upload=False)
+    for _ in range(3 * 128):
+        rule.observe(stream, SAMPLE_SECONDS / 128, MB, is_our_turn=False)
+    assert rule.consulted == 1 + 3
 
 
 @pytest.mark.parametrize(
