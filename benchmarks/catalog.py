@@ -47,6 +47,11 @@ SUITES = {
         "How much faster is a round with more shards?",
         "13 minutes, or 5 with --rate 8; 4 GB of disk",
     ),
+    "tails": Suite(
+        "suites.tails.main",
+        "What does one bad connection cost a round or a site?",
+        "12 minutes; 4 GB of disk",
+    ),
     "workers": Suite(
         "suites.workers.main",
         "How much faster is a round on more Kubernetes workers?",

@@ -136,13 +136,15 @@ class ReducerRunner:
         target = SourceObject(self.bucket.presign_get(update.key, None, URL_LIFETIME), update.etag)
         return Source("update", weight, (target,), (Extent(0, update.size, 0, update.offset),))
 
-    def reduce(self, updates: Sequence[Update], sizing: Sizing) -> Invocation:
+    def reduce(
+        self, updates: Sequence[Update], sizing: Sizing, python: str = sys.executable
+    ) -> Invocation:
         """Run the reducer once, without a memory cap."""
         upload = self.bucket.create_upload(_OUTPUT_KEY)
         try:
             task = self.task(updates, sizing, upload)
             outcome = measured.run(
-                [sys.executable, "-m", "gradsharding_reducer"],
+                [python, "-m", "gradsharding_reducer"],
                 task.to_json(),
                 {
                     "GRADSHARDING_ALLOWED_ORIGINS": self.bucket.origin,

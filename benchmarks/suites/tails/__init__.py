@@ -1,0 +1,1 @@
+"""Put bad connections between the product and its store."""
