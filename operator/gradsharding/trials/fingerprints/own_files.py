@@ -6,9 +6,9 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import NamedTuple
 
-from gradsharding.trials import bytecode
-from gradsharding.trials.bytecode import Import
-from gradsharding.trials.own_code import is_own_file
+from gradsharding.trials.user_code import bytecode
+from gradsharding.trials.user_code.bytecode import Import
+from gradsharding.trials.user_code.ownership import is_own_file
 
 
 class _OwnFile(NamedTuple):

@@ -20,11 +20,11 @@ from typing import Any
 
 import numpy as np
 
-from gradsharding.trials import bytecode
-from gradsharding.trials.bytecode import Read, Step
 from gradsharding.trials.fingerprints.fingerprint import ITSELF, PYTHON, Fingerprint
 from gradsharding.trials.fingerprints.own_files import OwnFiles
-from gradsharding.trials.own_code import is_own
+from gradsharding.trials.user_code import bytecode
+from gradsharding.trials.user_code.bytecode import Read, Step
+from gradsharding.trials.user_code.ownership import is_own
 
 _Name = tuple[Step, ...]
 """The expression by which the code reads a value. It is empty for the function itself."""

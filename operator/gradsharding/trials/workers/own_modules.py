@@ -13,7 +13,7 @@ from functools import cache, cached_property
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from gradsharding.trials.own_code import is_own
+from gradsharding.trials.user_code.ownership import is_own
 
 CACHED_FUNCTION = type(cache(int))
 

@@ -15,7 +15,7 @@ import cloudpickle
 import numpy as np
 from numpy.lib.npyio import NpzFile
 
-from gradsharding.trials import bytecode
+from gradsharding.trials.user_code import bytecode
 from gradsharding.trials.workers import generators
 from gradsharding.trials.workers.own_modules import CACHED_FUNCTION, is_own_module
 
