@@ -64,6 +64,7 @@ class Transfer:
         size: The length of the body to send or receive, or 0 if that is unknown.
         is_upload: Whether that body is sent.
         repeats: The earlier attempts of this request that were cut.
+        is_catching_up: Whether it kept pace when last observed, even if its lag has yet to end.
         longest_lag: The longest lag that has passed without a cut.
         steady_rate: Its rate when it last kept pace, if it has done so for a while.
         pace: The lowest rate that is no lag, or None if that must be computed again.
@@ -76,6 +77,8 @@ class Transfer:
     moved: int = 0
     lag: float = 0.0
     moved_in_lag: int = 0
+    silence_in_lag: float = 0.0
+    is_catching_up: bool = False
     longest_lag: float = 0.0
     steady_rate: float | None = None
     pace: float | None = None
@@ -99,6 +102,8 @@ class Transfer:
         self.moved += moved
         self.lag += seconds
         self.moved_in_lag += moved
+        if not moved:
+            self.silence_in_lag += seconds
         # The first sample comes late, because buffers on the way take the first bytes at once.
         sampled_at = self.samples[-1][0] if self.samples else 0.0
         if self.seconds - sampled_at >= SAMPLE_SECONDS:
@@ -115,6 +120,7 @@ class Transfer:
     def clear_lag(self) -> None:
         self.lag = 0.0
         self.moved_in_lag = 0
+        self.silence_in_lag = 0.0
 
 
 class LagRule:
@@ -147,6 +153,7 @@ class LagRule:
         # Once per sample, since it looks at every sibling, and hundreds of streams report each block.
         if transfer.pace is None:
             transfer.pace = self._pace(transfer)
+        transfer.is_catching_up = moved > transfer.pace * seconds
         if moved and transfer.moved_in_lag >= transfer.pace * transfer.lag:
             transfer.longest_lag = max(transfer.longest_lag, transfer.lag)
             transfer.steady_rate = transfer.current_rate()
@@ -155,6 +162,8 @@ class LagRule:
     def should_cut(self, transfer: Transfer) -> bool:
         """Check whether a transfer has lagged for so long that a repeat should replace it."""
         if transfer.repeats >= MAX_REPEATS or transfer.lag < _PATIENCE_SECONDS:
+            return False
+        if transfer.is_catching_up:
             return False
         patience = max(
             _DOUBTFUL_PATIENCE_SECONDS if self._is_doubtful(transfer) else _PATIENCE_SECONDS,
@@ -217,8 +226,8 @@ class LagRule:
         if any(other.lag >= _PATIENCE_SECONDS / 2 for other in others):
             return True
         is_costly = transfer.lost_by_cut > 0 and not self._is_affordable(transfer)
-        # An upload that keeps pace shows that the store has not paused.
-        return is_costly and not any(other.is_large_upload for other in others)
+        # A trickle is no pause. Busy siblings prove nothing, as a paused store's kernel serves them.
+        return is_costly and transfer.silence_in_lag >= transfer.lag / 2
 
     def _redo_seconds(self, transfer: Transfer) -> float:
         """Estimate the time that a repeat needs to get as far as this attempt."""

@@ -239,9 +239,22 @@ def test_downloads_that_all_die_are_cut_a_little_later():
     assert all(call.cuts and call.cuts[0] <= 6 for call in calls)
 
 
-def test_lone_upload_is_not_sent_again_for_a_short_pause():
-    (call,) = play(experienced(), Call(8 * MB, [pausing(3, 3.5)], is_upload=True))
+@pytest.mark.parametrize("pause", [2.5, 3.24, 3.5, 3.75])
+def test_lone_upload_is_not_sent_again_for_a_short_pause(pause):
+    (call,) = play(experienced(), Call(8 * MB, [pausing(3, pause)], is_upload=True))
     assert call.cuts == []
+
+
+def test_trickle_is_cut_between_its_bursts():
+    bursts = Call(8 * MB, [lambda seconds: 64_000 * int(seconds), steady(USUAL)])
+    play(experienced(), bursts)
+    assert bursts.cuts == [2.25]
+
+
+def test_short_part_awaits_its_response_while_a_paused_store_buffers_a_long_one():
+    short = Call(3 * MB, [steady(USUAL)], is_upload=True, response_after=2 + 3.5)
+    play(LagRule(), short, healthy(is_upload=True, size=16 * MB))
+    assert short.cuts == []
 
 
 def test_streams_consult_their_siblings_once_per_sample_and_not_for_each_block():
