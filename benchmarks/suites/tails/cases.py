@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 from suites.tails.link import Fault, Request
 
+from gradsharding.store.s3.multipart import MIN_PART_BYTES
+
 _LARGE_BYTES = 256 << 10
 
 
@@ -46,6 +48,11 @@ def _large_put(request: Request) -> bool:
     return request.method == "PUT" and request.size > _LARGE_BYTES
 
 
+def _full_piece(request: Request) -> bool:
+    """Spare a site's last part or range, which is so short that the others would hide its delay."""
+    return request.size > MIN_PART_BYTES
+
+
 def _plan_write(request: Request) -> bool:
     return request.method == "PUT" and "plan" in request.target.partition("?")[0]
 
@@ -60,6 +67,8 @@ _GET_TRICKLES = Fault(_large_get, rate=TRICKLE)
 _PUT_TRICKLES = Fault(_large_put, rate=TRICKLE)
 _GET_DIES = Fault(_large_get, dies_after=0.5)
 _PUT_DIES = Fault(_large_put, dies_after=0.5)
+_PIECE_TRICKLES = Fault(_full_piece, rate=TRICKLE)
+_PIECE_DIES = Fault(_full_piece, dies_after=0.5)
 
 FAULTS = {
     "late_get": Case(
@@ -76,10 +85,10 @@ FAULTS = {
         Fault(_plan_write, dies_after=0),
     ),
     "slow_function": Case("One function is ten times slower", "round", SLOW_FUNCTION, None),
-    "trickling_upload": Case("A site's upload trickles", "upload", OWN, _PUT_TRICKLES),
-    "dead_upload": Case("A site's upload dies silently", "upload", OWN, _PUT_DIES),
-    "trickling_download": Case("A site's download trickles", "download", OWN, _GET_TRICKLES),
-    "dead_download": Case("A site's download dies silently", "download", OWN, _GET_DIES),
+    "trickling_upload": Case("A site's upload trickles", "upload", OWN, _PIECE_TRICKLES),
+    "dead_upload": Case("A site's upload dies silently", "upload", OWN, _PIECE_DIES),
+    "trickling_download": Case("A site's download trickles", "download", OWN, _PIECE_TRICKLES),
+    "dead_download": Case("A site's download dies silently", "download", OWN, _PIECE_DIES),
 }
 
 CONTROLS = {"slow_link": "A uniformly slow link", "starved_store": "A starved store"}
