@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections import Counter
+from math import ceil
 
 import numpy as np
 import pytest
@@ -26,6 +27,7 @@ from support.sweeps import crossed, soak
 from gradsharding.cli.ui.preview import preview
 from gradsharding.planning.estimates.cost import Requests
 from gradsharding.platforms.registry import measured_cost
+from gradsharding.transfer_sizes import PIECE_BYTES
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import Runtime
 
@@ -131,12 +133,14 @@ def compare(aggregation, shards, dtype, folders=0, files=1, encoding=None, **cha
         seen.clear()
         round_ = make_round(bucket, spec=wanted, tuning=SMALL, price=measured_cost)
         assert run(round_, Billed(store.origin), pauses=AT_ONCE).succeeded
-        bill = document(bucket, f"{wanted.output.key}.manifest.json")["cost"]
+        recorded = document(bucket, f"{wanted.output.key}.manifest.json")
+        bill = recorded["cost"]
     gets = sum(seen[op] for op in ("get", "stat", "read", "read_first", "http GET"))
     puts = seen.total() - gets - seen["delete"]
     # The counts include client uploads and downloads, which do not happen here. Multiple outputs
     # are occasionally polled together, which the estimate omits.
     spare = Requests(0, 0) if outputs + files == 2 else Requests(3, 4)
+    ranges = files if files > 1 else ceil(recorded["output"]["bytes"] / PIECE_BYTES)
     for reported in (estimate, bill):
-        assert reported["gets"] - CLIENTS * files == pytest.approx(gets, abs=spare.gets)
+        assert reported["gets"] - CLIENTS * ranges == pytest.approx(gets, abs=spare.gets)
         assert reported["puts"] - sent == pytest.approx(puts, abs=spare.puts)

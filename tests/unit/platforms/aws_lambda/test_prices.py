@@ -26,8 +26,9 @@ def test_estimate_matches_worked_example():
     # 64 MB on one function: two parts, each with one request for each of the two updates.
     found = estimate(Work(64_000_000, 1_000, 2), 512, 1, 1)
     assert (found.sizing.part_bytes, found.sizing.range_bytes) == (32_000_500, 32_002_048)
-    assert found.gets == 9 + 2 + 1 + 4 + 1 + 2
-    assert found.puts == 12 + 2 + 1 + 2
+    # Each client downloads eight ranges, and uploads four parts.
+    assert found.gets == 9 + 2 + 1 + 4 + 1 + 2 * 8
+    assert found.puts == 12 + 2 + 1 + 2 * (4 + 3)
     share = 512 / 1769
     upload = 0.074 + 32.0005 / 60 + 0.0320005 * 1.6 / share
     read = 128.002e6 / 75e6
@@ -35,7 +36,7 @@ def test_estimate_matches_worked_example():
     assert found.billed_seconds == pytest.approx(busy)
     assert found.seconds == pytest.approx(busy + 21 * 0.074)
     assert found.usd_functions == pytest.approx(busy * 0.5 * 0.0000166667 + 0.0000002)
-    assert found.usd_store == pytest.approx(19 * 0.0000004 + 17 * 0.000005)
+    assert found.usd_store == pytest.approx(33 * 0.0000004 + 29 * 0.000005)
 
 
 def test_arm_is_a_fifth_cheaper_at_same_speed():
@@ -70,18 +71,18 @@ def test_estimate_scales_with_clients_and_model_size():
         assert found.usd > base.usd
 
 
-def test_readers_pay_one_get_each():
+def test_readers_pay_one_get_per_range():
     none, many = (
         estimate(dataclasses.replace(VGG, readers=count), 256, 4, 4) for count in (0, 1000)
     )
-    assert many.usd_store - none.usd_store == pytest.approx(1000 * 0.0000004)
+    assert many.usd_store - none.usd_store == pytest.approx(1000 * 22 * 0.0000004)
 
 
 def test_readers_of_a_split_model_get_every_file_and_the_index():
     none, many = (
         estimate(dataclasses.replace(VGG, readers=count, files=3), 256, 4, 4) for count in (0, 1000)
     )
-    assert many.gets - none.gets == 4 * 1000
+    assert many.gets - none.gets == (3 * 22 + 1) * 1000
 
 
 # Measured costs
@@ -127,14 +128,14 @@ def test_cost_counts_index_and_file_downloads():
 
 
 def test_estimate_and_cost_agree_on_large_uploads():
-    size, parts = 8_000_000_000, 120
+    size, parts = 8_000_000_000, 32
     small = manifest_of(attempt()) | {"participants": [{}] * 20}
     large = small | {"output": {"bytes": size}}
     billed = measured_cost(large)["puts"] - measured_cost(small)["puts"]
     work = Work(size, 0, 20)
     no_clients = dataclasses.replace(work, clients=0)
     planned = estimate(work, 1024, 16, 16).puts - estimate(no_clients, 1024, 16, 16).puts
-    assert (planned, billed) == (20 * (parts + 2), 20 * (parts + 1))
+    assert (planned, billed) == (20 * (parts + 3), 20 * (parts + 2))
 
 
 def test_calls_without_a_report_are_estimated():

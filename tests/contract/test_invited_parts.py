@@ -1,0 +1,66 @@
+"""Invited sites of every release upload a model of 48 MiB in parts, and survive a restart."""
+
+import json
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from support.cli_runner import CliRunner
+from support.earlier_release import ROOT, export
+from support.member_scenario import MODEL, PATIENCE
+from support.sweeps import soak
+
+# North is interrupted after its first part, resumes, and is restarted once more after its upload.
+SITES = """
+import contextlib, json, sys
+release = sys.argv[1]
+sys.path[:0] = [f"{release}/operator", f"{release}/reducer_image"]
+from gradsharding import client
+assert client.__file__.startswith(release)
+
+def interrupt(done, total):
+    if done:
+        raise ZeroDivisionError
+
+def upload(name, added, **options):
+    site = client.Federation(urls=f"{name}.json")
+    site.wait(poll_seconds=0.1, timeout_seconds=60)
+    site.download(f"{name}.safetensors")
+    weights = client.load(f"{name}.safetensors")["w"]
+    return site.upload({"w": weights + added}, num_examples=1, **options)
+
+with contextlib.suppress(ZeroDivisionError):
+    upload("north", 1, parallel=1, progress=interrupt)
+resumed = upload("north", 1)
+upload("north", 100)
+south = upload("south", 3)
+print(json.dumps([resumed.bytes - resumed.bytes_sent, resumed.etag[-2:], south.etag[-2:]]))
+"""
+
+
+@pytest.mark.parametrize("release", ["46e23b21", soak("db02e346"), soak("current")])
+def test_invited_sites_upload_in_parts(desk, tmp_path_factory, release):
+    source = ROOT
+    if release != "current":
+        folder = tmp_path_factory.mktemp("release")
+        source = export(folder, "operator", "reducer_image", release=release)
+    initial = {"w": np.zeros(12 << 20, np.float32)}
+    desk.bucket.put(MODEL.format(round=0), safetensors.numpy.save(initial))
+    runner = CliRunner(desk, {})
+    runner.apply([{"name": "north"}, {"name": "south"}], 1, minCount=2)
+    for name in ("north", "south"):
+        runner.invite(name, desk.folder / f"{name}.json", 3600)
+
+    runner.start()
+    try:
+        command = [sys.executable, "-c", SITES, source]
+        printed = subprocess.check_output(command, cwd=desk.folder, timeout=PATIENCE)
+        runner.wait_until_finished()
+    finally:
+        runner.kill()
+
+    assert json.loads(printed) == [16 << 20, "-4", "-4"]
+    model = safetensors.numpy.load(desk.bucket.get(MODEL.format(round=1)))
+    assert (model["w"] == 2).all()
