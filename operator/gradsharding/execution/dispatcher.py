@@ -97,6 +97,7 @@ class Dispatcher:
         self._wanted = frozenset[int]()
         """The shards that the last reconciliation requested. A suspended round requests none."""
         self._duplicated: set[int] = set()
+        self._may_duplicate = True
         self._last_progress = self._last_requested = clock()
         self._missing = 0
         """Number of shards with missing parts in the last reconciliation."""
@@ -256,6 +257,7 @@ class Dispatcher:
     async def follow(self, step: Step, calls: Calls) -> None:
         """Carry out a step that was computed from the snapshot ``calls``."""
         self._awaits_platform = step.blocker is not None
+        self._may_duplicate = step.may_duplicate
         if step.reset_retries:
             self._states = {}
             if self._awaits_platform:
@@ -409,7 +411,8 @@ class Dispatcher:
         await asyncio.sleep(pauses.straggler_floor)
         while True:
             patience = self._pace.patience(size, unfinished=len(self._tasks))
-            is_overdue = task.shard in self._wanted and self._clock() - started > patience
+            is_allowed = self._may_duplicate and task.shard in self._wanted
+            is_overdue = is_allowed and self._clock() - started > patience
             if is_overdue and self._has_room() and platform.has_spare_capacity(patience):
                 return
             await asyncio.sleep(pauses.straggler_poll)

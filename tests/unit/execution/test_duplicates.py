@@ -33,7 +33,7 @@ from gradsharding.platforms.aws_lambda.prices import measured_cost
 from gradsharding.platforms.base import FunctionFailed, OutOfMemory, Throttled
 from gradsharding.platforms.slots import Slots
 from gradsharding.rounds.rules.cleanup import remove_late
-from gradsharding.rounds.state.step import Calls
+from gradsharding.rounds.state.step import Calls, RoundPhase, Step
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.s3_client import RetryPolicy
 from gradsharding_reducer.reduce import reduce
@@ -231,6 +231,17 @@ def test_suspended_round_starts_no_duplicate(bucket):
     assert outcomes(calls) == ["Done"]
 
 
+def test_nothing_is_duplicated_once_etags_turn_out_to_change(bucket):
+    @asynccontextmanager
+    async def encrypted(dispatcher):
+        await asyncio.sleep(21)
+        await dispatcher.follow(Step(RoundPhase.REDUCING, may_duplicate=False), Calls())
+        yield
+
+    _, calls = dispatch(bucket, Timed(bucket.origin, STRAGGLES), encrypted)
+    assert outcomes(calls) == ["Done"]
+
+
 def test_stop_ends_both_invocations(bucket):
     @asynccontextmanager
     async def stop(dispatcher):
@@ -259,7 +270,7 @@ EAGER = replace(NO_PAUSES, straggler_floor=0.0, straggler_poll=0.01)
 
 @pytest.fixture
 def kms(monkeypatch):
-    """Give every uploaded part a new ETag."""
+    """Give every uploaded part a new ETag. Records keep theirs, so shards are still duplicated."""
 
     def put_part(self, content, claims, body):
         begun = content.upload(claims["upload"], claims["key"])
@@ -408,6 +419,39 @@ def test_loser_after_the_commit_writes_nothing_and_is_billed(store, bucket):
     for attempt in manifest["attempts"]:
         attempt.update(platform="lambda", memory_cap="Lambda, 128 MB")
     assert measured_cost(manifest)["calls"] == SHARDS + 1
+
+
+def test_loser_that_writes_its_record_before_the_commit_is_listed_once(bucket):
+    class FinishesJustAfter(Stalling):
+        async def invoke(self, task, attempt):
+            result = await super().invoke(task, attempt)
+            if task.shard == SLOW:
+                self.go_on(1)
+            return result
+
+    fill(bucket)
+    platform = FinishesJustAfter(bucket.origin)
+    assert run(make_round(bucket, wait=False, spec=spec(**WIDE)), platform, pauses=EAGER).succeeded
+    attempts = document(bucket)["attempts"]
+    slow = [attempt["outcome"] for attempt in attempts if attempt["shard"] == SLOW]
+    assert slow == ["Superseded", "Done"]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_records_reveal_a_store_whose_etags_change(store, bucket, is_encrypted):
+    fill(bucket)
+    round_ = make_round(bucket, wait=False, spec=spec(**WIDE))
+    while not (step := round_.reconcile(Calls())).missing:
+        pass
+    platform = InlinePlatform(bucket.origin)
+    task = make_dispatcher(round_, platform)._sign(step.plan, 0, step.missing[0], step.sizing)
+    reduce(task, platform._allowed, Cancellation(), RetryPolicy())
+    if is_encrypted:
+        (record,) = bucket.list(round_.context.keys.records(1))
+        store.write(bucket.name, record.key, bucket.get(record.key), uuid.uuid4().hex, {})
+    step = round_.reconcile(Calls(ends=1))
+    assert len(step.missing) == SHARDS - 1
+    assert step.may_duplicate is not is_encrypted
 
 
 def test_sweep_removes_the_record_of_a_measuring_loser(store, bucket):

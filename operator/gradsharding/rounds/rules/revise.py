@@ -137,7 +137,8 @@ def call(
     release: frozenset[int] = frozenset(),
 ) -> Step:
     """Request the missing parts, unless the round is suspended."""
-    if revision.plan.measuring is None:
+    writes_parts = revision.plan.measuring is None
+    if writes_parts:
         context.round_store.put_headers(observation.listing, revision.plan, revision.digest)
     suspended = observation.intent is Intent.SUSPEND
     return Step(
@@ -150,6 +151,7 @@ def call(
         missing={} if suspended else revision.state.missing,
         sizing=fitted_sizing(context, revision.plan) or revision.plan.sizing,
         release=release,
+        may_duplicate=not (writes_parts and context.round_store.has_opaque_etags),
     )
 
 

@@ -15,6 +15,9 @@ from gradsharding_reducer.task import ContractError, Outcome, ReduceResult, cano
 
 VERSION = 1
 
+SUPERSEDED = "Superseded"
+"""The outcome of an attempt that was abandoned because the shard's other one responded first."""
+
 
 class Verdict(StrEnum):
     """The possible outcomes of a revision."""
@@ -193,8 +196,17 @@ def all_attempts(known: Sequence[Attempt], records: Sequence[ReduceResult]) -> t
         for record in records
         if record.parts
     ]
+    # An abandoned function may still write its record, whose start time is from another clock.
+    abandoned = {_task_of(attempt) for attempt in known if attempt.outcome == SUPERSEDED}
+    responded = {_task_of(attempt) for attempt in known if attempt.outcome in tuple(Outcome)}
+    both_known = abandoned & responded
+    recorded = [attempt for attempt in recorded if _task_of(attempt) not in both_known]
     merged = {
         (attempt.revision, attempt.shard, attempt.started): attempt
         for attempt in [*recorded, *known]
     }
     return tuple(merged[key] for key in sorted(merged))
+
+
+def _task_of(attempt: Attempt) -> tuple[int, int, int]:
+    return attempt.revision, attempt.shard, attempt.first_part

@@ -1,5 +1,6 @@
 """Read and write a round's plans, outcomes and records. Immutable objects are read only once."""
 
+import hashlib
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -62,6 +63,8 @@ class RoundStore:
         self._records: dict[str, tuple[str, ReduceResult | None]] = {}
         self._measured: dict[int, Measured] = {}
         self._headers: set[str] = set()
+        self.has_opaque_etags = False
+        """Whether a record's ETag was not its MD5. With SSE-KMS, every write gets a new one."""
 
     def observe(self, ends: int = 0) -> Listing:
         """List the round store, and evict deleted plans and outcomes from the cache.
@@ -161,6 +164,8 @@ class RoundStore:
                 batch = new[at : at + CONCURRENT_READS]
                 for key, body in zip(batch, pool.map(self.bucket.get, batch), strict=True):
                     record = _record(body)
+                    if body and hashlib.md5(body, usedforsecurity=False).hexdigest() != etags[key]:
+                        self.has_opaque_etags = True
                     if counts is not None and record is not None:
                         record = counts.keep(record)
                     self._records[key] = (etags[key], record)

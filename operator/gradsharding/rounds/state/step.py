@@ -117,6 +117,8 @@ class Step:
     """The plan's read sizing, lowered if the memory limit has changed since planning."""
     release: frozenset[int] = frozenset()
     """Held shards that may run again, because their reason to wait no longer applies."""
+    may_duplicate: bool = field(default=True, kw_only=True)
+    """Whether two invocations of a shard leave the same ETags, so that a straggler may run twice."""
     reset_retries: bool = False
     """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
     blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
