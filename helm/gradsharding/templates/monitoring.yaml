@@ -48,7 +48,7 @@ spec:
             description: "List the rounds with kubectl get agground -A. kubectl describe shows the cause and a fix."
         - alert: GradsShardingManyRetries
           expr: >-
-            sum(rate(gradsharding_retries_total{ {{- $job }}}[15m]))
+            sum(rate(gradsharding_retries_total{cause!="Superseded",{{ $job }}}[15m]))
             > {{ .retryRatio }} * (sum(rate(gradsharding_shard_seconds_count{ {{- $job }}}[15m])) or vector(0))
           for: 10m
           labels: {severity: warning}

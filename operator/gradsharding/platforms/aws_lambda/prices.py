@@ -7,8 +7,9 @@ and ``docs/benchmarks/cost.md`` compares them with the measurements in arXiv 260
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
+from operator import itemgetter
 from typing import Any, Literal
 
 from gradsharding.api.platforms import LAMBDA
@@ -126,7 +127,7 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     """
     # An attempt known only from its shard record has no platform, but a round uses only one.
     ran = [
-        attempt
+        _with_assumed_requests(attempt, document["attempts"])
         for attempt in document["attempts"]
         if attempt["platform"] in (LAMBDA.label, "") and attempt["outcome"] not in _NOT_RUN
     ]
@@ -192,3 +193,15 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
         "usd_egress": round(egress_usd(len(sent), done.download if done else 0), 9),
         "prices": PRICES.date,
     }
+
+
+def _with_assumed_requests(
+    attempt: Mapping[str, Any], attempts: Sequence[Mapping[str, Any]]
+) -> Mapping[str, Any]:
+    """Give a superseded attempt the winner's requests. It reports none, and Lambda lets it go on."""
+    if attempt["outcome"] != "Superseded":
+        return attempt
+    task_of = itemgetter("revision", "shard", "first_part")
+    same_task = [other for other in attempts if task_of(other) == task_of(attempt)]
+    winner = max(same_task, key=itemgetter("gets"))
+    return {**attempt, "gets": winner["gets"], "bytes_written": winner["bytes_written"]}

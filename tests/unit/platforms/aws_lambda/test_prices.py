@@ -146,6 +146,15 @@ def test_calls_without_a_report_are_estimated():
     assert (found["calls"], found["estimated_calls"]) == (3, 2)
 
 
+def test_superseded_call_is_billed_with_the_requests_of_the_winner():
+    loser = attempt(outcome="Superseded", memory_cap="", billed_ms=0, gets=0, bytes_written=0)
+    other_shard = attempt(shard=1, first_part=2, last_part=2, gets=50)
+    found = measured_cost(manifest_of(loser, attempt(), other_shard))
+    twice = measured_cost(manifest_of(attempt(), attempt(), other_shard))
+    assert (found["gets"], found["puts"]) == (twice["gets"], twice["puts"])
+    assert (found["billed_seconds"], found["estimated_calls"]) == (10 + 4 + 4, 1)
+
+
 def test_calls_that_never_ran_cost_nothing():
     refused = [
         attempt(outcome=outcome, memory_cap="", billed_ms=0)
