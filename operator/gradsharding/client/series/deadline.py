@@ -21,7 +21,7 @@ class DeadlineEstimate:
     """
 
     def __init__(self) -> None:
-        self._offset = self._download_seconds = 0.0
+        self._offset = self._download_seconds = self._unfinished_seconds = 0.0
         self._upload_seconds: float | None = None
 
     def observe_clock(self, response: Response, sent: float, received: float) -> None:
@@ -43,6 +43,11 @@ class DeadlineEstimate:
     def record_upload(self, started: float) -> None:
         """Record an upload, with its encoding, that began at this time of ``time.monotonic``."""
         self._upload_seconds = time.monotonic() - started
+        self._unfinished_seconds = 0.0
+
+    def record_unfinished_upload(self, started: float) -> None:
+        """Record an upload that was cut short, as by the end of its round. It is a lower bound."""
+        self._unfinished_seconds = max(self._unfinished_seconds, time.monotonic() - started)
 
     def seconds_past(self, deadline: float | None) -> float:
         """Return the seconds since a deadline by the store's clock. Negative until it passes."""
@@ -57,4 +62,5 @@ class DeadlineEstimate:
         transfer = _DOWNLOAD_FACTOR * self._download_seconds
         if self._upload_seconds is not None:
             transfer = _UPLOAD_FACTOR * self._upload_seconds
+        transfer = max(transfer, _UPLOAD_FACTOR * self._unfinished_seconds)
         return deadline - self._offset - transfer - _FIXED_SECONDS

@@ -73,6 +73,14 @@ def test_margin_follows_the_download_and_then_the_previous_upload():
     assert estimate.finish_by(0) == pytest.approx(-15_000, rel=0.05)
 
 
+def test_unfinished_upload_widens_the_margin_until_one_finishes():
+    estimate = DeadlineEstimate()
+    estimate.record_unfinished_upload(time.monotonic() - 10_000)
+    assert estimate.finish_by(0) == pytest.approx(-15_000, rel=0.05)
+    estimate.record_upload(time.monotonic() - 2000)
+    assert estimate.finish_by(0) == pytest.approx(-3000, rel=0.05)
+
+
 def test_deadline_precedes_that_of_the_returned_round(series):
     client = AsyncFederation(urls=series.file, state_dir=series.state)
     assert client.deadline is None

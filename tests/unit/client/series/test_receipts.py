@@ -2,6 +2,7 @@
 
 import json
 import sys
+from contextlib import nullcontext
 
 import pytest
 import safetensors.numpy
@@ -68,6 +69,29 @@ def test_receipt_without_a_rejection_replaces_nothing(series):
     restarted = series.client()
     assert restarted.upload(initial_tensors() | {"w": noise(2)}, num_examples=1).bytes_sent == 0
     assert safetensors.numpy.load(series.bucket.get(update_key(1)))["w"][0, 0] == noise(1, 1)[0, 0]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_site_whose_upload_is_aborted_falls_back_to_a_put_only_in_time(series, is_closed):
+    bucket = series.bucket
+    key = update_key(1)
+    upload = bucket.create_upload(key)
+    parts = tuple(bucket.presign_part(key, upload, number, HOUR) for number in range(1, 101))
+    denied = bucket.presign_put(key, HOUR) + "x"
+    series.multipart = Multipart(upload, 4096, parts, denied, denied)
+    series.publish(compression=None)
+
+    def abort(done, _total):
+        if done and bucket.list_uploads(key):
+            bucket.abort_upload(key, upload)
+            if is_closed:
+                series.publish(SeriesState.AGGREGATING, compression=None)
+
+    client = series.client()
+    with pytest.raises(TooLate) if is_closed else nullcontext():
+        client.upload(initial_tensors(1), num_examples=1, parallel=1, progress=abort)
+    assert not bucket.list_uploads(key)
+    assert (bucket.stat(key) is None) == is_closed
 
 
 class EndedUploads:

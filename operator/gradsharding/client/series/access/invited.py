@@ -131,11 +131,13 @@ class InvitedAccess(SeriesAccess):
             self._renewal.refresh(force=True)  # the update may have been deleted since
         while not self._is_confirmed(pointer, replaces=replaces):
             upload = self._upload_id(pointer)
+            started = time.monotonic()
             try:
                 return super().store_update(pointer, send, replaces=replaces)
             except StoreRefused as error:
                 if upload is None or error.code == "KeyExists":
                     raise
+                self.estimate.record_unfinished_upload(started)
                 self._reread(pointer)
                 if error.code == "NoSuchUpload":
                     self._await_runner(pointer, upload, replaces=replaces)

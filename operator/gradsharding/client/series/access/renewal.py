@@ -414,6 +414,10 @@ class MemberBucket(UrlAccess):
         renewal.check()
         urls = self.urls
         response = super()._send(request, key, query, signed)
+        if response.status == 404 and "partNumber" in query:
+            # The runner aborts a closed round's uploads. With that round's URLs, the site would
+            # send its whole update again in one PUT, and could miss the next round too.
+            renewal.refresh(request.until, force=True)
         if response.status not in _REJECTED:
             return response
         renewal.refresh(request.until, force=True)
