@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qs, urlsplit
 
 from gradsharding.store.wire.connections import Lagged, NoResponse, origin_of
 from gradsharding.store.wire.error_mapping import (
@@ -183,10 +184,8 @@ class Sender:
         self, request: Request, url: str, headers: Mapping[str, str], repeats: int
     ) -> AbstractContextManager[None]:
         """Return the block in which an attempt is cut if it lags, or one that never cuts."""
-        # A store may take minutes to join the parts, and a second Complete would race the first.
-        is_completion = request.method == "POST" and "uploadId=" in url
         has_time = request.until - time.monotonic() > _MIN_READ_TIMEOUT
-        if is_completion or not request.idempotent or not has_time:
+        if not (has_time and request.idempotent and _may_cut(request.method, url)):
             return nullcontext()
         if request.body is None:
             size = range_length(headers)
@@ -199,6 +198,18 @@ def content_md5(body: bytes) -> dict[str, str]:
     """Build the header by which the store verifies a body. AWS S3 accepts it only if it is signed."""
     digest = hashlib.md5(body, usedforsecurity=False).digest()
     return {"Content-MD5": base64.b64encode(digest).decode()}
+
+
+def _may_cut(method: str, url: str) -> bool:
+    """Check whether it is harmless if an attempt takes effect seconds after its repeat."""
+    if method not in ("POST", "DELETE"):
+        return True
+    query = parse_qs(urlsplit(url).query, keep_blank_values=True)
+    # A store may take minutes to join the parts, and a second Complete would race the first.
+    is_completion = method == "POST" and "uploadId" in query
+    # A late deletion would remove what has since been written to its key, as by a repeated round.
+    is_deletion = "delete" in query or (method == "DELETE" and "uploadId" not in query)
+    return not is_completion and not is_deletion
 
 
 def _needs_retry(request: Request, response: Response) -> bool:

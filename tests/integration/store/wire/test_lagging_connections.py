@@ -4,6 +4,7 @@ import socket
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import numpy as np
@@ -230,6 +231,35 @@ def test_completion_is_never_cut():
 
     assert etag == "e-1"
     assert sum(request.method == "POST" for request in requests) == 1
+
+
+def test_deletions_are_never_cut():
+    """A cut one could arrive after its key was written again. They outlast a later read, which is cut."""
+    repeated = threading.Event()
+    deleting = threading.Semaphore(0)
+
+    def answer(request):
+        if request.method in ("DELETE", "POST"):
+            deleting.release()
+            repeated.wait()
+        elif request.method == "GET" and sum(seen.method == "GET" for seen in requests) == 1:
+            repeated.wait()
+        return Reply(200, b"<DeleteResult/>")
+
+    with serving(answer) as (endpoint, requests), ThreadPoolExecutor() as pool:
+        bucket = S3Bucket.connect(endpoint, "bucket", "us-east-1", static("key", "secret", None))
+        deletions = [pool.submit(bucket.delete, [key]) for key in ("plan.json", "not XML: \x01")]
+        try:
+            for _ in deletions:
+                assert deleting.acquire(timeout=60)
+            bucket.get("pointer")
+        finally:
+            repeated.set()
+        for deletion in deletions:
+            deletion.result()
+
+    methods = [seen.method for seen in requests]
+    assert [methods.count(method) for method in ("DELETE", "POST", "GET")] == [1, 1, 2]
 
 
 def test_slow_source_of_an_upload_is_no_lag():
