@@ -192,7 +192,9 @@ def test_conditional_write_that_was_cut_after_it_took_effect_has_won():
 
     with serving(answer) as (endpoint, _):
         credentials = static("key", "secret", None)
-        bucket = S3Bucket.connect(endpoint, "bucket", "us-east-1", credentials, retry_policy=ONE_TRY)
+        bucket = S3Bucket.connect(
+            endpoint, "bucket", "us-east-1", credentials, retry_policy=ONE_TRY
+        )
         try:
             assert bucket.put_new("plan.json", b"mine")
         finally:
