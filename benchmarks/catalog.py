@@ -50,7 +50,7 @@ SUITES = {
     "tails": Suite(
         "suites.tails.main",
         "What does one bad connection cost a round or a site?",
-        "12 minutes; 4 GB of disk",
+        "15 minutes; 5 GB of disk",
     ),
     "workers": Suite(
         "suites.workers.main",

@@ -27,7 +27,8 @@ class Setting:
     """The factor for the slow function and the uniformly slow link."""
     series_rounds: int = 12
     late_share: float = 0.01
-    throughput_mib: int = 256
+    throughput_mib: int = 32
+    throughput_clients: int = 20
     throughput_pairs: int = 15
 
 

@@ -22,7 +22,8 @@ _SIZINGS = {
 def measure(setup: Setup, setting: Setting) -> dict[str, Any]:
     """Return each pair's ratios, with ÷ without, for each way of reading."""
     runner = ReducerRunner({}, setup.store.bucket(BUCKET))
-    updates = [runner.upload("throughput", setting.throughput_mib * MIB)] * setting.clients
+    update = runner.upload("throughput", setting.throughput_mib * MIB)
+    updates = [update] * setting.throughput_clients
     results = {}
     for name, sizing in _SIZINGS.items():
         ratios = results[name] = {"rate": [], "cpu": []}
