@@ -56,6 +56,7 @@ class Access(ABC):
         accept: tuple[int, ...] = (200, 204, 206),
         until: float = inf,
         into: PinnedRange | None = None,
+        may_cut: bool = True,
     ) -> Response:
         """Send one request, with retries.
 
@@ -71,6 +72,7 @@ class Access(ABC):
             accept: The statuses to return.
             until: No retry starts after this time of ``time.monotonic``.
             into: A range to read, which then receives the body.
+            may_cut: Whether to repeat the request if its connection lags.
 
         Returns:
             The response.
@@ -81,7 +83,7 @@ class Access(ABC):
             StoreUnreachable: No attempt got a definite response.
             UpdateError: ``signed`` is not empty, but presigned URLs cannot sign further headers.
         """
-        request = Request(action, method, headers or {}, body, limit, until, into=into)
+        request = Request(action, method, headers or {}, body, limit, until, into=into, may_cut=may_cut)
         response = self._send(request, key, query or {}, signed or {})
         if response.status not in accept:
             raise self._rejection(response, action)

@@ -148,8 +148,9 @@ def read_if_unchanged(store: Access, key: str, start: int, length: int, etag: st
 
 
 def overwrite(store: Access, key: str, body: bytes) -> None:
-    """Write a small object. Buckets with Object Lock retention require the checksum."""
-    store.ask(f"write {key!r}", "PUT", key, signed=content_md5(body), body=body)
+    """Write a small placeholder. Buckets with Object Lock retention require the checksum."""
+    # An attempt that was cut could arrive later, and replace what follows the placeholder.
+    store.ask(f"write {key!r}", "PUT", key, signed=content_md5(body), body=body, may_cut=False)
 
 
 def put_bytes(store: Access, key: str, body: bytes, until: float = inf) -> None:

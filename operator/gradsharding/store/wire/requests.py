@@ -50,6 +50,8 @@ class Request:
         idempotent: If false, the request is retried only if it was never sent or was throttled.
         retry_codes: Further S3 error codes to retry.
         into: The range to read. Each attempt asks for the bytes that it still lacks.
+        may_cut: If false, an attempt that lags is left to the timeouts, because it could do harm
+            by taking effect after its repeat.
     """
 
     action: str
@@ -61,6 +63,7 @@ class Request:
     idempotent: bool = True
     retry_codes: frozenset[str] = frozenset()
     into: PinnedRange | None = None
+    may_cut: bool = True
 
 
 class _Counter:
@@ -185,7 +188,8 @@ class Sender:
     ) -> AbstractContextManager[None]:
         """Return the block in which an attempt is cut if it lags, or one that never cuts."""
         has_time = request.until - time.monotonic() > _MIN_READ_TIMEOUT
-        if not (has_time and request.idempotent and _may_cut(request.method, url)):
+        may_cut = request.may_cut and request.idempotent and _may_cut(request.method, url)
+        if not (has_time and may_cut):
             return nullcontext()
         if request.body is None:
             size = range_length(headers)

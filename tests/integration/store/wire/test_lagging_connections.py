@@ -235,13 +235,13 @@ def test_completion_is_never_cut():
     assert sum(request.method == "POST" for request in requests) == 1
 
 
-def test_deletions_are_never_cut():
+def test_deletions_and_withdrawals_are_never_cut():
     """A cut one could arrive after its key was written again. They outlast a later read, which is cut."""
     repeated = threading.Event()
     deleting = threading.Semaphore(0)
 
     def answer(request):
-        if request.method in ("DELETE", "POST"):
+        if request.method in ("DELETE", "POST", "PUT"):
             deleting.release()
             repeated.wait()
         elif request.method == "GET" and sum(seen.method == "GET" for seen in requests) == 1:
@@ -251,6 +251,7 @@ def test_deletions_are_never_cut():
     with serving(answer) as (endpoint, requests), ThreadPoolExecutor() as pool:
         bucket = S3Bucket.connect(endpoint, "bucket", "us-east-1", static("key", "secret", None))
         deletions = [pool.submit(bucket.delete, [key]) for key in ("plan.json", "not XML: \x01")]
+        deletions.append(pool.submit(operations.overwrite, site_of(endpoint), "index", b"{}"))
         try:
             for _ in deletions:
                 assert deleting.acquire(timeout=60)
@@ -261,7 +262,7 @@ def test_deletions_are_never_cut():
             deletion.result()
 
     methods = [seen.method for seen in requests]
-    assert [methods.count(method) for method in ("DELETE", "POST", "GET")] == [1, 1, 2]
+    assert [methods.count(method) for method in ("DELETE", "POST", "PUT", "GET")] == [1, 1, 1, 2]
 
 
 def test_slow_source_of_an_upload_is_no_lag():
