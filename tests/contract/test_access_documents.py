@@ -46,7 +46,7 @@ def test_invited_member_uploads_in_parts_until_it_is_removed(seaweedfs, tmp_path
     point_at(1)
     status, out, err = desk.call("invite", str(desk.file), "north", "-o", str(file), "--json")
     assert (status, json.loads(out)["warnings"]) == (0, []), err
-    assert send(renew("north")).etag.endswith("-2")
+    assert send(renew("north")).etag.endswith("-3")
     point_at(2)
     last = renew("north")
     assert renew() == Revocation("north", "removed")

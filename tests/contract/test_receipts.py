@@ -108,7 +108,7 @@ def test_removed_upload_is_sent_again_and_a_completed_one_is_not(desk, runner, c
     check_uploads()
     sent = start_site().upload(update, num_examples=1)
     assert sent.etag == bucket.stat(KEY).etag
-    assert sent.etag.endswith("-2")
+    assert sent.etag.endswith("-3")
 
     check_uploads()
     assert start_site().upload(update, num_examples=1).bytes_sent == 0

@@ -83,7 +83,9 @@ class Access(ABC):
             StoreUnreachable: No attempt got a definite response.
             UpdateError: ``signed`` is not empty, but presigned URLs cannot sign further headers.
         """
-        request = Request(action, method, headers or {}, body, limit, until, into=into, may_cut=may_cut)
+        request = Request(
+            action, method, headers or {}, body, limit, until, into=into, may_cut=may_cut
+        )
         response = self._send(request, key, query or {}, signed or {})
         if response.status not in accept:
             raise self._rejection(response, action)
