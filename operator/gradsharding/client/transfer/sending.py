@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from gradsharding.client.connection.access import CANNOT_SIGN
 from gradsharding.client.connection.operations import UploadLost
-from gradsharding.client.transfer.single_put import SinglePut, is_own_write
 from gradsharding.client.transfer.stored import Destination, collision_warning
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
@@ -57,6 +56,7 @@ def send(
     stored that, so it also counts as uploaded. The exceptions are those of ``upload``.
     """
     # Imported here, so that importing the client stays fast.
+    from gradsharding.client.transfer.single_put import SinglePut, is_own_write
     from gradsharding.client.transfer.writing import Writer
 
     part_bytes, issued = store.cut(key, content.size, options.part_bytes)
@@ -88,6 +88,7 @@ def send(
 def _send_in_parts(writer: Writer, issued: str | None) -> str:
     """Run a multipart upload, and start over if the store can no longer complete it."""
     from gradsharding.client.transfer.multipart import MultipartUpload
+    from gradsharding.client.transfer.single_put import SinglePut
 
     destination = writer.destination
     upload = MultipartUpload(writer, issued)

@@ -1,7 +1,7 @@
 """Send one HTTP request to a store, directly or through a proxy.
 
-urllib3 and ssl are imported on first use, so that importing the client stays fast. The messages of
-urllib3's exceptions contain the signed URL, so they are never shown.
+urllib3, ssl and the watchdog are imported on first use, so that importing the client stays fast. The
+messages of urllib3's exceptions contain the signed URL, so they are never shown.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
 from gradsharding.store.wire.web_pages import KnownStores
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
-from gradsharding_reducer.network.watchdog import Watchdog
 
 if TYPE_CHECKING:
     import ssl
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
 
     from gradsharding.store.wire.checked_pool import CheckHost
     from gradsharding.store.wire.pinned_range import PinnedRange
+    from gradsharding_reducer.network.watchdog import Watchdog
 
 _POOL_SIZE = 64
 _UNAUTHENTICATED = (401, 407)
@@ -98,6 +98,8 @@ class Connections:
 
         The arguments after ``url`` are those of ``Watchdog.begin``.
         """
+        from gradsharding_reducer.network.watchdog import Watchdog
+
         origin = origin_of(url)
         with self._lock:
             if origin not in self._watchdogs:

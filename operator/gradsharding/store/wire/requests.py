@@ -19,7 +19,6 @@ from gradsharding.store.wire.error_mapping import (
     unreachable_error,
 )
 from gradsharding.store.wire.outages import Watch
-from gradsharding_reducer.network.lag import range_length
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -187,6 +186,9 @@ class Sender:
         self, request: Request, url: str, headers: Mapping[str, str], repeats: int
     ) -> AbstractContextManager[None]:
         """Return the block in which an attempt is cut if it lags, or one that never cuts."""
+        # Imported here, so that importing the client stays fast.
+        from gradsharding_reducer.network.lag import range_length
+
         has_time = request.until - time.monotonic() > _MIN_READ_TIMEOUT
         may_cut = request.may_cut and request.idempotent and _may_cut(request.method, url)
         if not (has_time and may_cut):
