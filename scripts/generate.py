@@ -10,13 +10,15 @@ from pathlib import Path
 import chart_readme
 import cli_reference
 import conditions_reference
+import crd_methods
 import crd_reference
 import series_crd
 import store_checks_reference
 
 ROOT = Path(__file__).resolve().parent.parent
 GENERATORS = (
-    series_crd,  # first, because the references and snapshots describe the CRDs
+    crd_methods,  # first, because the series' template copies the round's rules
+    series_crd,  # before the references and snapshots, which describe the CRDs
     crd_reference,
     conditions_reference,
     store_checks_reference,

@@ -1,6 +1,6 @@
 """Generate ``spec.template`` in the series CRD from the round CRD.
 
-The rest of the series CRD is written by hand.
+The rest of the series CRD is written by hand, apart from the names that ``crd_methods`` fills in.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
 """Check the links, tables and generated parts of the documentation against the code."""
 
-import importlib.util
 import re
 from functools import cache
 
@@ -13,6 +12,7 @@ from support.memory_store import MemoryStore
 from support.metrics import all_families
 from support.offenders import assert_none, relative
 from support.round_kit import document, make_round, run, tensors, upload
+from support.scripts import script
 
 from gradsharding.formats import FORMATS, suffixes
 from gradsharding.kube.runtime.settings import PREFIX, read_settings
@@ -116,13 +116,6 @@ def test_pages_cited_by_code_exist():
 
 
 # Generated content
-
-
-def script(name):
-    found = importlib.util.spec_from_file_location(name, ROOT / "scripts" / f"{name}.py")
-    made = importlib.util.module_from_spec(found)
-    found.loader.exec_module(made)
-    return made
 
 
 CONDITIONS = script("conditions_reference")

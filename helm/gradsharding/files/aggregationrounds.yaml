@@ -1,5 +1,6 @@
 # The API server validates a round with these rules. operator/gradsharding/api implements the same rules
 # and messages in Python. Change both together; tests/crd runs the same cases against each.
+# Under each "methods:" comment, `make generate` rewrites the method names (see scripts/crd_methods.py).
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -109,22 +110,25 @@ spec:
                 - rule: "!has(self.output.split) || !has(self.output.statePrefix)"
                   message: "must not be set with statePrefix: rounds with optimizer state or a patch write a single file"
                   fieldPath: .output.split
+                # methods: that keep state
                 - rule: >-
-                    has(self.output.statePrefix) == (has(self.output.patch) || has(self.aggregation.method)
+                    has(self.output.statePrefix) == (has(self.output.patch)
+                    || has(self.aggregation.method)
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
-                  message: >-
-                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or patch is set
+                  message: must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or patch is set
                   fieldPath: .output.statePrefix
+                # methods: that keep state
                 - rule: >-
-                    !has(self.aggregation.state) || has(self.output.patch) || has(self.aggregation.method)
+                    !has(self.aggregation.state) || has(self.output.patch)
+                    || has(self.aggregation.method)
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
-                  message: >-
-                    applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or with output.patch
+                  message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or with output.patch
                   fieldPath: .aggregation.state
+                # methods: that take no base
                 - rule: >-
-                    !has(self.output.patch) || !has(self.aggregation.method) || self.aggregation.method != 'ModularSum'
-                  message: >-
-                    must not be set for ModularSum, which combines only integers
+                    !has(self.output.patch) || !has(self.aggregation.method)
+                    || !(self.aggregation.method in ['ModularSum'])
+                  message: must not be set for ModularSum, which combines only integers
                   fieldPath: .output.patch
                 - rule: >-
                     !has(self.output.patch)
@@ -140,6 +144,7 @@ spec:
                     is required for clipping unless updates.content is Deltas, because the norm is measured from the
                     base model
                   fieldPath: .aggregation.base
+                # methods: that need a base
                 - rule: >-
                     !has(self.aggregation.base) || has(self.aggregation.clipping)
                     || has(self.updates.content) && self.updates.content == 'Deltas'
@@ -147,28 +152,33 @@ spec:
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
                   message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, to clipping of Weights, or to Deltas
                   fieldPath: .aggregation.base
+                # methods: with at least 2 * byzantine + 3 updates
                 - rule: >-
                     !has(self.aggregation.method) || !(self.aggregation.method in ['Krum', 'MultiKrum'])
                     || self.updates.minCount
                     >= 2 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3
                   message: must be at least 2 * byzantine + 3 for Krum or MultiKrum
                   fieldPath: .updates.minCount
+                # methods: with at least keep updates
                 - rule: >-
-                    !has(self.aggregation.method) || self.aggregation.method != 'MultiKrum'
+                    !has(self.aggregation.method) || !(self.aggregation.method in ['MultiKrum'])
                     || !has(self.aggregation.keep) || self.updates.minCount >= self.aggregation.keep
                   message: must be at least keep for MultiKrum
                   fieldPath: .updates.minCount
+                # methods: with at least 4 * byzantine + 3 updates
                 - rule: >-
-                    !has(self.aggregation.method) || self.aggregation.method != 'Bulyan'
+                    !has(self.aggregation.method) || !(self.aggregation.method in ['Bulyan'])
                     || self.updates.minCount
                     >= 4 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3
                   message: must be at least 4 * byzantine + 3 for Bulyan
                   fieldPath: .updates.minCount
+                # methods: with at most 256 updates
                 - rule: >-
                     !has(self.aggregation.method) || !(self.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
                     || has(self.members) || has(self.updates.maxCount) && self.updates.maxCount <= 256
                   message: must be set to at most 256 for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .updates.maxCount
+                # methods: that average all updates
                 - rule: >-
                     !has(self.lateUpdates) || !has(self.aggregation.method)
                     || self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvg', 'FedAvgM', 'FedYogi']
@@ -210,12 +220,13 @@ spec:
                   message: >-
                     must not be set with secureAggregation: set each member's weight instead
                   fieldPath: .aggregation.weights
+                # methods: that average all updates
                 - rule: >-
-                    !has(self.secureAggregation) || self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvg',
-                    'FedAvgM', 'FedYogi']
+                    !has(self.secureAggregation)
+                    || self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvg', 'FedAvgM', 'FedYogi']
                   message: >-
-                    must be FedAdagrad, FedAdam, FedAvg, FedAvgM or FedYogi with secureAggregation, under which only
-                    the sum of the updates is known
+                    must be FedAdagrad, FedAdam, FedAvg, FedAvgM or FedYogi with secureAggregation, under which only the
+                    sum of the updates is known
                   fieldPath: .aggregation.method
                 - rule: >-
                     !has(self.secureAggregation) || self.aggregation.invalidUpdatePolicy == 'Exclude'
@@ -243,10 +254,12 @@ spec:
                 - rule: "!has(self.members) || !has(self.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
                   fieldPath: .updates.maxCount
+                # methods: with at most 256 updates
                 - rule: >-
                     !has(self.members) || size(self.members) <= 256 || !has(self.aggregation.method)
                     || !(self.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
-                  message: must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                  message: >-
+                    must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .members
                 - rule: >-
                     !has(self.output.statePrefix)
@@ -541,30 +554,21 @@ spec:
                   default: {}
                   x-kubernetes-validations:
                     # The API server validates the default {} before it applies the nested defaults, hence has().
+                    # methods: that take no weights
                     - rule: >-
-                        !has(self.method) || self.method != 'FedMedian' ||
-                        has(self.weighting) && self.weighting == 'Uniform'
-                      message: must be Uniform because FedMedian does not support weights
+                        !has(self.method) || !(self.method in ['Bulyan', 'FedMedian', 'FedTrimmedAvg', 'ModularSum'])
+                        || has(self.weighting) && self.weighting == 'Uniform'
+                      message: must be Uniform because the method does not support weights
+                      messageExpression: >-
+                        'must be Uniform because ' + self.method + ' does not support weights'
                       fieldPath: .weighting
+                    # methods: that need every update
                     - rule: >-
-                        !has(self.method) || self.method != 'FedTrimmedAvg' ||
-                        has(self.weighting) && self.weighting == 'Uniform'
-                      message: must be Uniform because FedTrimmedAvg does not support weights
-                      fieldPath: .weighting
-                    - rule: >-
-                        !has(self.method) || self.method != 'Bulyan' ||
-                        has(self.weighting) && self.weighting == 'Uniform'
-                      message: must be Uniform because Bulyan does not support weights
-                      fieldPath: .weighting
-                    - rule: >-
-                        !has(self.method) || self.method != 'ModularSum' ||
-                        has(self.weighting) && self.weighting == 'Uniform'
-                      message: must be Uniform because ModularSum does not support weights
-                      fieldPath: .weighting
-                    - rule: >-
-                        !has(self.method) || self.method != 'ModularSum' ||
-                        has(self.invalidUpdatePolicy) && self.invalidUpdatePolicy == 'Fail'
-                      message: must be Fail because ModularSum requires every update
+                        !has(self.method) || !(self.method in ['ModularSum'])
+                        || has(self.invalidUpdatePolicy) && self.invalidUpdatePolicy == 'Fail'
+                      message: must be Fail because the method requires every update
+                      messageExpression: >-
+                        'must be Fail because ' + self.method + ' requires every update'
                       fieldPath: .invalidUpdatePolicy
                     - rule: "has(self.weights) == (has(self.weighting) && self.weighting == 'Explicit')"
                       message: must be set if and only if weighting is Explicit
@@ -572,6 +576,7 @@ spec:
                     - rule: "!has(self.maxWeightShare) || !has(self.weighting) || self.weighting != 'Uniform'"
                       message: must not be set when weighting is Uniform
                       fieldPath: .maxWeightShare
+                    # methods: that average selected updates
                     - rule: >-
                         !has(self.maxWeightShare) || !has(self.method) || !(self.method in ['Krum', 'MultiKrum'])
                         || double(has(self.keep) ? self.keep : 1) * double(self.maxWeightShare) >= 0.999999999999
@@ -579,15 +584,20 @@ spec:
                         must be at least 1 / keep for MultiKrum and 1 for Krum, because only the selected updates are
                         averaged
                       fieldPath: .maxWeightShare
-                    - rule: "!has(self.beta) || has(self.method) && self.method == 'FedTrimmedAvg'"
+                    # methods: with parameter beta
+                    - rule: >-
+                        !has(self.beta) || has(self.method) && self.method in ['FedTrimmedAvg']
                       message: applies only to FedTrimmedAvg
                       fieldPath: .beta
+                    # methods: that take clipping
                     - rule: >-
-                        !has(self.clipping) || !has(self.method) || self.method in ['FedAdagrad', 'FedAdam', 'FedAvg',
-                        'FedAvgM', 'FedYogi', 'Krum', 'MultiKrum']
+                        !has(self.clipping) || !has(self.method)
+                        || self.method in ['FedAdagrad', 'FedAdam', 'FedAvg', 'FedAvgM', 'FedYogi', 'Krum', 'MultiKrum']
                       message: applies only to FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi, Krum or MultiKrum
                       fieldPath: .clipping
-                    - rule: "!has(self.noise) || !has(self.method) || !(self.method in ['Krum', 'MultiKrum'])"
+                    # methods: that average selected updates
+                    - rule: >-
+                        !has(self.noise) || !has(self.method) || !(self.method in ['Krum', 'MultiKrum'])
                       message: >-
                         must not be set for Krum or MultiKrum, whose selection leaks information about individual
                         updates
@@ -598,34 +608,56 @@ spec:
                     - rule: "!has(self.noise) || has(self.weighting) && self.weighting == 'Uniform'"
                       message: must be Uniform when noise is set, so that all updates have the same influence
                       fieldPath: .weighting
-                    - rule: "!has(self.byzantine) || has(self.method) && self.method in ['Bulyan', 'Krum', 'MultiKrum']"
+                    # methods: with parameter byzantine
+                    - rule: >-
+                        !has(self.byzantine) || has(self.method) && self.method in ['Bulyan', 'Krum', 'MultiKrum']
                       message: applies only to Bulyan, Krum or MultiKrum
                       fieldPath: .byzantine
-                    - rule: "!has(self.keep) || has(self.method) && self.method == 'MultiKrum'"
+                    # methods: with parameter keep
+                    - rule: >-
+                        !has(self.keep) || has(self.method) && self.method in ['MultiKrum']
                       message: applies only to MultiKrum
                       fieldPath: .keep
-                    - rule: "!has(self.serverLearningRate) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']"
+                    # methods: with parameter serverLearningRate
+                    - rule: >-
+                        !has(self.serverLearningRate)
+                        || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
                       message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi
                       fieldPath: .serverLearningRate
-                    - rule: "!has(self.serverMomentum) || has(self.method) && self.method in ['FedAvgM']"
+                    # methods: with parameter serverMomentum
+                    - rule: >-
+                        !has(self.serverMomentum) || has(self.method) && self.method in ['FedAvgM']
                       message: applies only to FedAvgM
                       fieldPath: .serverMomentum
-                    - rule: "!has(self.nesterov) || has(self.method) && self.method in ['FedAvgM']"
+                    # methods: with parameter nesterov
+                    - rule: >-
+                        !has(self.nesterov) || has(self.method) && self.method in ['FedAvgM']
                       message: applies only to FedAvgM
                       fieldPath: .nesterov
-                    - rule: "!has(self.beta1) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedYogi']"
+                    # methods: with parameter beta1
+                    - rule: >-
+                        !has(self.beta1) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedYogi']
                       message: applies only to FedAdagrad, FedAdam or FedYogi
                       fieldPath: .beta1
-                    - rule: "!has(self.beta2) || has(self.method) && self.method in ['FedAdam', 'FedYogi']"
+                    # methods: with parameter beta2
+                    - rule: >-
+                        !has(self.beta2) || has(self.method) && self.method in ['FedAdam', 'FedYogi']
                       message: applies only to FedAdam or FedYogi
                       fieldPath: .beta2
-                    - rule: "!has(self.tau) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedYogi']"
+                    # methods: with parameter tau
+                    - rule: >-
+                        !has(self.tau) || has(self.method) && self.method in ['FedAdagrad', 'FedAdam', 'FedYogi']
                       message: applies only to FedAdagrad, FedAdam or FedYogi
                       fieldPath: .tau
-                    - rule: "!has(self.base) || !has(self.method) || self.method != 'ModularSum'"
+                    # methods: that take no base
+                    - rule: >-
+                        !has(self.base) || !has(self.method) || !(self.method in ['ModularSum'])
                       message: must not be set for ModularSum, which combines only integers
                       fieldPath: .base
-                    - rule: "!has(self.method) || !(self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']) || has(self.base)"
+                    # methods: that need a base
+                    - rule: >-
+                        !has(self.method) || !(self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
+                        || has(self.base)
                       message: is required for FedAdagrad, FedAdam, FedAvgM or FedYogi
                       fieldPath: .base
                   properties:
@@ -637,7 +669,9 @@ spec:
                         updates. FedAvgM, FedAdagrad, FedAdam and FedYogi apply a server optimizer step to the base
                         model. ModularSum adds unsigned integers with wraparound and requires invalidUpdatePolicy Fail.
                         FedMedian, FedTrimmedAvg, Bulyan and ModularSum require weighting Uniform. Unset means FedAvg.
-                      enum: [FedAvg, FedMedian, FedTrimmedAvg, Krum, MultiKrum, Bulyan, FedAvgM, FedAdagrad, FedAdam, FedYogi, ModularSum]
+                      # methods: all
+                      enum: [FedAvg, FedMedian, FedTrimmedAvg, Krum, MultiKrum, Bulyan, FedAvgM, FedAdagrad, FedAdam,
+                        FedYogi, ModularSum]
                       default: FedAvg
                     beta:
                       type: number

@@ -1,5 +1,6 @@
 # The API server validates a series with these rules. operator/gradsharding/api implements the same rules
 # and messages in Python. Change both together; tests/crd runs the same cases against each.
+# Under each "methods:" comment, `make generate` rewrites the method names (see scripts/crd_methods.py).
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -165,6 +166,7 @@ spec:
                     || has(self.template.updates.content) && self.template.updates.content == 'Deltas'
                   message: is required for clipping of Weights, because the norm is measured from it
                   fieldPath: .initialModel
+                # methods: that need a base
                 - rule: >-
                     has(self.initialModel) || !has(self.template.aggregation.method)
                     || !(self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
@@ -177,22 +179,24 @@ spec:
                   message: >-
                     is required for compression, because clients upload differences from it
                   fieldPath: .initialModel
+                # methods: that take no base
                 - rule: >-
                     !has(self.compression) || !has(self.template.aggregation.method)
-                    || self.template.aggregation.method != 'ModularSum'
-                  message: >-
-                    must not be set for ModularSum, which combines only integers
+                    || !(self.template.aggregation.method in ['ModularSum'])
+                  message: must not be set for ModularSum, which combines only integers
                   fieldPath: .compression
+                # methods: that need a base
                 - rule: >-
                     has(self.compression) || has(self.lateUpdates) || has(self.secureAggregation)
-                    || !has(self.template.updates.content)
-                    || self.template.updates.content != 'Deltas' || has(self.template.aggregation.method)
+                    || !has(self.template.updates.content) || self.template.updates.content != 'Deltas'
+                    || has(self.template.aggregation.method)
                     && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
                   message: >-
                     must be Weights unless the method uses a base model or spec.compression or spec.lateUpdates is set,
                     because an average of deltas is not a model: use FedAvgM, which by default adds the average to the
                     previous model
                   fieldPath: .template.updates.content
+                # methods: that keep state
                 - rule: >-
                     has(self.compression)
                     || has(self.template.output.statePrefix) == (has(self.template.aggregation.method)
@@ -245,12 +249,14 @@ spec:
                     || !rest.substring(size(rest.find('^[0-9]{1,7}'))).startsWith(self.template.updates.prefix.substring(i + 7))))
                   message: must not be under updates.prefix of any round
                   fieldPath: .pointer.key
+                # methods: with at most 256 updates
                 - rule: >-
                     !has(self.template.aggregation.method)
                     || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum']) || has(self.members)
                     || has(self.template.updates.maxCount) && self.template.updates.maxCount <= 256
                   message: must be set to at most 256 for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .template.updates.maxCount
+                # methods: that average all updates
                 - rule: >-
                     !has(self.lateUpdates) || !has(self.template.aggregation.method)
                     || self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvg', 'FedAvgM', 'FedYogi']
@@ -283,12 +289,13 @@ spec:
                   message: >-
                     must not be set with secureAggregation: set each member's weight instead
                   fieldPath: .template.aggregation.weights
+                # methods: that average all updates
                 - rule: >-
-                    !has(self.secureAggregation) || self.template.aggregation.method in ['FedAdagrad', 'FedAdam',
-                    'FedAvg', 'FedAvgM', 'FedYogi']
+                    !has(self.secureAggregation)
+                    || self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvg', 'FedAvgM', 'FedYogi']
                   message: >-
-                    must be FedAdagrad, FedAdam, FedAvg, FedAvgM or FedYogi with secureAggregation, under which only
-                    the sum of the updates is known
+                    must be FedAdagrad, FedAdam, FedAvg, FedAvgM or FedYogi with secureAggregation, under which only the
+                    sum of the updates is known
                   fieldPath: .template.aggregation.method
                 - rule: >-
                     !has(self.secureAggregation) || self.template.aggregation.invalidUpdatePolicy == 'Exclude'
@@ -370,11 +377,13 @@ spec:
                 - rule: "!has(self.members) || !has(self.template.updates.maxCount)"
                   message: must not be set with members, because a round closes when every member has delivered
                   fieldPath: .template.updates.maxCount
+                # methods: with at most 256 updates
                 - rule: >-
                     !has(self.members) || size(self.members.filter(m, !has(m.role) || m.role == 'Trainer')) <= 256
                     || !has(self.template.aggregation.method)
                     || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum']) || has(self.sampling)
-                  message: must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                  message: >-
+                    must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
                   fieldPath: .members
               properties:
                 rounds:
@@ -747,12 +756,12 @@ spec:
                       >= 2 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3'
                     message: must be at least 2 * byzantine + 3 for Krum or MultiKrum
                     fieldPath: .updates.minCount
-                  - rule: '!has(self.aggregation.method) || self.aggregation.method != ''MultiKrum'' || !has(self.aggregation.keep)
+                  - rule: '!has(self.aggregation.method) || !(self.aggregation.method in [''MultiKrum'']) || !has(self.aggregation.keep)
                       || self.updates.minCount >= self.aggregation.keep'
                     message: must be at least keep for MultiKrum
                     fieldPath: .updates.minCount
-                  - rule: '!has(self.aggregation.method) || self.aggregation.method != ''Bulyan'' || self.updates.minCount >= 4
-                      * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3'
+                  - rule: '!has(self.aggregation.method) || !(self.aggregation.method in [''Bulyan'']) || self.updates.minCount
+                      >= 4 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3'
                     message: must be at least 4 * byzantine + 3 for Bulyan
                     fieldPath: .updates.minCount
                   - rule: '!has(self.output.statePrefix) || !(self.output.key in [self.output.statePrefix + ''momentum.safetensors'',
@@ -987,22 +996,15 @@ spec:
                       description: aggregation specifies how updates are combined. Unset means FedAvg weighted by example count.
                       default: {}
                       x-kubernetes-validations:
-                      - rule: '!has(self.method) || self.method != ''FedMedian'' || has(self.weighting) && self.weighting == ''Uniform'''
-                        message: must be Uniform because FedMedian does not support weights
+                      - rule: '!has(self.method) || !(self.method in [''Bulyan'', ''FedMedian'', ''FedTrimmedAvg'', ''ModularSum''])
+                          || has(self.weighting) && self.weighting == ''Uniform'''
+                        message: must be Uniform because the method does not support weights
+                        messageExpression: '''must be Uniform because '' + self.method + '' does not support weights'''
                         fieldPath: .weighting
-                      - rule: '!has(self.method) || self.method != ''FedTrimmedAvg'' || has(self.weighting) && self.weighting ==
-                          ''Uniform'''
-                        message: must be Uniform because FedTrimmedAvg does not support weights
-                        fieldPath: .weighting
-                      - rule: '!has(self.method) || self.method != ''Bulyan'' || has(self.weighting) && self.weighting == ''Uniform'''
-                        message: must be Uniform because Bulyan does not support weights
-                        fieldPath: .weighting
-                      - rule: '!has(self.method) || self.method != ''ModularSum'' || has(self.weighting) && self.weighting == ''Uniform'''
-                        message: must be Uniform because ModularSum does not support weights
-                        fieldPath: .weighting
-                      - rule: '!has(self.method) || self.method != ''ModularSum'' || has(self.invalidUpdatePolicy) && self.invalidUpdatePolicy
+                      - rule: '!has(self.method) || !(self.method in [''ModularSum'']) || has(self.invalidUpdatePolicy) && self.invalidUpdatePolicy
                           == ''Fail'''
-                        message: must be Fail because ModularSum requires every update
+                        message: must be Fail because the method requires every update
+                        messageExpression: '''must be Fail because '' + self.method + '' requires every update'''
                         fieldPath: .invalidUpdatePolicy
                       - rule: has(self.weights) == (has(self.weighting) && self.weighting == 'Explicit')
                         message: must be set if and only if weighting is Explicit
@@ -1014,7 +1016,7 @@ spec:
                           double(has(self.keep) ? self.keep : 1) * double(self.maxWeightShare) >= 0.999999999999'
                         message: must be at least 1 / keep for MultiKrum and 1 for Krum, because only the selected updates are averaged
                         fieldPath: .maxWeightShare
-                      - rule: '!has(self.beta) || has(self.method) && self.method == ''FedTrimmedAvg'''
+                      - rule: '!has(self.beta) || has(self.method) && self.method in [''FedTrimmedAvg'']'
                         message: applies only to FedTrimmedAvg
                         fieldPath: .beta
                       - rule: '!has(self.clipping) || !has(self.method) || self.method in [''FedAdagrad'', ''FedAdam'', ''FedAvg'',
@@ -1033,7 +1035,7 @@ spec:
                       - rule: '!has(self.byzantine) || has(self.method) && self.method in [''Bulyan'', ''Krum'', ''MultiKrum'']'
                         message: applies only to Bulyan, Krum or MultiKrum
                         fieldPath: .byzantine
-                      - rule: '!has(self.keep) || has(self.method) && self.method == ''MultiKrum'''
+                      - rule: '!has(self.keep) || has(self.method) && self.method in [''MultiKrum'']'
                         message: applies only to MultiKrum
                         fieldPath: .keep
                       - rule: '!has(self.serverLearningRate) || has(self.method) && self.method in [''FedAdagrad'', ''FedAdam'',

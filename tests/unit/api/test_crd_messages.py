@@ -6,7 +6,7 @@ This also catches a reworded rule that would fail the cluster tests in tests/crd
 import pytest
 from crd.manifests import MINIMAL, MISSING, REJECTED, manifest
 from crd.rules import immutability_message, read_schema, rules_by_field
-from crd.series_manifests import METHOD, SERIES, SERIES_REJECTED
+from crd.series_manifests import SERIES, SERIES_REJECTED
 
 from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, STAYS_DISCARDED, parse_series
 from gradsharding.api.spec import parse_round
@@ -18,13 +18,14 @@ RESOURCES = {
 }
 
 
-def server_message(rule, case):
+def server_message(rule, document):
     """Return a rule's message. Supports expressions that concatenate literals and the method."""
     if "messageExpression" not in rule:
         return rule["message"]
-    method = case.changes.get(METHOD, "FedAvg")
+    spec = document["spec"].get("template", document["spec"])
+    method = spec.get("aggregation", {}).get("method", "FedAvg")
     return "".join(
-        method if term == METHOD.replace("spec", "self", 1) else term.strip("'")
+        method if term.endswith(".method") else term.strip("'")
         for term in rule["messageExpression"].split(" + ")
     )
 
@@ -36,13 +37,15 @@ def test_parser_and_crd_report_the_same_message(plural):
     for case in cases:
         if case.keyword in ("", MISSING):
             continue
+        document = manifest(case.changes, base)
         with pytest.raises(ResourceError) as caught:
-            parse(manifest(case.changes, base))
+            parse(document)
         # Rules at the root have no path, so their messages start with the field's.
         expected = tuple(
             f"{path} {message}".lstrip()
             for path, rule in rules
-            if path in (case.field, "") and case.keyword in (message := server_message(rule, case))
+            if path in (case.field, "")
+            and case.keyword in (message := server_message(rule, document))
         )
         assert str(caught.value).startswith(expected), case.id
 
