@@ -100,6 +100,12 @@ class Reader:
             raise ContractError(f"{self._path}.{name} must be a string")
         return value
 
+    def strings(self, name: str) -> tuple[str, ...]:
+        values = self._list(name)
+        if not all(isinstance(value, str) for value in values):
+            raise ContractError(f"{self._path}.{name} must be a list of strings")
+        return tuple(values)
+
     def choice(self, name: str, kinds: type[T]) -> T:
         value = self.string(name)
         try:

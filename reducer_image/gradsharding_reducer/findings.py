@@ -43,6 +43,12 @@ class FaultKind(StrEnum):
     """No majority shares the same quantized bytes. The round derives it from variants."""
     MASKED_SUM_INVALID = "MaskedSumInvalid"
     """An unmasked sum that no valid updates add up to: an update or a stream is corrupt."""
+    METHOD_UNAVAILABLE = "MethodUnavailable"
+    """The reducer lacks the file of the user's function, or has another version of it."""
+    METHOD_FAILED = "MethodFailed"
+    """The user's function raised an exception, returned a wrong shape or mixed columns."""
+    METHOD_NOT_FINITE = "MethodNotFinite"
+    """The user's function produced NaN or an infinity as a step or in its state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +73,12 @@ class Fault:
     Attributes:
         kind: The type of fault.
         offset: The canonical byte offset of the affected element.
+        detail: The error of a user's function, which only the reducer can describe.
     """
 
     kind: FaultKind
     offset: int
+    detail: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +131,8 @@ class Findings:
             if seen is None or offset < seen.offset:
                 self.bad[source] = BadValue(source, offset, kind)
 
-    def add_fault(self, kind: FaultKind, offset: int) -> None:
+    def add_fault(self, kind: FaultKind, offset: int, detail: str = "") -> None:
         """Record that no valid result exists at ``offset``, without blaming a source."""
         seen = self.faults.get(kind)
         if seen is None or offset < seen.offset:
-            self.faults[kind] = Fault(kind, offset)
+            self.faults[kind] = Fault(kind, offset, detail)

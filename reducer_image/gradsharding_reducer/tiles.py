@@ -46,6 +46,18 @@ STREAM_BYTES = 2 << 10
 QUANTIZING_ROWS = 4
 """The float64 rows of a step's tile that account for the allocations of numpy's quantizer."""
 
+CALL_BYTES = 1 << 20
+"""The most bytes of deltas in one call of a user's function, whose temporaries should stay cached.
+
+A change of the resulting widths can change the last bits of such a function's results.
+"""
+
+
+def call_elements(sources: int) -> int:
+    """Return the columns in each call of a user's function. A power of two splits no patch block."""
+    fitting = CALL_BYTES // (8 * sources)
+    return min(STEP_ELEMENTS, 1 << (fitting.bit_length() - 1))
+
 
 def step_bytes(vectors: int, patches: bool = False, gathers: bool = False) -> int:
     """Return the memory of a step whose optimizer has this many state vectors.

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from gradsharding.api import validation as names
 from gradsharding.api.constraints import methods_that
+from gradsharding.api.custom import read_custom
 from gradsharding.api.fields import Fields, shown
 from gradsharding.api.sections import (
     AggregationSpec,
@@ -17,7 +18,7 @@ from gradsharding.api.shares import min_participants
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
 from gradsharding_reducer.methods import DEFAULT, METHODS
-from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.base import AggregationMethod, Value
 from gradsharding_reducer.task import MAX_WEIGHT
 
 MAX_UPDATES = 10_000
@@ -57,6 +58,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
         "clipping",
         "noise",
         "buffers",
+        "custom",
     )
     at = spec.section("aggregation", (*common, *possible))
     method = METHODS[at.choice("method", sorted(METHODS), DEFAULT)]
@@ -132,6 +134,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
         noise=noise,
         state=state,
         buffers=at.texts("buffers", names.PATTERN, MAX_PATTERNS) if at.given("buffers") else None,
+        custom=read_custom(at, method.name),
     )
 
 
@@ -152,14 +155,13 @@ def check_share(updates: UpdatesSpec, aggregation: AggregationSpec) -> None:
         )
 
 
-def momentum_warnings(method: str, parameters: Mapping[str, object]) -> tuple[ModelWarning, ...]:
-    """Warn if the parameters, which may omit defaults, make FedAvgM the same as FedAvg."""
-    if method != "FedAvgM":
-        return ()
-    if parameters.get("serverMomentum", 0) != 0 or parameters.get("serverLearningRate", 1) != 1:
+def momentum_warnings(method: str, parameters: Mapping[str, Value]) -> tuple[ModelWarning, ...]:
+    """Warn if the parameters, which may omit defaults, make the method the same as FedAvg."""
+    declared = METHODS[method]
+    if not declared.lacks_momentum(declared.completed(parameters), single_step=False):
         return ()
     message = (
-        "FedAvgM has no momentum, so it equals FedAvg: set its parameter serverMomentum, "
+        f"{method} has no momentum, so it equals FedAvg: set its parameter serverMomentum, "
         "for example to 0.9"
     )
     return (ModelWarning(WarningCode.NO_MOMENTUM, message),)

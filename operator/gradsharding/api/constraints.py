@@ -21,7 +21,7 @@ def methods_that(holds: Callable[[AggregationMethod], object]) -> str:
 
 
 _BASE_METHODS = methods_that(lambda method: method.needs_base)
-STATE_METHODS = methods_that(lambda method: method.vectors)
+STATE_METHODS = f"{methods_that(lambda method: method.vectors)}, or Custom that needs state"
 INTEGER_METHODS = sorted(name for name, method in METHODS.items() if not method.takes_base)
 """The methods that combine no floating-point tensors, and so take no base model."""
 

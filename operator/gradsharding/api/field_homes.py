@@ -26,8 +26,9 @@ ROUND_FIELDS = {
     "spec.aggregation": (
         "method", "beta", "byzantine", "serverLearningRate", "serverMomentum", "nesterov", "beta1",
         "beta2", "tau", "weighting", "maxWeightShare", "clipping", "noise", "buffers",
-        "invalidUpdatePolicy",
+        "invalidUpdatePolicy", "custom",
     ),
+    "spec.aggregation.custom": ("file", "sha256", "needs"),
     "spec.aggregation.clipping": ("maxNorm",),
     "spec.aggregation.noise": ("multiplier",),
     "spec.output": ("configFrom", "statePrefix"),

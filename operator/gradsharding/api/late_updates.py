@@ -16,9 +16,7 @@ MAX_STALENESS = 32
 MAX_EXPONENT = 4
 ROUND_NUMBERS = range(2_000_000 + 1)
 
-AVERAGING_METHODS = sorted(
-    name for name, method in METHODS.items() if method.takes_clipping and not method.chooses
-)
+AVERAGING_METHODS = sorted(name for name, method in METHODS.items() if method.is_linear)
 """The methods that accept late updates. The others compare or mask updates of one base model."""
 
 # Messages shared with the CEL rules of the CRDs.

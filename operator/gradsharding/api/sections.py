@@ -4,7 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from gradsharding.documents.keys import PATCH_SUFFIX
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.custom.declaration import CustomFunction
+from gradsharding_reducer.methods import method_of
+from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.task import RESIDUAL, WEIGHTS
 
 KEY_ORDER = "KeyOrder"
@@ -152,6 +154,12 @@ class AggregationSpec:
 
     None selects the PyTorch, Keras and Flax names. An empty tuple selects no tensors.
     """
+    custom: CustomFunction | None = None
+
+    @property
+    def implementation(self) -> AggregationMethod:
+        """The method, with the state and the passes that a user's function needs."""
+        return method_of(self.method, self.custom)
 
     @property
     def max_norm(self) -> float | None:
@@ -160,7 +168,7 @@ class AggregationSpec:
 
     def state_keys(self, prefix: str) -> dict[str, str]:
         """Map each of the optimizer's vectors to its key; see also ``RoundSpec.state_keys``."""
-        return {name: f"{prefix}{name}.safetensors" for name in METHODS[self.method].vectors}
+        return {name: f"{prefix}{name}.safetensors" for name in self.implementation.vectors}
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ from gradsharding.api.constraints import (
     STATE_METHODS,
     UNDER_UPDATES,
 )
+from gradsharding.api.custom import SET_BY_SERIES, template_needs
 from gradsharding.api.fields import Fields
 from gradsharding.api.late_updates import LateUpdates, check_policy, read_policy
 from gradsharding.api.members import (
@@ -349,6 +350,8 @@ class SeriesSpec:
                 spec["aggregation"]["state"] = {"prefix": last["statePrefix"]}
         elif model is not None and isinstance(spec.get("updates"), dict):
             spec["updates"]["model"] = {"key": model}
+        if "round" in template_needs(template):
+            spec["aggregation"]["custom"]["round"] = number
         if self.sampling is not None:  # a round that has opened takes the sample in its record
             sample = self.sampling.draw(self.trainer_names, number)
             spec["members"] = [{"name": name} for name in sample]
@@ -500,6 +503,7 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
     for at, name, message in (
         (aggregation, "base", INHERITED),
         (aggregation, "state", INHERITED),
+        (aggregation.section("custom", None), "round", SET_BY_SERIES),
         (template.section("updates", None), "model", INHERITED),
         (template, "ttlSecondsAfterFinished", USE_HISTORY),
         (template, "members", USE_MEMBERS),
@@ -536,7 +540,8 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
     if series.compression is not None and series.initial_model is None:
         raise ResourceError(f"spec.initialModel {COMPRESSION_NEEDS_MODEL}")
     is_explicit = series.compression is None and template.given("output")
-    if is_explicit and method is not None and output.given("statePrefix") != bool(method.vectors):
+    has_state = "state" in template_needs(series.template) or bool(method and method.vectors)
+    if is_explicit and method is not None and output.given("statePrefix") != has_state:
         raise ResourceError(
             f"{output.path('statePrefix')} must be set if and only if method is {STATE_METHODS}, "
             f"unless spec.compression is set; method is {method.name}"

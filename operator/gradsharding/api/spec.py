@@ -22,6 +22,7 @@ from gradsharding.api.constraints import (
     check_model,
     check_patch,
 )
+from gradsharding.api.custom import check_metrics
 from gradsharding.api.fields import Fields, join_or
 from gradsharding.api.late_updates import LateWindow, read_window
 from gradsharding.api.members import Member, read_members
@@ -208,6 +209,7 @@ def parse_round(document: object) -> RoundSpec:
     output = _output(spec, updates)
     late_updates = read_window(spec, updates, aggregation)
     check_share(updates, aggregation)
+    check_metrics(updates, aggregation)
     check_patch(updates, aggregation, output)
     check_base_and_state(updates, aggregation, output)
     check_model(updates, aggregation, output)
@@ -415,6 +417,8 @@ def _camel_case(section: Any) -> dict[str, Any]:
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name
             document.update(value)
+        elif row.name == "custom" and value is not None:
+            document[row.name] = value.to_document()
         elif value is not None and (value != () or row.name in _MAY_BE_EMPTY):
             if is_dataclass(value):
                 value = _camel_case(value)

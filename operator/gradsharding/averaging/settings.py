@@ -72,15 +72,13 @@ def round_of(
 
 
 def method_warnings(spec: RoundSpec) -> list[ModelWarning]:
-    """Warn if a single step of FedAvgM, which starts without momentum, is that of FedAvg."""
-    parameters = spec.aggregation.parameters
-    if spec.aggregation.method != "FedAvgM" or parameters["serverLearningRate"] != 1:
+    """Warn if a single step of the method, which starts without momentum, is that of FedAvg."""
+    method = spec.aggregation.implementation
+    if not method.lacks_momentum(spec.aggregation.parameters, single_step=True):
         return []
-    if parameters["nesterov"] and parameters["serverMomentum"]:
-        return []  # this lengthens even the first step
     message = (
-        "FedAvgM has no momentum in a single step, so it equals FedAvg: set serverLearningRate to "
-        "scale the step, or run a series to build up momentum"
+        f"{method.name} has no momentum in a single step, so it equals FedAvg: set "
+        "serverLearningRate to scale the step, or run a series to build up momentum"
     )
     return [ModelWarning(WarningCode.NO_MOMENTUM, message)]
 

@@ -34,6 +34,15 @@ OutputKey = Annotated[
         help="Output key to use instead of spec.output.key. A different key is a separate round.",
     ),
 ]
+CustomMethodFile = Annotated[
+    str | None,
+    typer.Option(
+        "--method",
+        metavar="FILE.py",
+        help="The file of a custom method, which will run on this machine. Its digest must be "
+        "that of aggregation.custom.",
+    ),
+]
 Profile = Annotated[
     str | None,
     typer.Option(

@@ -89,6 +89,7 @@ class Wiring:
         endpoint: str | None,
         region: str | None = None,
         style: str | None = None,
+        method: str | None = None,
     ) -> Iterator[Runtime]:
         """Yield the SDK runtime for a command, and report its UsageErrors as bad parameters."""
         from gradsharding.sdk.session import connections
@@ -106,4 +107,5 @@ class Wiring:
                 open_bench=self.open_bench or connections.open_bench,
                 tuning=self.tuning,
                 timing=self.timing,
+                method=method,
             )

@@ -364,8 +364,9 @@ class Dispatcher:
                 self._results[shard] = end
             # Jitter only spreads retries, so it need not be cryptographic.
             jitter = random.random()  # noqa: S311
+            function = None if plan.measuring else plan.method.custom
             self._states[shard] = after(
-                state, end, max_sizing, self._limits, self._clock(), jitter, plan.lowered
+                state, end, max_sizing, self._limits, self._clock(), jitter, plan.lowered, function
             )
 
     async def _invoke(self, task: ReduceTask) -> ReduceResult:

@@ -30,6 +30,7 @@ def function_spec(
         at_once=min(shards, function.max_concurrency),
         origins=tuple(sorted({updates.origin, output.origin})),
         ca_pem=ca_pem,
+        custom=spec.aggregation.custom,
     )
 
 

@@ -16,6 +16,7 @@ from gradsharding.platforms.base import (
     Unreachable,
 )
 from gradsharding.reason import Reason
+from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import Outcome, ReduceResult, UrlKind
 
 
@@ -101,10 +102,12 @@ def after(
     now: float,
     jitter: float,
     lowered: Callable[[memory.Sizing, int], memory.Sizing | None] = memory.lower,
+    function: CustomFunction | None = None,
 ) -> ShardState:
     """Return a shard's state after an invocation.
 
     ``jitter`` is in [0, 1). ``lowered`` reduces a sizing by some steps, like ``memory.lower``.
+    ``function`` is the user's function, if the invocation called one.
     """
 
     def pause(number: int) -> float:
@@ -133,6 +136,13 @@ def after(
                 )
                 return replace(state, failure=RoundFailed(Reason.STORE_DENIED, message))
             return replace(state, denied=1)
+        case OutOfMemory(remedy="") if function is not None:
+            # Its arguments have a fixed size, so smaller read ranges would not make it need less.
+            message = (
+                f"{function} ran out of memory in a reducer with {limits.memory_mib} MiB: "
+                f"allocate less, or {refusal.more_memory(limits.memory_mib)}"
+            )
+            return replace(state, failure=RoundFailed(Reason.CUSTOM_METHOD_FAILED, message))
         case OutOfMemory():
             if lowered(sizing, state.step + 1) is None:
                 message = (

@@ -127,6 +127,7 @@ class TaskBuilder:
             treatments=treatments if treatments.strip(Treatment.COMBINED) else "",
             encodings=encodings,
             unmasking=_unmasking(plan, start, end),
+            sites=plan.sites,
         )
         if plan.task_bytes > _SMALL_TASK_BYTES:
             _check_size(task)

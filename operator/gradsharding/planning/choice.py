@@ -37,15 +37,15 @@ def with_measured(plan: Plan, measured: Sequence[float]) -> Plan:
 
 
 def scores_of(plan: Plan) -> list[float]:
-    """Return each participant's selection score, or an empty list without distances."""
-    if plan.distances is None:
+    """Return each participant's selection score, or an empty list without a selection."""
+    if plan.distances is None or not plan.aggregation.chooses:
         return []
     return plan.aggregation.scores(plan.distances, len(plan.participants), plan.method.parameters)
 
 
 def chosen(plan: Plan) -> Plan:
     """Mark the participants that the method selects. Raises RoundFailed if too few remain."""
-    if plan.distances is None:
+    if plan.distances is None or not plan.aggregation.chooses:
         return plan
     method = plan.aggregation
     parameters = plan.method.parameters

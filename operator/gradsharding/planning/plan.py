@@ -36,7 +36,8 @@ from gradsharding.planning.outputs.split import OutputFile, file_at, file_layout
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.task_size import Tasks
 from gradsharding.planning.stored_plan import StoredPlan
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.custom.declaration import Sites
+from gradsharding_reducer.methods import method_of
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.clipping import factor
 from gradsharding_reducer.methods.measurements import (
@@ -57,9 +58,12 @@ class Plan(StoredPlan):
     @cached_property
     def measuring(self) -> Measurement | None:
         """The measurement that this revision makes for the next one, or None if it aggregates."""
-        if self.aggregation.chooses and self.distances is None:
+        method = self.aggregation
+        has_pairs = len(self.participants) > 1
+        if self.distances is None and (method.chooses or (method.needs_gram and has_pairs)):
             return MEASUREMENTS[Distances.name]
-        if self.max_norm is None or all(
+        needs_norms = self.max_norm is not None or method.needs_gram
+        if not needs_norms or all(
             participant.squared_norm is not None for participant in self.sources
         ):
             return None
@@ -97,7 +101,23 @@ class Plan(StoredPlan):
             has_noise=has_noise,
             borders=borders,
             stale=self.stale,
+            measures_statistics=not self.aggregation.needs_gram,
         )
+
+    @cached_property
+    def sites(self) -> Sites | None:
+        """The facts that a user's function needs. None without one, and in a measurement pass."""
+        function = self.method.custom
+        if function is None or self.measuring:
+            return None
+        sites = Sites(tuple(participant.site or "" for participant in self.sources))
+        if "metrics" in function.needs:
+            metrics = tuple(dict(participant.metrics) for participant in self.sources)
+            sites = replace(sites, metrics=metrics)
+        if self.aggregation.needs_gram:
+            norms = tuple(participant.squared_norm or 0.0 for participant in self.sources)
+            sites = replace(sites, squared_norms=norms, distances=self.distances or ())
+        return sites
 
     @cached_property
     def factors(self) -> tuple[float, ...] | None:
@@ -340,7 +360,7 @@ class Plan(StoredPlan):
     @property
     def aggregation(self) -> AggregationMethod:
         """The registered implementation of the method."""
-        return METHODS[self.method.name]
+        return method_of(self.method.name, self.method.custom)
 
     @cached_property
     def task_bytes(self) -> int:

@@ -25,6 +25,7 @@ from gradsharding.api.platforms import declared
 from gradsharding.api.shares import min_participants
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
+from gradsharding.formats.names import client_of
 from gradsharding.planning.choice import among, chosen, with_measured
 from gradsharding.planning.equal_parts import with_equal_parts
 from gradsharding.planning.estimates.cost import aws_rates
@@ -87,12 +88,19 @@ def first_plan(spec: RoundSpec, request: PlanRequest, tuning: Tuning = DEFAULT) 
     # has its roles already, because they decide the width of the words.
     if not METHODS[spec.aggregation.method].needs_everyone and request.secure is None:
         layout = layout.with_roles(spec.aggregation.buffers, spec.updates.content)
+    function = spec.aggregation.custom
+    if function is not None:
+        prefix = spec.updates.prefix
+        participants = tuple(
+            replace(participant, site=client_of(participant.key, prefix, request.members))
+            for participant in participants
+        )
     return _sized(
         Plan(
             round=request.round,
             revision=1,
             spec_digest=spec.digest(),
-            method=Method(spec.aggregation.method, spec.aggregation.parameters),
+            method=Method(spec.aggregation.method, spec.aggregation.parameters, function),
             participants=with_bounded_metrics(participants, best_metric=spec.best_metric),
             rejected=tuple(request.rejected),
             surplus=tuple(request.surplus),

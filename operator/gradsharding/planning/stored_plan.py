@@ -16,6 +16,8 @@ from gradsharding.planning.outputs.base_model import BaseModelPlan, PatchOutput,
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.outputs.split import OutputFile
 from gradsharding.planning.sizing import memory
+from gradsharding_reducer.custom.declaration import read_function
+from gradsharding_reducer.document import Reader
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import ContractError, Method, Span, canonical_json
 
@@ -57,7 +59,7 @@ class StoredPlan:
     """The clipping norm."""
     noise_multiplier: float | None = None
     distances: tuple[float, ...] | None = None
-    """Pairwise squared distances, for a method that selects by them. None until measured."""
+    """Pairwise squared distances, for a method that needs them. None until measured."""
     split: tuple[OutputFile, ...] = ()
     """The files of a multi-file output, whose index is stored under ``output_key``."""
     warnings: tuple[ModelWarning, ...] = ()
@@ -112,7 +114,7 @@ class StoredPlan:
             "round": self.round,
             "revision": self.revision,
             "spec_digest": self.spec_digest,
-            "method": {"name": self.method.name, "parameters": dict(self.method.parameters)},
+            "method": self.method.to_document(),
             "participants": [
                 participant.to_json(encoding, dtypes.get(participant.dtypes))
                 for participant, encoding in zip(self.participants, numbers, strict=True)
@@ -176,7 +178,7 @@ class StoredPlan:
                     f"the stored plan has version {document['version']!r:.20}, "
                     f"but this build supports version {PLAN_VERSION}"
                 )
-            method = Method(document["method"]["name"], document["method"]["parameters"])
+            method = _method(document["method"])
             if method.name not in METHODS:
                 raise ContractError(
                     f"the stored plan uses the unsupported method {method.name!r:.40}"
@@ -231,3 +233,10 @@ class StoredPlan:
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             raise ContractError(f"cannot parse the stored plan: {type(error).__name__}") from None
         return plan
+
+
+def _method(document: Mapping[str, Any]) -> Method:
+    function = None
+    if "custom" in document:
+        function = read_function(Reader(document["custom"], "the stored plan's method.custom"))
+    return Method(document["name"], document["parameters"], function)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from gradsharding.api.platforms import Capabilities
 from gradsharding.reason import Reason
+from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ReduceResult, ReduceTask
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ class FunctionSpec:
         at_once: The largest number of this round's shards that run concurrently.
         origins: The store origins that functions may connect to, as ``scheme://host:port``.
         ca_pem: Additional certificates to trust, in PEM format.
+        custom: The user's function, whose file the reducers must have.
     """
 
     memory_mib: int
@@ -43,6 +45,7 @@ class FunctionSpec:
     at_once: int
     origins: tuple[str, ...]
     ca_pem: str | None = None
+    custom: CustomFunction | None = None
 
 
 WaitReason = tuple[Reason, str]

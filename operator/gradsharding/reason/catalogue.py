@@ -251,6 +251,14 @@ class Reason(StrEnum):
         "The base plus the step or the aggregate is too large for its dtype, or the step is too "
         "large for the state or the patch.",
         "Lower `serverLearningRate`, clip the updates, or store the base in a wider dtype.")
+    CUSTOM_METHOD_FAILED = "CustomMethodFailed", failure(
+        "Your [own function](custom-methods.md#mistakes) raised an exception, returned a wrong "
+        "shape or NaN, mixed columns, or ran out of memory. The updates are kept.",
+        "Fix the function, update `custom.sha256`, and run the round again.")
+    CUSTOM_METHOD_UNAVAILABLE = "CustomMethodUnavailable", failure(
+        "The reducer lacks the file that `aggregation.custom` names, or its digest differs.",
+        "[Add the file](custom-methods.md#where-the-code-runs) to the reducer, or update "
+        "`custom.sha256`.")
     METHOD_REFUSES_DTYPE = "MethodRefusesDtype", failure(
         "The [method](../concepts/methods.md) does not support a tensor's dtype, such as floats "
         "in `ModularSum`.",

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
+from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.execution.functions import function_spec
 from gradsharding.execution.runner import Runner, Watch
@@ -21,6 +22,7 @@ from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 from gradsharding.sdk.session.arguments import check_callback, require_posix, secret_for
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
+from gradsharding.sdk.session.custom_method import check_method_file, with_method_file
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver, RoundProgress
 from gradsharding.sdk.session.resources import Resource, read_round
 from gradsharding.sdk.session.results import RoundResult, round_result
@@ -41,6 +43,7 @@ def run_round(
     noise_secret: str | None = None,
     progress: Callable[[RoundProgress], object] | None = None,
     check: bool = True,
+    method: Reference | None = None,
 ) -> RoundResult:
     """Wait for updates, aggregate them, and write the output and its manifest.
 
@@ -59,6 +62,7 @@ def run_round(
         progress: Called on the calling thread with each `RoundProgress`. If it raises, the round
             stops as on KeyboardInterrupt.
         check: If false, return the result of a failed round instead of raising.
+        method: The path of the file that `aggregation.custom` names. Local reducers need it.
 
     Returns:
         The outcome, with the location of the output.
@@ -71,7 +75,7 @@ def run_round(
     """
     require_posix("run_round")
     check_callback("progress", progress)
-    runtime = Runtime(profile, endpoint)
+    runtime = Runtime(profile, endpoint, method=method)
     loop = BackgroundLoop()
     result = execute_round(
         runtime.with_output_key(read_round(resource), output_key),
@@ -99,13 +103,15 @@ def execute_round(
     """Run a round for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
     started = time.monotonic()
     runtime.check_platform(platform)
+    check_method_file(spec, runtime)
     updates, output = runtime.buckets(spec)
     with runtime.cluster_hint(spec), observing as observer:
+        opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, None)
         work = run_on_platform(
             spec,
             updates,
             output,
-            runtime.open_platform(platform, spec, runtime.profile, observer.read, None),
+            with_method_file(opened, spec, runtime),
             wait,
             observer.watch,
             certificates(spec),

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.api.spec import RoundSpec
+from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.functions import check_usable
 from gradsharding.platforms.local.pool import ReducerPool
@@ -21,6 +22,7 @@ from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding.sdk.session.arguments import check_callback, require_posix
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
+from gradsharding.sdk.session.custom_method import check_method_file, with_method_file
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver, RoundProgress
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.results import RoundResult, SeriesResult
@@ -51,6 +53,7 @@ def run_series(
     progress: Callable[[RoundProgress], object] | None = None,
     on_round: Callable[[RoundResult], object] | None = None,
     check: bool = True,
+    method: Reference | None = None,
 ) -> SeriesResult:
     """Run the remaining rounds of a series, and keep its pointer current for clients.
 
@@ -69,6 +72,7 @@ def run_series(
         progress: Called with each `RoundProgress`.
         on_round: Called with the `RoundResult` of each attempt, including failed ones.
         check: If false, return the result of a failed series instead of raising.
+        method: The path of the file that `aggregation.custom` names. Local reducers need it.
 
     Returns:
         The outcome, with the location of the latest model.
@@ -90,7 +94,7 @@ def run_series(
         loop.relay(on_round),
     )
     series = read_series(resource)
-    runtime = Runtime(profile, endpoint)
+    runtime = Runtime(profile, endpoint, method=method)
     file = SeriesFile(resource, series, _log.info, _log.warning)
     result = execute_series(series, runtime, platform, callbacks, loop.run, noise_secret, file)
     if check and not result.succeeded:
@@ -131,11 +135,12 @@ def execute_series(
                 on_step(step)
                 observer.watch(step, calls)
 
+            opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, pool)
             return await run_on_platform(
                 spec,
                 updates,
                 output,
-                runtime.open_platform(platform, spec, runtime.profile, observer.read, pool),
+                with_method_file(opened, spec, runtime),
                 True,
                 watch,
                 certificates(spec),
@@ -157,7 +162,8 @@ def execute_series(
 
     async def check_platform() -> None:
         opened = runtime.open_platform(platform, first, runtime.profile, lambda *_: None, pool)
-        await check_usable(opened, first, updates, output)
+        check_method_file(first, runtime)
+        await check_usable(with_method_file(opened, first, runtime), first, updates, output)
 
     async def run_all() -> SeriesEnd:
         with pool:  # closed in the thread that started its reducers

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
 import time
 import zlib
 from collections.abc import Callable
+from typing import BinaryIO
 
 from gradsharding_reducer import kernels
 from gradsharding_reducer.invocation import small_threads
@@ -65,6 +67,16 @@ def on_sigterm(callback: Callable[[], None]) -> None:
         callback()
 
     small_threads.start([threading.Thread(target=wait, daemon=True, name="sigterm")])
+
+
+def reserve_stdout() -> BinaryIO:
+    """Return standard output for results alone, and discard what a user's function prints."""
+    sys.stdout.flush()
+    results = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
+    discard = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(discard, sys.stdout.fileno())
+    os.close(discard)
+    return results
 
 
 def describe(error: Exception) -> str:

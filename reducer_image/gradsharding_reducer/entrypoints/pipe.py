@@ -25,7 +25,7 @@ def main() -> int:
         The exit code: 0 if there is a result, whatever its outcome; 12 (ENOMEM) if the memory cap
         is too small; 1 for any other failure. On failure, stderr has ``{"error": "..."}``.
     """
-    # OpenBLAS would start one thread per core, each with its own memory. BLAS is not used here.
+    # OpenBLAS would start one thread per core, each with its own memory.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     # The imports create many objects and no garbage, so collecting meanwhile only costs time.
     gc.disable()
@@ -48,7 +48,12 @@ def main() -> int:
 
 
 def _run_once(reports_progress: bool) -> None:
-    from gradsharding_reducer.entrypoints.incoming import on_sigterm, progress_reporter, read_task
+    from gradsharding_reducer.entrypoints.incoming import (
+        on_sigterm,
+        progress_reporter,
+        read_task,
+        reserve_stdout,
+    )
     from gradsharding_reducer.invocation.cancellation import Cancellation
     from gradsharding_reducer.network.allowed_origins import AllowedOrigins
     from gradsharding_reducer.reduce import reduce
@@ -58,8 +63,8 @@ def _run_once(reports_progress: bool) -> None:
     task = read_task(sys.stdin.buffer.read())
     progress = progress_reporter() if reports_progress else None
     allowed = AllowedOrigins.from_environment(os.environ, use_proxies=True)
-    sys.stdout.buffer.write(reduce(task, allowed, cancellation, progress=progress).to_json())
-    sys.stdout.buffer.flush()
+    with reserve_stdout() as results:
+        results.write(reduce(task, allowed, cancellation, progress=progress).to_json())
 
 
 if __name__ == "__main__":

@@ -17,7 +17,12 @@ import sys
 import threading
 import time
 
-from gradsharding_reducer.entrypoints.incoming import on_sigterm, progress_reporter, read_task
+from gradsharding_reducer.entrypoints.incoming import (
+    on_sigterm,
+    progress_reporter,
+    read_task,
+    reserve_stdout,
+)
 from gradsharding_reducer.invocation import peak_rss, small_threads
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
@@ -41,6 +46,12 @@ class _Worker:
         self._allowed = AllowedOrigins.from_environment(os.environ, use_proxies=True)
         self._cancellation = Cancellation()
         self._busy = threading.Lock()
+        self._responses = reserve_stdout()
+
+    def respond(self, line: bytes) -> None:
+        """Write one line of the protocol."""
+        self._responses.write(line.rstrip(b"\n") + b"\n")
+        self._responses.flush()
 
     def stop(self) -> None:
         """Cancel the running task, wait until its result is written, and exit."""
@@ -53,10 +64,10 @@ class _Worker:
         # An error leaves the lock held, so that ``stop`` cannot replace its exit status with 0.
         self._busy.acquire()
         peak_rss.reset()
-        _respond(b"accepted")
+        self.respond(b"accepted")
         task = read_task(sys.stdin.buffer.read(length))
         result = reduce(task, self._allowed, self._cancellation, progress=progress_reporter())
-        _respond(result.to_json())
+        self.respond(result.to_json())
         self._busy.release()
         self._cancellation = Cancellation()  # the used one refers to the task's buffers
 
@@ -74,7 +85,7 @@ def serve(idle_seconds: float) -> None:
     is_rlimited = resource.getrlimit(resource.RLIMIT_DATA)[0] != resource.RLIM_INFINITY
     max_resident = peak_rss.anonymous() + MAX_RETAINED_BYTES
     max_reserved = peak_rss.reserved() + MAX_RESERVED_BYTES
-    _respond(b"ready")
+    worker.respond(b"ready")
     while select.select([sys.stdin], [], [], idle_seconds)[0]:
         length = sys.stdin.buffer.readline()
         if not length:
@@ -102,8 +113,3 @@ def _exit_with_parent() -> None:
         os._exit(1)
 
     small_threads.start([threading.Thread(target=watch, daemon=True, name="parent")])
-
-
-def _respond(line: bytes) -> None:
-    sys.stdout.buffer.write(line.rstrip(b"\n") + b"\n")
-    sys.stdout.buffer.flush()

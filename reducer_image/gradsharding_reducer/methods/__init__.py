@@ -6,7 +6,9 @@ any other name. No other module compares method names.
 
 from __future__ import annotations
 
+from gradsharding_reducer.custom.declaration import CustomFunction, Sites
 from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.custom import Custom
 from gradsharding_reducer.methods.krum import Bulyan, Krum, MultiKrum
 from gradsharding_reducer.methods.mean import FedAvg
 from gradsharding_reducer.methods.median import FedMedian
@@ -31,9 +33,22 @@ METHODS: dict[str, AggregationMethod] = {
         FedAdam(),
         FedYogi(),
         ModularSum(),
+        Custom(),
     )
 }  # fmt: skip
 """Every aggregation method, by its name in ``spec.aggregation.method``."""
+
+
+def built_in() -> dict[str, AggregationMethod]:
+    """Return the methods that a name alone selects: all but Custom, which needs a function."""
+    return {name: method for name, method in METHODS.items() if name != Custom.name}
+
+
+def method_of(
+    name: str, function: CustomFunction | None, sites: Sites | None = None
+) -> AggregationMethod:
+    """Return a round's method. The state and the passes of a custom one depend on its function."""
+    return METHODS[name] if function is None else Custom(function, sites)
 
 
 def known() -> str:

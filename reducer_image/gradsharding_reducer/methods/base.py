@@ -250,10 +250,33 @@ class AggregationMethod(ABC):
     """Whether the method supports norm clipping. It must then implement ``clipped_fold``."""
     chooses: ClassVar[bool] = False
     """Whether it selects updates by distance. It must then implement ``choose`` and ``scores``."""
+    needs_gram: ClassVar[bool] = False
+    """Whether it needs the inner products of whole deltas, and so their distances and norms."""
     most_updates: ClassVar[int | None] = None
     """The maximum number of updates, or None for no limit."""
     vectors: ClassVar[tuple[str, ...]] = ()
     """The names of the state vectors kept between rounds. Each has one F32 per float element."""
+    heap_bytes: ClassVar[int] = 0
+    """The memory that its fold allocates by itself, beyond the buffers of ``memory``."""
+    least_range_bytes: ClassVar[int] = 0
+    """The size of the tiles that a read must not split, or 0."""
+
+    @property
+    def is_linear(self) -> bool:
+        """Whether it needs only the weighted sum of the updates, which may be masked or late."""
+        return self.takes_clipping and not self.chooses
+
+    def describe(self, sources: int) -> str:
+        """Name this work in a message, in terms of the user's settings."""
+        return self.name
+
+    def compared_pairs(self, sources: int) -> int:
+        """Return the number of pairs of updates that its fold compares."""
+        return 0
+
+    def lacks_momentum(self, parameters: Mapping[str, Value], *, single_step: bool) -> bool:
+        """Check whether a full parameter set turns a method with momentum into the plain mean."""
+        return False
 
     def takes(self, dtype: str) -> bool:
         """Check whether the method supports the element type with this safetensors name."""

@@ -42,6 +42,9 @@ class Measurement(AggregationMethod):
     def outputs(self) -> int:
         return 0
 
+    def describe(self, sources: int) -> str:
+        return f"{self.does} {sources} updates before aggregation"
+
     def quantities(self, sources: int) -> int:
         """Return the number of sums for this many updates."""
         raise NotImplementedError
@@ -56,6 +59,9 @@ class Distances(Measurement):
 
     def quantities(self, sources: int) -> int:
         return sources * (sources - 1) // 2
+
+    def compared_pairs(self, sources: int) -> int:
+        return self.quantities(sources)
 
     def memory(self, sources: int) -> Memory:
         rows = 2 * sources * MEASURED_ELEMENTS * 8

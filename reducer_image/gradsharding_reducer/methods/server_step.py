@@ -46,15 +46,11 @@ def _decay(name: str, default: float) -> Parameter:
 _MOMENTS = (_decay("beta1", 0.9), _decay("beta2", 0.99), _positive("tau", 1e-3))
 
 
-class _ServerMethod(WeightedMean):
-    """The weighted mean followed by an optimizer step.
-
-    It holds one range each of an update, the base and every state vector.
-    """
+class SteppingMethod(WeightedMean):
+    """Takes a step from the base. Statistics and integers get the weighted mean instead."""
 
     needs_base = True
     steps = True
-    vectors: ClassVar[tuple[str, ...]] = ("momentum", "variance")
 
     def memory(self, sources: int) -> Memory:
         return Memory(accumulator=8, scratch=SCRATCH_BYTES + step_bytes(len(self.vectors)))
@@ -74,6 +70,15 @@ class _ServerMethod(WeightedMean):
         # For whole models, the base plus its difference from the mean would not have the mean's bits.
         return ServerStepFold(request, None) if deltas else ClippedMeanFold(request)
 
+
+class _ServerMethod(SteppingMethod):
+    """The weighted mean followed by an optimizer step.
+
+    It holds one range each of an update, the base and every state vector.
+    """
+
+    vectors: ClassVar[tuple[str, ...]] = ("momentum", "variance")
+
     @abstractmethod
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer: ...
 
@@ -89,6 +94,11 @@ class FedAvgM(_ServerMethod):
         _decay("serverMomentum", 0.0),
         Parameter("nesterov", _is_flag, "true or false", default=False, flag=True),
     )
+
+    def lacks_momentum(self, parameters: Mapping[str, Value], *, single_step: bool) -> bool:
+        # Momentum starts from zero, but Nesterov's lengthens even the first step.
+        has_effect = parameters["serverMomentum"] and (parameters["nesterov"] or not single_step)
+        return parameters["serverLearningRate"] == 1 and not has_effect
 
     def _optimizer(self, parameters: Mapping[str, Value]) -> Optimizer:
         from gradsharding_reducer.methods.folds.optimizers import Momentum

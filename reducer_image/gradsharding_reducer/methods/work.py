@@ -84,6 +84,7 @@ class _Work(AggregationMethod):
         self.shape: Shape = method.shape  # type: ignore[misc]
         self.takes_weights: bool = method.takes_weights  # type: ignore[misc]
         self.steps: bool = method.steps  # type: ignore[misc]
+        self.heap_bytes: int = method.heap_bytes  # type: ignore[misc]
         self.needs_base: bool = has_base  # type: ignore[misc]
         self.patches: bool = patches  # type: ignore[misc]
         self.vectors: tuple[str, ...] = method.vectors + (RESIDUAL,) * patches  # type: ignore[misc]

@@ -16,7 +16,8 @@ from gradsharding_reducer.encoding import (
     StoredIndex,
 )
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.methods.mean import WeightedMean
+from gradsharding_reducer.methods.custom import Custom
+from gradsharding_reducer.methods.krum import MAX_UPDATES
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.task.fields import (
     DELTAS,
@@ -39,6 +40,7 @@ from gradsharding_reducer.task.unmasking import Unmasking
 from gradsharding_reducer.tiles import MEASURED_BYTES, MEASURED_ELEMENTS
 
 if TYPE_CHECKING:
+    from gradsharding_reducer.custom.declaration import Sites
     from gradsharding_reducer.document import Reader
     from gradsharding_reducer.methods.base import AggregationMethod
 
@@ -71,6 +73,8 @@ class Task(Protocol):
     @property
     def unmasking(self) -> Unmasking | None: ...
     @property
+    def sites(self) -> Sites | None: ...
+    @property
     def work(self) -> AggregationMethod: ...
 
 
@@ -79,6 +83,7 @@ def check_task(task: Task, reader: Reader) -> None:
     if task.measure is not None:
         _check_measure(task.measure, task.tuning, reader)
     _check_sources(task, reader)
+    _check_custom(task, reader)
     if task.unmasking is not None:
         _check_unmasking(task, task.unmasking, reader)
     _check_treatments(task, reader)
@@ -125,11 +130,24 @@ def _check_sources(task: Task, reader: Reader) -> None:
         )
 
 
+def _check_custom(task: Task, reader: Reader) -> None:
+    """Check that a user's function, if there is one, gets what it needs. Raises ContractError."""
+    function = task.method.custom
+    if (function is not None) != (task.method.name == Custom.name):
+        raise reader.fail(f".method.custom must be present if and only if it is {Custom.name}")
+    if function is None or task.measure is not None:
+        return
+    if len(task.sources) > MAX_UPDATES:
+        raise reader.fail(f".sources: {Custom.name} supports at most {MAX_UPDATES}")
+    if task.sites is None or not task.sites.suffice(function, len(task.sources)):
+        raise reader.fail(".sites must have what the function needs about every source")
+
+
 def _check_unmasking(task: Task, unmasking: Unmasking, reader: Reader) -> None:
     """Check that a task with valid sources is a plain mean of masked words. Raises ContractError."""
     method = METHODS[task.method.name]
     step = task.server
-    if not isinstance(method, WeightedMean) or method.chooses:
+    if not method.is_linear:
         raise reader.fail(f".unmasking: {method.name} does not support masked updates")
     if step is None or step.content != DELTAS:
         raise reader.fail(f".unmasking requires a base and {DELTAS}")

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.dtypes import WIDTHS
 from gradsharding_reducer.encoding import Span
 
@@ -69,10 +70,19 @@ class Method:
     Attributes:
         name: A key of ``METHODS``.
         parameters: A value for every parameter that the method declares.
+        custom: The user's function, if and only if the method is Custom.
     """
 
     name: str
     parameters: Mapping[str, int | float | str | bool] = field(default_factory=dict)
+    custom: CustomFunction | None = None
+
+    def to_document(self) -> dict[str, Any]:
+        """Convert to the JSON object of a plan, task or manifest."""
+        document = {"name": self.name, "parameters": dict(self.parameters)}
+        if self.custom is not None:
+            document["custom"] = self.custom.to_document()
+        return document
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,6 +142,9 @@ class ReduceResult:
         for part in document["parts"]:
             if part["sums"] is None:  # older releases reject this field
                 del part["sums"]
+        for fault in document["faults"]:
+            if not fault["detail"]:
+                del fault["detail"]
         if not self.variants:
             del document["variants"]
         if document.pop("kernels") != NUMPY:
@@ -172,16 +175,18 @@ def _part(reader: Reader) -> PartResult:
     )  # fmt: skip
 
 
+def _fault(reader: Reader) -> Fault:
+    detail = reader.string("detail") if reader.has("detail") else ""
+    return Fault(reader.choice("kind", FaultKind), reader.integer("offset", 0), detail)
+
+
 def _result(reader: Reader) -> ReduceResult:
     parts = tuple(map(_part, reader.objects("parts")))
     bad = tuple(
         BadValue(row.integer("source", 0), row.integer("offset", 0), row.choice("kind", BadKind))
         for row in reader.objects("bad")
     )
-    faults = tuple(
-        Fault(row.choice("kind", FaultKind), row.integer("offset", 0))
-        for row in reader.objects("faults")
-    )
+    faults = tuple(map(_fault, reader.objects("faults")))
     variants = tuple(
         Variant(row.integer("source", 1), row.integer("offset", 0), row.integer("group", 0))
         for row in (reader.objects("variants") if reader.has("variants") else ())

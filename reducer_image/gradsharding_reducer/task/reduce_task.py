@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from sys import intern
 from typing import Any
 
+from gradsharding_reducer.custom.declaration import Sites, read_function, read_sites
 from gradsharding_reducer.document import VERSION, Reader, canonical_json
 from gradsharding_reducer.encoding import Span
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, method_of
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of
@@ -67,6 +68,7 @@ class ReduceTask:
         treatments: One ``Treatment`` letter per run, or empty if all runs are combined.
         encodings: The distinct span tables of the encoded updates.
         unmasking: Present if and only if the updates are masked.
+        sites: Present if and only if the task calls a user's function.
     """
 
     round: str
@@ -87,6 +89,7 @@ class ReduceTask:
     treatments: str = ""
     encodings: tuple[tuple[Span, ...], ...] = ()
     unmasking: Unmasking | None = None
+    sites: Sites | None = None
 
     @property
     def work(self) -> AggregationMethod:
@@ -95,7 +98,7 @@ class ReduceTask:
             return MEASUREMENTS[self.measure]
         step = self.server
         return work_of(
-            METHODS[self.method.name],
+            method_of(self.method.name, self.method.custom, self.sites),
             factors=[source.factor for source in self.sources if source.factor is not None],
             noise=self.noise,
             has_base=step is not None,
@@ -135,16 +138,17 @@ class ReduceTask:
             "version": VERSION,
             **_fields(self),
             **_output_fields(TaskOutput(self.header, self.parts)),
-            "method": _fields(self.method),
+            "method": self.method.to_document(),
             "sources": [_source_fields(source) for source in self.sources],
             "tuning": _fields(self.tuning),
             "server": self.server and _server_fields(self.server),
             "noise": self.noise and self.noise._asdict(),
             "encodings": [{"spans": spans} for spans in self.encodings],
             "unmasking": self.unmasking and _unmasking_fields(self.unmasking),
+            "sites": self.sites and self.sites.to_document(),
         }
         # Older reducers reject these fields, so they are omitted if they change nothing.
-        for name in ("server", "measure", "noise", "unmasking", "treatments", "encodings"):
+        for name in ("server", "measure", "noise", "unmasking", "treatments", "encodings", "sites"):
             if not document[name]:
                 del document[name]
         if not self.tuning.is_streamed:
@@ -219,7 +223,9 @@ def _unmasking_fields(unmasking: Unmasking) -> dict[str, Any]:
 def _task(reader: Reader) -> ReduceTask:
     method_reader = reader.object("method")
     method = Method(
-        method_reader.string("name"), method_reader.mapping("parameters", (int, float, str, bool))
+        method_reader.string("name"),
+        method_reader.mapping("parameters", (int, float, str, bool)),
+        read_function(method_reader.object("custom")) if method_reader.has("custom") else None,
     )
     method_reader.end()
     if method.name not in METHODS:
@@ -257,6 +263,7 @@ def _task(reader: Reader) -> ReduceTask:
         if reader.has("encodings")
         else (),
         unmasking=read_unmasking(reader.object("unmasking")) if reader.has("unmasking") else None,
+        sites=read_sites(reader.object("sites")) if reader.has("sites") else None,
     )
     reader.end()
     check_task(task, reader)

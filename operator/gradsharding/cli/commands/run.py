@@ -8,7 +8,7 @@ import typer
 from gradsharding.api.platforms import LOCAL, on_command_line
 from gradsharding.cli.exits import DONE, FAILED
 from gradsharding.cli.lifecycle import handle_interrupts
-from gradsharding.cli.options import Endpoint, Json, OutputKey, Profile, RoundFile
+from gradsharding.cli.options import CustomMethodFile, Endpoint, Json, OutputKey, Profile, RoundFile
 from gradsharding.cli.systems import warn_if_uncapped
 from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
 from gradsharding.cli.wiring import Wiring
@@ -57,6 +57,7 @@ def run(
         ),
     ] = False,
     output_key: OutputKey = None,
+    method: CustomMethodFile = None,
     profile: Profile = None,
     endpoint: Endpoint = None,
 ) -> int:
@@ -67,7 +68,10 @@ def run(
     or by one AWS Lambda invocation.
     """
     wiring: Wiring = context.obj
-    with handle_interrupts() as interrupts, wiring.runtime(profile, endpoint) as runtime:
+    with (
+        handle_interrupts() as interrupts,
+        wiring.runtime(profile, endpoint, method=method) as runtime,
+    ):
         from gradsharding.api.series import SeriesSpec
         from gradsharding.cli.running_series import series_callbacks, show_series
         from gradsharding.cli.ui.display import display

@@ -54,7 +54,6 @@ from gradsharding.transfer_sizes import part_size, patch_piece_size, range_size
 from gradsharding_reducer.methods import DEFAULT as DEFAULT_METHOD
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
-from gradsharding_reducer.methods.measurements import Distances
 
 _MULTIPART_PUTS = 3
 """Requests at a PUT's price besides the parts: to find an interrupted upload, start and complete."""
@@ -323,8 +322,8 @@ def shard_time(
     # Reading pauses while the ranges of all updates are sorted or compared.
     if work.method.shape is Shape.GATHER and work.method.outputs:
         read += read_bytes * CPU_TO_SORT / share
-    if isinstance(work.method, Distances):
-        read += work.method.quantities(work.sources) * output_bytes * CPU_TO_COMPARE / share
+    if pairs := work.method.compared_pairs(work.sources):
+        read += pairs * output_bytes * CPU_TO_COMPARE / share
     else:
         read += work.method.calculation(work.sources) * output_bytes / BYTES_PER_SECOND / share
     block = read / (parts * ranges)

@@ -49,6 +49,8 @@ class Participant:
     """The number of successful rounds since the model that it was trained from. 0 is fresh."""
     discount: float = 1.0
     """The factor for its staleness. It scales the delta, but not the weight in the divisor."""
+    site: str | None = None
+    """The name by which a user's function knows it. None for a built-in method."""
 
     @property
     def lateness(self) -> dict[str, Any]:
@@ -90,6 +92,8 @@ class Participant:
             row["encoding"] = encoding
         if dtypes is not None:
             row["dtypes"] = dtypes
+        if self.site is not None:
+            row["site"] = self.site
         return row | self.lateness
 
     @staticmethod
@@ -115,6 +119,7 @@ class Participant:
             row.get("origin"),
             row.get("staleness", 0),
             row.get("discount", 1.0),
+            row.get("site"),
         )
 
 

@@ -29,6 +29,7 @@ def treated(
     has_noise: bool,
     borders: Collection[int] = (),
     stale: Sequence[bool] = (),
+    measures_statistics: bool = True,
 ) -> Treated:
     """Split a layout's runs wherever the treatment changes.
 
@@ -39,6 +40,7 @@ def treated(
         has_noise: Whether the round adds noise, even if this pass does not.
         borders: The offsets between tensors at which to split as well.
         stale: Whether each update is a delta from an earlier model than the base.
+        measures_statistics: Whether statistics count toward distances and norms.
 
     Returns:
         The runs for the pass's parts and tasks. They cover the same bytes as ``layout.runs``.
@@ -50,7 +52,7 @@ def treated(
         special = dict.fromkeys(
             (*layout.statistics, *integers), Treatment.FROZEN if all(stale) else Treatment.UNSTEPPED
         )
-    if has_noise:
+    if has_noise or (isinstance(work, Measurement) and not measures_statistics):
         special |= dict.fromkeys(layout.statistics, Treatment.FROZEN)
     elif not special and (work.steps or work.patches):  # a step or residual could do so too
         special = dict.fromkeys(layout.statistics, Treatment.UNSTEPPED)

@@ -167,6 +167,7 @@ class Footprint:
             + fold.accumulator * elements
             + ALLOCATOR
             + fold.scratch
+            + method.heap_bytes
             + method.answer_bytes(sources)
             + sizing.prefetch * PER_CONNECTION
             + sizing.is_streamed * (sources + method.beside) * PER_STREAM

@@ -13,7 +13,6 @@ from gradsharding.planning.sizing.pace import sure_rate
 from gradsharding.reason import Reason
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import Shape
-from gradsharding_reducer.methods.measurements import Measurement
 
 if TYPE_CHECKING:
     from gradsharding.planning.sizing.request import SizingRequest
@@ -170,9 +169,7 @@ def working_set(footprint: memory.Footprint) -> str:
     """Describe what the method keeps in memory."""
     method = footprint.method
     sources = footprint.sources
-    subject = method.name
-    if isinstance(method, Measurement):  # its name appears in no setting
-        subject = f"{method.does} {sources} updates before aggregation"
+    subject = method.describe(sources)
     if method.shape is Shape.GATHER:
         holds = f"ranges of {sources} updates"
     elif method.vectors:

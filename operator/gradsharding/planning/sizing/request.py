@@ -8,7 +8,6 @@ from math import ceil
 from gradsharding.api.platforms import DEFAULT_PLATFORM, Capabilities
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.pace import Pace
-from gradsharding_reducer.methods.measurements import Measurement
 from gradsharding_reducer.task import BLOCK
 
 
@@ -46,7 +45,7 @@ class SizingRequest(memory.Footprint):
         """The size of the tiles or quantization blocks that a read must not split, or 0."""
         if self.patched_part:
             return 8 * BLOCK
-        return self.method.least_range_bytes if isinstance(self.method, Measurement) else 0
+        return self.method.least_range_bytes
 
     @cached_property
     def pace(self) -> Pace:

@@ -25,6 +25,7 @@ from gradsharding.platforms.local.process import (
     ignore_progress,
 )
 from gradsharding.reason import Reason
+from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 
 MIB = 1 << 20
 
@@ -59,6 +60,7 @@ class Sandbox:
     origins: tuple[str, ...] = ()
     ca_pem: str | None = None
     inherited: Mapping[str, str] = field(default_factory=_inherited, repr=False)
+    method_file: Path | None = None
 
 
 class Launcher:
@@ -192,6 +194,8 @@ def _spawn(
         "OPENBLAS_NUM_THREADS": "1",
         "GRADSHARDING_ALLOWED_ORIGINS": " ".join(sandbox.origins),
     }
+    if sandbox.method_file is not None:
+        environment[FILE_VARIABLE] = str(sandbox.method_file)
     try:
         with contextlib.ExitStack() as files:
             descriptors = []

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from gradsharding.api.platforms import LOCAL
@@ -75,6 +76,8 @@ class LocalPlatform:
     capabilities = LOCAL.capabilities
     stops_on_cancel = True
     trouble: WaitReason | None = None
+    method_file: Path | None = None
+    """The only file from which the reducers may load a user's function."""
 
     def __init__(
         self,
@@ -205,7 +208,12 @@ class LocalPlatform:
     async def _start(self, function: FunctionSpec) -> Sandbox:
         """Choose the cap and start the first reducers, without waiting for their imports."""
         await self._launcher.choose_cap()
-        sandbox = Sandbox(function.memory_mib * MIB, function.origins, function.ca_pem)
+        sandbox = Sandbox(
+            function.memory_mib * MIB,
+            function.origins,
+            function.ca_pem,
+            method_file=self.method_file,
+        )
         if self._launcher.kind == RLIMIT_KIND:
             # RLIMIT_DATA counts memory that is reserved but never touched (32 MiB for OpenBLAS
             # alone), and excludes mapped files. The limit is raised by the difference, so that

@@ -40,7 +40,7 @@ def participation_of(plan: Plan, drop: Sequence[ExcludedUpdate] = ()) -> dict[st
     return {
         "round": plan.round,
         "spec_digest": plan.spec_digest,
-        "method": {"name": plan.method.name, "parameters": dict(plan.method.parameters)},
+        "method": plan.method.to_document(),
         "participants": [
             _participant(plan, participant, scores, factors) for participant in chosen
         ],
@@ -66,6 +66,8 @@ def _participant(
     key = participant.key
     if participant.own_weight is not None:
         row["own_weight"] = participant.own_weight
+    if participant.site is not None:
+        row["site"] = participant.site
     if key in scores:
         row["score"] = scores[key]
     if participant.squared_norm is not None and key in factors and plan.sigma is None:

@@ -75,7 +75,8 @@ def reduce(context: Context, observation: Observation, revision: Revision) -> St
             drop,
         )
     if state.complete and state.faults:
-        return fail(context, observation, RoundFailed(*fault_message(plan, state.faults)))
+        failure = RoundFailed(*fault_message(plan, state.faults, state.records))
+        return fail(context, observation, failure)
     if found is not None:
         return decide(context, observation, Verdict.NEXT, revision, measured=found)
     if state.complete:

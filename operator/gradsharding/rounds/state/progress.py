@@ -17,6 +17,7 @@ from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.memory import MAX_PARTS
 from gradsharding.reason import Reason
+from gradsharding.rounds.state import custom_faults
 from gradsharding.rounds.state import progress as quantized
 from gradsharding_reducer.task import DTYPES, BadKind, FaultKind, PartResult, ReduceResult
 
@@ -225,10 +226,15 @@ def describe_offset(plan: Plan, offset: int) -> str:
     return f"tensor {tensor.name!r:.200} at byte {offset - tensor.start}"
 
 
-def fault_message(plan: Plan, faults: Mapping[FaultKind, int]) -> tuple[Reason, str]:
-    """Return the reason and message of the first fault."""
+def fault_message(
+    plan: Plan, faults: Mapping[FaultKind, int], records: Iterable[ReduceResult] = ()
+) -> tuple[Reason, str]:
+    """Return the reason and message of the first fault. ``records`` explain a function's failure."""
     kind, offset = min(faults.items(), key=lambda item: item[1])
     where = describe_offset(plan, offset)
+    function = plan.method.custom
+    if function is not None and kind in custom_faults.KINDS:
+        return custom_faults.describe(function, kind, where, records)
     if kind is FaultKind.BASE_NOT_FINITE:
         return (
             Reason.BASE_UNUSABLE,

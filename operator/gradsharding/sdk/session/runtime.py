@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from gradsharding.api.spec import RoundSpec
+    from gradsharding.custom_methods.method_file import Reference
     from gradsharding.platforms.base import Platform
     from gradsharding.platforms.local.pool import ReducerPool
     from gradsharding.store import Bucket
@@ -45,6 +46,8 @@ class Runtime(StoreOptions):
     open_bench: OpenBench = connections.open_bench
     tuning: Tuning = DEFAULT
     timing: Timing = DEFAULT_TIMING
+    method: Reference | None = None
+    """The file of a custom method, as the user passed it."""
 
     def __post_init__(self) -> None:
         for option in fields(StoreOptions):

@@ -1,0 +1,40 @@
+"""Give local reducers the file of a user's function, and check it before any site trains."""
+
+from pathlib import Path
+
+from gradsharding.api.spec import RoundSpec
+from gradsharding.custom_methods.method_file import file_for, running_user_code
+from gradsharding.errors import RoundFailed
+from gradsharding.platforms.base import Platform
+from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.reason import Reason
+from gradsharding.sdk.session.runtime import Runtime
+from gradsharding_reducer.custom.declaration import MethodError, MethodUnavailable
+
+
+def with_method_file(platform: Platform, spec: RoundSpec, runtime: Runtime) -> Platform:
+    """Pass the user's file to a local platform, and return the platform. Raises ResourceError."""
+    if isinstance(platform, LocalPlatform):
+        platform.method_file = _path(spec, runtime)
+    return platform
+
+
+def check_method_file(spec: RoundSpec, runtime: Runtime) -> None:
+    """Check the file that the user passed, if any. Raises ResourceError or RoundFailed."""
+    if runtime.method is None:
+        return
+    from gradsharding_reducer.custom.mixing import check_before_training  # loads numpy
+
+    path = _path(spec, runtime)
+    assert spec.aggregation.custom is not None
+    with running_user_code():
+        try:
+            check_before_training(spec.aggregation.custom, path)
+        except MethodUnavailable as error:
+            raise RoundFailed(Reason.CUSTOM_METHOD_UNAVAILABLE, str(error)) from None
+        except MethodError as error:
+            raise RoundFailed(Reason.CUSTOM_METHOD_FAILED, str(error)) from None
+
+
+def _path(spec: RoundSpec, runtime: Runtime) -> Path | None:
+    return file_for(spec.aggregation.custom, runtime.method, runtime.argument("method"))
