@@ -27,7 +27,7 @@ from gradsharding.platforms.registry import BUILDERS, build_platform
 from gradsharding.reason import Reason
 from gradsharding.verification import reference
 from gradsharding.verification.verify import verify
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 from gradsharding_reducer.methods.base import AggregationMethod, Memory, Shape
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.reduce import reduce
@@ -231,7 +231,7 @@ def test_rejects_unregistered_extension(field):
 
 def test_every_method_has_reference_and_schema_entry():
     """Verification needs the reference, and clusters accept only methods named in the schema."""
-    assert set(METHODS) == {*reference.METHODS, *reference.OPTIMIZERS}
+    assert set(built_in()) == {*reference.METHODS, *reference.OPTIMIZERS}
     crd = yaml.safe_load((ROOT / "crds" / "aggregationrounds.yaml").read_text())
     schema = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"][
         "properties"

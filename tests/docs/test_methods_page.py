@@ -9,7 +9,7 @@ import safetensors.numpy
 from support.round_fixtures import bucket, platform, store  # noqa: F401 - fixtures
 from support.round_kit import OUTPUT, PREFIX, make_round, output_tensors, run, spec
 
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 from gradsharding_reducer.noise.gaussian import Gaussian
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -95,7 +95,7 @@ def documented_outputs(name, parameters, updates, base, state):
     return [{tensor: result for tensor, (result, _) in made.items()}, *vectors]
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", built_in())
 def test_round_matches_documented_code(bucket, platform, name):  # noqa: F811
     method, parameters = METHODS[name], PARAMETERS.get(name, {})
     updates = [model(seed, unsigned=name == "ModularSum") for seed in range(len(WEIGHTS))]
@@ -145,7 +145,7 @@ def test_clipping_matches_documented_code(bucket, platform):  # noqa: F811
     np.testing.assert_allclose(output_tensors(bucket)["w"], expected, rtol=2e-7, atol=1e-7)
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", built_in())
 def test_overview_links_method_to_its_section(name):
     (anchor,) = re.findall(rf"^\| \[[^]]*`{name}`[^]]*\]\(#([\w-]+)\)", PAGE, re.MULTILINE)
     sections = {

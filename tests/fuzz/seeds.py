@@ -24,12 +24,13 @@ from gradsharding.formats.metadata import patch
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.encoding import EncodedTensor, describe
 from gradsharding.formats.model_config import CONFIG, encoded
+from gradsharding_reducer.custom.declaration import NEEDS, CustomFunction, Sites
+from gradsharding_reducer.methods import built_in
 from gradsharding_reducer.task import (
     DELTAS,
     DTYPES,
     INT4,
     INT8,
-    METHODS,
     Extent,
     Fault,
     FaultKind,
@@ -182,7 +183,7 @@ def tasks_and_results():
     # Cover the methods and optional fields that no released scenario uses.
     parsed = [ReduceTask.from_json(task) for task in tasks]
     stepped = next(task for task in parsed if task.server and task.server.vectors)
-    for name, method in METHODS.items():
+    for name, method in built_in().items():
         task = stepped if method.needs_base else parsed[0]
         yield replace(
             task,
@@ -191,6 +192,12 @@ def tasks_and_results():
             tuning=replace(task.tuning, is_streamed=True),
             treatments=("u" if method.steps else "c").ljust(len(task.runs), "f"),
         ).to_json()
+    yield replace(
+        stepped,
+        method=Method("Custom", {}, CustomFunction("own.py", "own", "0" * 64, NEEDS, {"q": 2}, 1)),
+        sources=stepped.sources[:2],
+        sites=Sites(("a", "b"), ({"loss": 1.0}, {}), (1.0, 2.0), (3.0,)),
+    ).to_json()
     yield _with_two_parts(parsed[0]).to_json()
     yield _compressed(stepped).to_json()
     runs = tuple(Run("F32", start, start + 8) for start in (0, 16, 2**20))

@@ -10,9 +10,9 @@ from support.soak_cases import soak_except
 from timm.models._hub import save_for_hf
 
 from gradsharding.torch import load_aggregate, save_update
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
-FLOAT_METHODS = [name for name, one in METHODS.items() if one.takes("F32")]
+FLOAT_METHODS = [name for name, one in built_in().items() if one.takes("F32")]
 DILOCO = {"method": "FedAvgM", "nesterov": True, "serverLearningRate": 0.7, "serverMomentum": 0.9}
 PARAMETERS = {
     "FedTrimmedAvg": {"beta": 0.2},

@@ -9,7 +9,7 @@ from support.round_kit import make_round, run, spec, upload
 
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import built_in
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.reduce import reduce
 from gradsharding_reducer.task import ReduceTask
@@ -17,8 +17,8 @@ from gradsharding_reducer.task import ReduceTask
 BASE = "base.safetensors"
 SECRET = b"sixteen and more characters"
 CLIENTS = 7
-FLOAT_METHODS = [name for name, method in METHODS.items() if method.takes("F32")]
-OPTIMIZERS = [name for name, method in METHODS.items() if method.steps]
+FLOAT_METHODS = [name for name, method in built_in().items() if method.takes("F32")]
+OPTIMIZERS = [name for name, method in built_in().items() if method.steps]
 PARAMETERS = {
     "MultiKrum": {"keep": 3},
     "FedAvgM": {"serverLearningRate": 0.7, "serverMomentum": 0.9, "nesterov": True},

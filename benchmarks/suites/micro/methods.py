@@ -23,7 +23,7 @@ from gradsharding.planning.sizing.sizes import choose
 from gradsharding_reducer import kernels
 from gradsharding_reducer.elements import of
 from gradsharding_reducer.findings import Findings
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 from gradsharding_reducer.methods.base import AggregationMethod, FoldMemory, Segment, Shape, add_all
 from gradsharding_reducer.methods.measurements import MEASUREMENTS, Measurement
 from gradsharding_reducer.methods.work import work_of
@@ -65,7 +65,7 @@ SAME_FOLD_AS_FEDAVG = ("Krum", "MultiKrum")
 
 def contenders(sources: int) -> dict[str, AggregationMethod]:
     """Return the methods, clipped variants and measuring passes."""
-    methods = {name: one for name, one in METHODS.items() if name not in SAME_FOLD_AS_FEDAVG}
+    methods = {name: one for name, one in built_in().items() if name not in SAME_FOLD_AS_FEDAVG}
     clipped = work_of(METHODS["FedAvg"], factors=[0.5] * sources, has_base=True)
     noise = Noise("00" * 32, 1.0)
     noisy = work_of(METHODS["FedAvg"], factors=[0.5] * sources, has_base=True, noise=noise)

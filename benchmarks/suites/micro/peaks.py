@@ -26,7 +26,7 @@ from gradsharding.cli.round_on import run_round
 from gradsharding.cli.ui.preview import preview
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.sdk.session.arguments import VARIABLE
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 if TYPE_CHECKING:
     from gradsharding.store.embedded import EmbeddedStore
@@ -54,8 +54,8 @@ class Peak(NamedTuple):
 
 def contenders() -> list[str]:
     """Return all methods and the clipped variants. Integer methods come last because they need other updates."""
-    floats = [name for name, method in METHODS.items() if method.dtypes is None]
-    return [*floats, CLIPPED, NOISY, *(METHODS.keys() - set(floats))]
+    floats = [name for name, method in built_in().items() if method.dtypes is None]
+    return [*floats, CLIPPED, NOISY, *(built_in().keys() - set(floats))]
 
 
 def aggregation(name: str, clients: int) -> dict[str, Any]:

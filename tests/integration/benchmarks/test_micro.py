@@ -10,7 +10,7 @@ from suites.micro import methods, peaks, recording
 from suites.rounds import revisions
 from support.round_kit import spec
 
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 
 @pytest.mark.parametrize("mib", [1, 20, 512])
@@ -21,7 +21,7 @@ def test_uniform_layout_has_requested_size(mib):
 @pytest.mark.parametrize("sources", [2, 20])
 def test_every_method_can_be_timed(sources):
     rows = methods.contenders(sources)
-    assert rows.keys() | set(methods.SAME_FOLD_AS_FEDAVG) > METHODS.keys()
+    assert rows.keys() | set(methods.SAME_FOLD_AS_FEDAVG) > built_in().keys()
     assert methods.TARGETS.keys() | {name for name, _ in methods.SPEEDUPS} < rows.keys()
     for dtype in (*methods.DTYPES, *methods.UNSIGNED):
         arrays = methods.updates(dtype, sources, 1 << 16)
@@ -33,7 +33,7 @@ def test_every_method_can_be_timed(sources):
 @pytest.mark.parametrize("clients", [7, 20, 200])
 def test_peaks_has_a_valid_spec_for_every_method(clients):
     names = peaks.contenders()
-    assert METHODS.keys() < set(names)
+    assert built_in().keys() < set(names)
     for name in names:
         writes_state = METHODS[name.partition(",")[0]].vectors
         parsed = spec(

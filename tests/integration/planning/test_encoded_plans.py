@@ -33,6 +33,7 @@ from gradsharding.planning.planner import PlanRequest, expected, first_plan, nex
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.rounds.state.keys import Keys
+from gradsharding_reducer.methods import built_in
 from gradsharding_reducer.task import (
     DELTAS,
     FLOATS,
@@ -47,7 +48,7 @@ from gradsharding_reducer.task import (
 LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
 AGGREGATIONS = {
     name: {"method": name, **({} if method.takes_weights else {"weighting": "Uniform"})}
-    for name, method in METHODS.items()
+    for name, method in built_in().items()
     if method.takes_base
 } | {
     "private FedAdam": {

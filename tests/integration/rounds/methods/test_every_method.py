@@ -19,7 +19,7 @@ from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import TimedOut
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.verification.verify import verify
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 SECRET = b"sixteen and more characters"
 CLIENTS = 7
@@ -32,7 +32,7 @@ PARAMETERS = {
 }
 CLIPPED = {"base": {"key": "base.safetensors"}, "clipping": {"maxNorm": 100.0}}
 NOISY = {"weighting": "Uniform", "noise": {"multiplier": 0.5, "secretName": "noise"}}
-ROUNDS = [*METHODS, "clipped", "clipped, with noise"]
+ROUNDS = [*built_in(), "clipped", "clipped, with noise"]
 KILLED = ("FedAdam", "Krum")
 """A round with optimizer state, and one that measures first."""
 

@@ -338,4 +338,4 @@ def test_plan_and_task_reject_invalid_method(bucket, with_scaled, monkeypatch):
 
 
 def test_method_and_reference_registries_match():
-    assert {*reference.METHODS, *reference.OPTIMIZERS} == set(methods.METHODS)
+    assert {*reference.METHODS, *reference.OPTIMIZERS} == set(methods.built_in())

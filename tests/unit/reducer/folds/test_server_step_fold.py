@@ -12,14 +12,14 @@ from support.sweeps import examples
 
 from gradsharding.verification import reference
 from gradsharding_reducer.findings import Findings
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 from gradsharding_reducer.methods.base import FoldMemory, Segment
 from gradsharding_reducer.task import DTYPES, FaultKind
 from gradsharding_reducer.tiles import TILE
 
 pytestmark = pytest.mark.usefixtures("either_kernels")
 
-NAMES = [name for name, method in METHODS.items() if method.needs_base]
+NAMES = [name for name, method in built_in().items() if method.needs_base]
 
 
 def stepped(name, segments, updates, base, vectors, deltas=False, shift=0, tile=TILE):
