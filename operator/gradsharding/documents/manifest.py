@@ -300,6 +300,11 @@ class Manifest:
         return dict(self._nested("method", "parameters") or {})
 
     @property
+    def custom(self) -> Mapping[str, Any] | None:
+        """The value of ``spec.aggregation.custom``, or None for a built-in method."""
+        return self._nested("method", "custom")
+
+    @property
     def content(self) -> str | None:
         """What the updates contained. Only rounds with a base model record it."""
         return self.document.get("content")
@@ -406,6 +411,7 @@ _OBJECT = record({"key": _key}, _VERSION)
 _LATENESS = {"member": text, "origin": count, "staleness": count, "discount": number}
 _UPDATE = _VERSION | {
     **_LATENESS,
+    "site": text,
     "files": list_of(_OBJECT),
     **dict.fromkeys(("weight", "own_weight"), count),
     **dict.fromkeys(("score", "norm", "factor"), number),
@@ -428,6 +434,10 @@ _PLAN = record(
     | {"sha256": text, "shards": list_of(list_of(count))}
 )
 _ROLE = record({"tensors": _strings}, {"patterns": nullable(_strings)})
+_CUSTOM = record(
+    dict.fromkeys(("file", "function", "sha256"), _token),
+    {"needs": _strings, "parameters": record(), "round": count},
+)
 _SECURE = record(
     {"fingerprint": _token, "threshold": count, "range": number, "round": count}
     | {"roster": record(), "absent": record(others=_strings)}
@@ -441,7 +451,7 @@ _FIELDS = {
     "participants": list_of(record({"key": _key}, _UPDATE)),
     **dict.fromkeys(("members", "absent", "prefixes"), _strings),
     "ignored": record(others=count),
-    "method": record({"name": text, "parameters": record()}),
+    "method": record({"name": text, "parameters": record()}, {"custom": _CUSTOM}),
     "tensors": record(others=_strings),
     "max_weight_share": number,
     "clipping": record({"maxNorm": number}),
