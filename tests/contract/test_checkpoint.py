@@ -12,7 +12,7 @@ from support.round_kit import manifest, mean, tensors, upload_checkpoint
 
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Store, download
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.rounds.reconcile import Round, RoundOptions
 from gradsharding.verification.verify import verify
@@ -101,7 +101,7 @@ def average(aws_s3, bucket, **changes):
     document["spec"]["function"] = {"memoryMiB": 128, "shards": 4, "maxConcurrency": 2}
     spec = parse_round(document)
     finished = asyncio.run(
-        Runner(
+        RoundDriver(
             Round(spec, "uid", bucket, bucket, RoundOptions(started=time.time(), wait=False)),
             LocalPlatform(),
         ).run()

@@ -12,8 +12,8 @@ from support.server_step_rounds import put
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store, TooLate
-from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.documents.urls import ObjectLocation
+from gradsharding.members.issuing import Issuer, UrlRequest
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -70,8 +70,8 @@ def _evaluated(ledger, spec, counted, frozen):
             yield score
 
 
-def is_behind(summary):
-    return any(warning.code == "UpkeepFailed" for warning in summary.warnings)
+def is_behind(standing):
+    return any(warning.code == "UpkeepFailed" for warning in standing.warnings)
 
 
 def check_best(rankings, best):
@@ -102,9 +102,9 @@ def check_offered(rankings, ledger, model):
     require(offered in expected, f"the pointer offers {offered} as the best, not {expected}")
 
 
-def check_warnings(rankings, ledger, spec, summary):
+def check_warnings(rankings, ledger, spec, standing):
     """Check that a finished series names its reasons to doubt the best model."""
-    codes = {warning.code for warning in summary.warnings}
+    codes = {warning.code for warning in standing.warnings}
     if evaluator_names(spec):
         models = [number for number in [0, *ledger.counted] if number <= spec["rounds"]]
         records = [ledger.records[number] for number in models if number in ledger.frozen]

@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 from functools import partial
 
-from simulation.rounds import RoundDriver, observed
+from simulation.rounds import SimulatedDriver, observed
 from simulation.runner import AGAIN, Runner
 
 from gradsharding.kube.invitations.secret import Copy
@@ -138,7 +138,7 @@ class Operator(Runner):
 
     def _drive(self, round_):
         world = self.world
-        driver = RoundDriver(
+        driver = SimulatedDriver(
             world,
             round_,
             unusable=partial(unusable_updates, world.bucket, round_.spec),

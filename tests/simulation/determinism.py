@@ -11,8 +11,8 @@ import pytest
 
 from gradsharding import parallel
 from gradsharding.api.spec import parse_round
+from gradsharding.client.objects import receiving
 from gradsharding.client.series.access import renewal
-from gradsharding.client.transfer import receiving
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.outages import Watch
 

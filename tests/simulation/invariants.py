@@ -28,7 +28,7 @@ class Outset:
     missing: frozenset
     counted: list
     frozen: frozenset
-    summary: object
+    standing: object
     deleted_at_edit: int
     """The number of deleted models when the runner started, or adopted its latest edit."""
 
@@ -42,7 +42,7 @@ class Outset:
             missing,
             ledger.counted,
             frozenset(ledger.frozen),
-            runner.session.summary,
+            runner.session.standing,
             runner.deleted_at_edit,
         )
 
@@ -144,11 +144,11 @@ def check_step(world, runner):
     """Check the result of a step."""
     pointer = world.pointer
     position = runner.position
-    # A step that only waits for a round's status shows the summary of an earlier one.
-    is_renewed = position.summary is not None and position.summary is not runner.outset.summary
+    # A step that only waits for a round's status shows the standing of an earlier one.
+    is_renewed = position.standing is not None and position.standing is not runner.outset.standing
     # So does one whose requests failed, with a warning.
-    if is_renewed and not is_behind(position.summary) and (rankings := _rankings(world, runner)):
-        best_model.check_best(rankings, position.summary.best)
+    if is_renewed and not is_behind(position.standing) and (rankings := _rankings(world, runner)):
+        best_model.check_best(rankings, position.standing.best)
     # The other rules describe the store, which someone else may have changed during the step.
     if runner.outset.move != world.scheduler.moves or pointer is None:
         return
@@ -157,8 +157,8 @@ def check_step(world, runner):
         return
     # Retention by a second runner is noticed only with the next round.
     awaits_sites = position.reason in (Reason.COLLECTING, Reason.EVALUATING)
-    if awaits_sites and position.summary and len(world.runners) == 1:
-        _check_best_remains(world.ledger, position.summary.best)
+    if awaits_sites and position.standing and len(world.runners) == 1:
+        _check_best_remains(world.ledger, position.standing.best)
     is_held = position.reason in (Reason.SUSPENDED, Reason.MODEL_MISSING)
     if is_held and position.number is not None:
         message = f"the pointer is {pointer.state} during the hold {position.reason}"
@@ -234,10 +234,10 @@ def _check_finished(world, newest):
         pending = [number for number in [0, *ledger.counted] if ledger.awaits_scores(number)]
         require(min(pending, default=newest) >= newest, f"the models {pending} await scores")
     rankings = possible_rankings(ledger, spec, Outset.of(world, world.runners["main"]))
-    best = world.status.summary.best
+    best = world.status.standing.best
     _check_best_remains(ledger, best)
     best_model.check_best(rankings, best)
     if "members" in spec:
         best_model.check_offered(rankings, ledger, pointer.best)
-    best_model.check_warnings(rankings, ledger, spec, world.status.summary)
+    best_model.check_warnings(rankings, ledger, spec, world.status.standing)
     world.retention.check_end(rankings)

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from simulation.rounds import RoundDriver, observed
+from simulation.rounds import SimulatedDriver, observed
 from simulation.runner import AGAIN, Runner
 
 from gradsharding.reason import Reason
@@ -49,7 +49,7 @@ class LocalRunner(Runner):
         self._round = start.round
         self._is_prepared = False
         self._deadline = self.session.pointer.stored.deadline
-        self._driver = RoundDriver(
+        self._driver = SimulatedDriver(
             self.world,
             start.round,
             rerun=True,

@@ -81,7 +81,7 @@ class Retention:
         spec = world.spec
         if "retention" not in spec or not ledger.has_model(round_of(world.pointer.model.key)):
             return
-        if is_behind(world.status.summary):
+        if is_behind(world.status.standing):
             return  # a finished series does not retry a failed deletion, and says so
         specs = ledger.specs
         spared = self._spared(rankings)

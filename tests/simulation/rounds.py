@@ -21,7 +21,7 @@ from gradsharding_reducer.task import Outcome
 REDUCER_SECONDS = 0.5
 
 
-class RoundDriver:
+class SimulatedDriver:
     """One process's work on one attempt."""
 
     def __init__(self, world, owned, **options):
@@ -43,7 +43,7 @@ class RoundDriver:
         self.due = 0.0
 
     def is_due(self):
-        """Peek, as ``Runner.wait`` does, and return whether to reconcile."""
+        """Peek, as ``RoundDriver.wait`` does, and return whether to reconcile."""
         return self._world.scheduler.now >= self.due or self.round.peek()
 
     @property

@@ -18,7 +18,7 @@ def start(start):
 
 
 def warnings(world):
-    return {warning.code: warning.message for warning in world.status.summary.warnings}
+    return {warning.code: warning.message for warning in world.status.standing.warnings}
 
 
 def remaining(world):

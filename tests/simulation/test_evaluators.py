@@ -24,7 +24,7 @@ def scorers(world, numbers):
 
 
 def codes(world):
-    return [warning.code for warning in world.status.summary.warnings]
+    return [warning.code for warning in world.status.standing.warnings]
 
 
 @pytest.mark.parametrize("compression", [None, "Int8"])
@@ -44,7 +44,7 @@ def test_slow_evaluator_scores_every_model_and_delays_no_round(start, compressio
     assert world.pointer.best.key == model_key(2)
     assert not world.ledger.has_model(1)
     assert world.ledger.manifests[4]["members"] == ["a", "b"]
-    assert world.status.summary.warnings == ()
+    assert world.status.standing.warnings == ()
 
 
 def test_restarted_evaluator_continues_with_a_long_backlog(start):
@@ -65,7 +65,7 @@ def test_updates_do_not_rank_models_while_the_evaluator_is_away(start):
     world = start(best={"metric": "loss"}, evaluation={"deadlineSeconds": DEADLINE_SECONDS})
     world.sites["e"].stop()
     assert world.settle() is Reason.FINISHED
-    assert world.status.summary.best is None
+    assert world.status.standing.best is None
     assert codes(world) == ["ModelsUnscored", "BestUnavailable"]
 
 

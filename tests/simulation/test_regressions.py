@@ -64,7 +64,7 @@ def test_best_after_going_back_is_a_model_that_exists(start):
     assert not world.ledger.has_model(1)
     world.discard(4, rounds=8)
     assert world.settle() is Reason.FINISHED
-    assert world.status.summary.best.model == model_key(3)
+    assert world.status.standing.best.model == model_key(3)
 
 
 def test_discard_applies_although_the_folders_are_gone(start):
@@ -107,7 +107,7 @@ def test_updates_of_a_skipped_round_rank_the_model_in_the_next_round(start):
     assert world.settle() is Reason.FINISHED
     assert world.ledger.counted == [1, 3]
     assert {one.round for one in world.ledger.participants(3)} == {2}
-    assert world.status.summary.best.model == model_key(1)
+    assert world.status.standing.best.model == model_key(1)
 
 
 def test_round_that_fails_during_a_pause_is_closed(start):

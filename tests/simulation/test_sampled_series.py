@@ -90,7 +90,7 @@ def test_absence_counts_only_the_rounds_that_sampled_a_member(start):
     world = start(**SAMPLED | {"min_count": 1}, rounds=turns[2])
     world.sites["a"].stop()
     assert world.settle() is Reason.FINISHED
-    (warning,) = world.status.summary.warnings
+    (warning,) = world.status.standing.warnings
     assert "no update of a (absent)." in warning.message
 
 

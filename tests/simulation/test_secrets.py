@@ -13,7 +13,7 @@ only_operator = pytest.mark.parametrize("start", ["operator"], indirect=True)
 def test_only_run_warns_that_it_ignores_secret_names(start):
     world = start(members=with_secrets("ab"), rounds=1, min_count=2)
     assert world.settle() is Reason.FINISHED
-    codes = [warning.code for warning in world.status.summary.warnings]
+    codes = [warning.code for warning in world.status.standing.warnings]
     assert codes == (["SecretNameIgnored"] if world.mode == "run" else [])
 
 

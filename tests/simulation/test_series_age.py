@@ -8,7 +8,7 @@ from support.memory_store import MemoryStore
 from support.old_series import OldSeries
 from support.stepped_series import update_key
 
-from gradsharding.series.checkpoint import checkpoint_key
+from gradsharding.series.summary import summary_key
 
 
 def requests_at(age, is_finished, features):
@@ -42,5 +42,5 @@ def test_summary_takes_one_request_per_round():
             old.world.open(session)
             session.maintain()
             session.maintain()
-        key = checkpoint_key(old.spec)
+        key = summary_key(old.spec)
         assert [request for request in old.requests if request[1] == key] == [("put", key)] * 3

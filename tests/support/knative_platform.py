@@ -115,7 +115,7 @@ class Task:
         return self.body
 
 
-QUICK = KnativeTiming(batch=0.0, oom=0.0, inspection=0.01)
+QUICK = KnativeTiming(batch=0.0, oom_report=0.0, inspection=0.01)
 
 
 @asynccontextmanager

@@ -8,8 +8,8 @@ import numpy as np
 import safetensors.numpy
 
 from gradsharding.api.spec import parse_round
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.retries import Pauses
-from gradsharding.execution.runner import Runner
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.rounds.reconcile import Round, RoundOptions
@@ -43,10 +43,10 @@ def every_cut(exhaustive=False):
 SOON = Timing(ask_again=0.001)
 """Polls for a completed upload without delay."""
 
-NO_PAUSES = Pauses(first=0.0, longest=0.0, released=0.0, together=0.0)
+NO_PAUSES = Pauses(first=0.0, longest=0.0, retry_after_hold=0.0, batch_results=0.0)
 """Retries without delay, and reconciles after every invocation."""
 
-AT_ONCE = replace(NO_PAUSES, together=60.0)
+AT_ONCE = replace(NO_PAUSES, batch_results=60.0)
 """Reconciles once after all invocations, so that request counts do not depend on timing."""
 
 
@@ -203,5 +203,5 @@ def run(round_, platform, **options):
     made = {
         name: options.pop(name) for name in ("sleep", "ca_pem", "noise_secret") if name in options
     }
-    runner = Runner(round_, platform, pauses=options.pop("pauses", NO_PAUSES), **made)
-    return asyncio.run(runner.run(**options))
+    driver = RoundDriver(round_, platform, pauses=options.pop("pauses", NO_PAUSES), **made)
+    return asyncio.run(driver.run(**options))

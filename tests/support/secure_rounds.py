@@ -13,7 +13,7 @@ from support.round_kit import NO_PAUSES, PREFIX, Clock, make_round, output_tenso
 from support.secure_kit import MemoryRound
 
 from gradsharding.api.secure import SecureRound
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.model_files.compressing import DeltaRules
 from gradsharding.model_files.masking import Scale, pair_tensors, write_masked
@@ -137,15 +137,15 @@ class Coordinator:
         return asyncio.run(self._poll(intent))
 
     async def _poll(self, intent):
-        runner = Runner(self.round, self.platform, pauses=NO_PAUSES)
+        driver = RoundDriver(self.round, self.platform, pauses=NO_PAUSES)
         try:
             for _ in range(200):
-                step, _ = await runner.step(intent)
+                step, _ = await driver.step(intent)
                 if step.finished or (step.delay and step.phase == "Collecting"):
                     return step
-                await runner.wait(step.delay)
+                await driver.wait(step.delay)
         finally:
-            await runner.stop()
+            await driver.stop()
         raise AssertionError("the round neither waits nor ends")
 
     def run(self, sites, until=None):

@@ -9,7 +9,7 @@ import safetensors.numpy
 from support.strict_s3 import Profile
 
 from gradsharding.client import UrlAccess, upload
-from gradsharding.client.issuing import Issuer, UrlRequest
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.client.issuing import part_layout
+from gradsharding.members.issuing import part_layout
 from gradsharding.transfer_sizes import MAX_PARTS, PORTABLE_PARTS, part_size, range_size
 
 MIB = 1 << 20

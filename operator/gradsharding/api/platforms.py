@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from gradsharding.api.fields import not_among
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Reason
+from gradsharding.reason import Group, Reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +62,8 @@ class Declaration:
             required on this platform and forbidden on others. ``api/spec.py`` parses its section.
         in_resources: Whether ``spec.function.platform`` accepts the platform.
         on_command_line: Whether ``gradsharding run --platform`` accepts the platform.
+        unusable_reasons: The group of failures which mean that the platform can run no round,
+            whatever its updates. A round of a series waits for a fix instead of failing.
     """
 
     name: str
@@ -69,6 +71,7 @@ class Declaration:
     own_field: str | None = None
     in_resources: bool = True
     on_command_line: bool = False
+    unusable_reasons: Group | None = None
 
     @property
     def label(self) -> str:
@@ -95,6 +98,7 @@ KNATIVE = Declaration(
     capabilities=Capabilities(
         range(96, 10_240 + 1), range(10, 900 + 1), startup_seconds=120.0, task_bytes=5 << 20
     ),
+    unusable_reasons=Group.KNATIVE,
 )
 
 LAMBDA = Declaration(
@@ -115,6 +119,7 @@ LAMBDA = Declaration(
     ),
     own_field="lambda.functionName",
     on_command_line=True,
+    unusable_reasons=Group.LAMBDA,
 )
 
 PLATFORMS: dict[str, Declaration] = {
@@ -139,6 +144,16 @@ def in_resources() -> tuple[str, ...]:
 def on_command_line() -> tuple[Declaration, ...]:
     """Return the platforms that ``gradsharding run`` supports."""
     return tuple(declared for declared in PLATFORMS.values() if declared.on_command_line)
+
+
+def max_memory_mib() -> int:
+    """Return the most memory that any platform gives a function."""
+    return max(declared.capabilities.memory_mib[-1] for declared in PLATFORMS.values())
+
+
+def max_timeout_seconds() -> int:
+    """Return the longest timeout that any platform allows."""
+    return max(declared.capabilities.timeout_seconds[-1] for declared in PLATFORMS.values())
 
 
 def declared(name: str) -> Declaration:

@@ -27,7 +27,13 @@ from gradsharding.api.fields import Fields, join_or
 from gradsharding.api.late_updates import LateWindow, read_window
 from gradsharding.api.members import Member, read_members
 from gradsharding.api.platforms import DEFAULT as DEFAULT_PLATFORM
-from gradsharding.api.platforms import PLATFORMS, Declaration, in_resources
+from gradsharding.api.platforms import (
+    PLATFORMS,
+    Declaration,
+    in_resources,
+    max_memory_mib,
+    max_timeout_seconds,
+)
 from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.sections import (
     ALWAYS,
@@ -64,6 +70,10 @@ ADDRESSING_STYLES = (PATH, VIRTUAL_HOST)
 """Whether the bucket name appears in the URL path or in the host name."""
 
 _YEAR = 365 * 24 * 3600
+# The least that a reducer needs on any platform.
+_MIN_MEMORY_MIB = 96
+_MIN_TIMEOUT_SECONDS = 10
+
 _COUNT = range(1, MAX_UPDATES + 1)
 _SECONDS = range(1, _YEAR + 1)
 
@@ -349,10 +359,11 @@ def _function(spec: Fields) -> FunctionSettings:
     at = spec.section("function", _field_names(FunctionSettings))
     platform = PLATFORMS[at.choice("platform", in_resources(), DEFAULT_PLATFORM)]
     limits = platform.capabilities
-    memory_mib = at.integer("memoryMiB", range(96, 10_240 + 1), 256)
+    memory_mib = at.integer("memoryMiB", range(_MIN_MEMORY_MIB, max_memory_mib() + 1), 256)
     _check_range(at.path("memoryMiB"), memory_mib, limits.memory_mib, platform)
     _check_own_section(at, "lambda", platform)
-    timeout_seconds = at.integer("timeoutSeconds", range(10, 900 + 1), 300)
+    timeouts = range(_MIN_TIMEOUT_SECONDS, max_timeout_seconds() + 1)
+    timeout_seconds = at.integer("timeoutSeconds", timeouts, 300)
     _check_range(at.path("timeoutSeconds"), timeout_seconds, limits.timeout_seconds, platform)
     return FunctionSettings(
         platform=platform.name,

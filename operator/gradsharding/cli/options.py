@@ -123,7 +123,7 @@ def parse_num_examples(text: str) -> int:
 
 
 def _parse_shard_size(text: str) -> int:
-    from gradsharding.client.transfer.options import parse_shard_size
+    from gradsharding.client.objects.options import parse_shard_size
 
     try:
         return parse_shard_size(text)

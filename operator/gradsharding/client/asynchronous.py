@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from gradsharding.client.connection.waiting import POLL_SECONDS, warn
 from gradsharding.client.download import download
+from gradsharding.client.objects.options import ignore_step_progress
 from gradsharding.client.series.federation import Federation
-from gradsharding.client.transfer.options import ignore_step_progress
 from gradsharding.client.upload import upload
 
 if TYPE_CHECKING:

@@ -16,15 +16,15 @@ from gradsharding.api.pointer import Model
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.parallel import run_all
-from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
-from gradsharding.client.transfer.manifest import ManifestCache, model_digest, read_manifest
-from gradsharding.client.transfer.options import (
+from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
+from gradsharding.client.objects.manifest import ManifestCache, model_digest, read_manifest
+from gradsharding.client.objects.options import (
     POLL_SECONDS,
     DownloadOptions,
     Progress,
     parse_shard_size,
 )
-from gradsharding.client.transfer.receiving import PartialDownload, Source, source_of
+from gradsharding.client.objects.receiving import PartialDownload, Source, source_of
 from gradsharding.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL_BYTES
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.documents.manifest import Manifest
@@ -199,7 +199,7 @@ def _download(
     manifests: ManifestCache,
 ) -> Downloaded:
     # Imported here, so that a program that only uploads starts quickly.
-    from gradsharding.client.transfer.mapping_limit import warn_if_unmappable
+    from gradsharding.client.objects.mapping_limit import warn_if_unmappable
 
     if key.endswith("/"):  # some stores return an empty object for a folder
         raise ObjectGone(
@@ -303,7 +303,7 @@ def _download_shards(
     request: DownloadRequest, source: Source, folder: Path, copy: Path | None = None
 ) -> Downloaded:
     """Write a single-file model as shards, from the store or from a verified copy."""
-    from gradsharding.client.transfer import shard_files, shard_layout
+    from gradsharding.client.objects import shard_files, shard_layout
 
     options = request.options
     assert options.shard_size is not None

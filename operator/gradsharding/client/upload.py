@@ -11,6 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.connection.url_access import UrlAccess
+from gradsharding.client.objects.folder import upload_folder
+from gradsharding.client.objects.options import UploadOptions
+from gradsharding.client.objects.sending import Uploaded, send
+from gradsharding.client.objects.stored import origin_of
 from gradsharding.client.sources.content import (
     Content,
     FileContent,
@@ -20,10 +24,6 @@ from gradsharding.client.sources.content import (
     weight_metadata,
     with_metadata,
 )
-from gradsharding.client.transfer.folder import upload_folder
-from gradsharding.client.transfer.options import UploadOptions
-from gradsharding.client.transfer.sending import Uploaded, send
-from gradsharding.client.transfer.stored import origin_of
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats.metadata.metrics import (
     METRICS_LEFT_OUT,
@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from gradsharding.client.connection.access import Access
+    from gradsharding.client.objects.options import Progress
     from gradsharding.client.sources.content import Update
-    from gradsharding.client.transfer.options import Progress
     from gradsharding.formats import UpdateHeader
 
     Check = Callable[[UpdateHeader], Iterable[ModelWarning] | None]

@@ -14,10 +14,10 @@ from threadpoolctl import threadpool_limits
 from gradsharding.api.series import SeriesSpec, parse_series
 from gradsharding.client import Federation, TooLate
 from gradsharding.client.connection.store import Store
-from gradsharding.client.issuing import Issuer
 from gradsharding.demo import training
 from gradsharding.demo.averaging import MEMORY_MIB
 from gradsharding.documents.urls import UrlSet
+from gradsharding.members.issuing import Issuer
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.urls import series_scope
 

@@ -1,4 +1,4 @@
 """Invoke a round's reducers: scheduling, retries, and the loop shared by the CLI and operator.
 
-Start at ``runner.py``.
+Start at ``driver.py``.
 """

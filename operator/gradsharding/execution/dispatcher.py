@@ -169,7 +169,7 @@ class Dispatcher:
             self._last_progress = now
             self._blocked_until = inf
         # A shard finished, the round was suspended, or the store was unreachable.
-        if len(missing) != self._missing or now - self._last_requested > pauses.unasked:
+        if len(missing) != self._missing or now - self._last_requested > pauses.outage_gap:
             self._last_progress = now
             self._blocked_until = inf
         elif self._blocked_until < inf or (self._queueing and not self._underway):
@@ -190,7 +190,7 @@ class Dispatcher:
                     held=None,
                     gone=None,
                     tries=state.tries + 1,
-                    not_before=now + pauses.released,
+                    not_before=now + pauses.retry_after_hold,
                 )
             if where != state.missing:
                 self._last_progress = now
@@ -435,7 +435,7 @@ class Dispatcher:
             self.changed.set()
         elif self._wake_timer is None:
             loop = asyncio.get_running_loop()
-            self._wake_timer = loop.call_later(self._limits.pauses.together, self.changed.set)
+            self._wake_timer = loop.call_later(self._limits.pauses.batch_results, self.changed.set)
 
     @asynccontextmanager
     async def _turn(self, round_: str) -> AsyncIterator[None]:

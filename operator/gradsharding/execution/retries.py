@@ -30,7 +30,7 @@ class Pauses:
     longest: float = 30.0
     """Maximum backoff before jitter, unless the platform requests more."""
 
-    released: float = 1.0
+    retry_after_hold: float = 1.0
     """Delay before retrying a shard whose source or upload turned out to exist."""
 
     busy: float = 600.0
@@ -40,11 +40,11 @@ class Pauses:
     blocked: float = 600.0
     """Time for which the platform may be unable to start any function before the round fails."""
 
-    together: float = 5.0
+    batch_results: float = 5.0
     """Time to wait after a success for other invocations to end. Listing the store costs as much
     as a function's write."""
 
-    unasked: float = 60.0
+    outage_gap: float = 60.0
     """Reconciliations are at most 30 s apart. A gap longer than this means that the store was
     unreachable and nothing was invoked, so it does not count as time without progress."""
 

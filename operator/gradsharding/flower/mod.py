@@ -20,7 +20,7 @@ from gradsharding.flower.arrays import (
     as_record,
     as_tensors,
 )
-from gradsharding.frameworks import Place, fetch, send, whole_weight
+from gradsharding.flower_nvflare import Place, fetch, send, whole_weight
 
 
 @dataclass(frozen=True, slots=True)

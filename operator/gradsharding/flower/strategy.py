@@ -20,7 +20,7 @@ from gradsharding.flower.arrays import (
     as_record,
     as_tensors,
 )
-from gradsharding.frameworks import COMMAND, Rounds
+from gradsharding.flower_nvflare import COMMAND, Rounds
 from gradsharding.update_key import update_key
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flwr.serverapp import Grid
     from flwr.serverapp.strategy import Result
 
-    from gradsharding.frameworks import Place
+    from gradsharding.flower_nvflare import Place
 
 _log = getLogger("flwr")
 

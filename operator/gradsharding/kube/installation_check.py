@@ -18,9 +18,9 @@ from gradsharding.errors import RoundFailed, SettingsError
 from gradsharding.kube.runtime.api import GROUP, PLURAL, SERIES_PLURAL, VERSION, connect
 from gradsharding.kube.runtime.availability import classify_api_error
 from gradsharding.kube.runtime.settings import read_settings
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.knative import service
-from gradsharding.platforms.knative.api import API_ERRORS
 from gradsharding.platforms.knative.errors import refused
 from gradsharding.reason import Reason
 

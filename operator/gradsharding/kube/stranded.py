@@ -16,9 +16,9 @@ from contextlib import suppress
 
 from gradsharding.kube.rounds.status import parse_time
 from gradsharding.kube.runtime.api import FINALIZER, Json, KubeApi
-from gradsharding.kube.runtime.runner_factory import RoundIdentity
+from gradsharding.kube.runtime.driver_factory import RoundIdentity
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.platforms.knative.api import API_ERRORS
+from gradsharding.kubernetes_api import API_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.write_guard import WriteGuard
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.availability import Availability, Backoff
+from gradsharding.kube.runtime.driver_factory import BuildPlatform, DriverFactory, OpenBucket
 from gradsharding.kube.runtime.metrics import Metrics
-from gradsharding.kube.runtime.runner_factory import BuildPlatform, OpenBucket, RunnerFactory
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming, Sleep
 from gradsharding.kube.series.api import SeriesApi
@@ -150,7 +150,7 @@ def wire(
     functions = KnativeFunctions(
         knative, session, settings.pods, lambda uid: uid in reconcilers, timing=timing
     )
-    factory = RunnerFactory(
+    factory = DriverFactory(
         settings,
         api,
         api_servers,

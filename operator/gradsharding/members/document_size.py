@@ -7,9 +7,9 @@ full size only after ``maxStaleness`` rounds, when the sites could no longer ren
 from datetime import timedelta
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.client.issuing import part_layout
 from gradsharding.errors import ResourceError
 from gradsharding.members.grants import multipart_bytes, update_of
+from gradsharding.members.issuing import part_layout
 from gradsharding.store import Bucket
 from gradsharding.store.s3.multipart import upload_query
 from gradsharding.store.wire.requests import MAX_BODY

@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from datetime import timedelta
 
-from gradsharding.client.issuing import update_urls
 from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UrlSet
 from gradsharding.errors import ModelWarning
 from gradsharding.members.grants import Grant
+from gradsharding.members.issuing import update_urls
 from gradsharding.reason import WarningCode
 from gradsharding.store import Bucket
 from gradsharding.store.credentials import Credentials

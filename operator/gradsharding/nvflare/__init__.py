@@ -8,7 +8,7 @@
 NVFlare is not a dependency of GradsSharding: install it at each site.
 """
 
-from gradsharding.frameworks import Place
+from gradsharding.flower_nvflare import Place
 from gradsharding.nvflare.client import StoreFilter
 from gradsharding.nvflare.server import StoreFedAvg
 

@@ -12,7 +12,7 @@ from nvflare.app_common.app_constant import AppConstants
 from nvflare.job_config.defs import FilterType
 
 from gradsharding.errors import GradsShardingError, UpdateError
-from gradsharding.frameworks import fetch, send, whole_weight
+from gradsharding.flower_nvflare import fetch, send, whole_weight
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
 from gradsharding.update_key import update_key
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from nvflare.apis.fl_context import FLContext
     from nvflare.apis.shareable import Shareable
 
-    from gradsharding.frameworks import Place
+    from gradsharding.flower_nvflare import Place
 
 
 class StoreFilter(Filter):

@@ -13,7 +13,7 @@ from nvflare.app_common.app_constant import AppConstants
 from nvflare.app_common.workflows.fedavg import FedAvg
 
 from gradsharding.errors import GradsShardingError, ResourceError
-from gradsharding.frameworks import COMMAND, Place, Rounds
+from gradsharding.flower_nvflare import COMMAND, Place, Rounds
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
 
 RESULT = "model.json"

@@ -14,18 +14,18 @@ from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.store import Store, open_store
-from gradsharding.client.initial_model import (
-    InitialModel,
-    StoredModel,
-    find_initial_model,
-    upload_initial_model,
-)
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
 from gradsharding.formats import TensorEntry, shown
 from gradsharding.formats.header import listed
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.rounds.collection.config_files import CONFIGS, copied_names
+from gradsharding.sdk.initial_model import (
+    InitialModel,
+    StoredModel,
+    find_initial_model,
+    upload_initial_model,
+)
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.secure.model_digest import model_digest

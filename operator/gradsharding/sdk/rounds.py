@@ -11,8 +11,8 @@ from typing import Any
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ResourceError, RoundFailed
+from gradsharding.execution.driver import RoundDriver, Watch
 from gradsharding.execution.functions import function_spec
-from gradsharding.execution.runner import Runner, Watch
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import Platform, StartsEarly
 from gradsharding.platforms.registry import measured_cost
@@ -189,7 +189,7 @@ async def run_on_platform(
         members=members,
     )
     round_ = Round(spec, cli_uid(spec), updates, output, options)
-    runner = Runner(round_, platform, ca_pem, noise_secret=secret_for(spec, noise_secret))
+    driver = RoundDriver(round_, platform, ca_pem, noise_secret=secret_for(spec, noise_secret))
     await asyncio.to_thread(round_.prepare_rerun)
     monitor = outages.Watch()
 
@@ -205,6 +205,6 @@ async def run_on_platform(
         shards = spec.function.shards or 1
         platform.start_early(function_spec(spec, updates, output, ca_pem, shards))
     try:
-        return await runner.run(observe)
+        return await driver.run(observe)
     finally:
         monitor.stop()

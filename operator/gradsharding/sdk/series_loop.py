@@ -29,7 +29,7 @@ from gradsharding.sdk.series_messages import SeriesMessages
 from gradsharding.sdk.session.results import ResultLog, RoundResult, round_result
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.series.actions import OwnedRound
-from gradsharding.series.housekeeping.maintenance import SeriesSummary
+from gradsharding.series.housekeeping.maintenance import SeriesStanding
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 from gradsharding.series.round_cleanup import RoundCleanup
 from gradsharding.series.session import SeriesSession
@@ -66,7 +66,7 @@ class SeriesEnd:
     progress: SeriesProgress
     rounds: tuple[RoundResult, ...]
     failure: RoundResult | None
-    summary: SeriesSummary
+    standing: SeriesStanding
 
 
 class SeriesRun:
@@ -134,7 +134,7 @@ class SeriesRun:
                 await self._clean_up_at_exit()
             rounds = results.read()
         failure = None if session.progress.current is None else rounds[-1]
-        return SeriesEnd(session.progress, rounds, failure, session.summary or SeriesSummary())
+        return SeriesEnd(session.progress, rounds, failure, session.standing or SeriesStanding())
 
     async def _clean_up_at_exit(self) -> None:
         """Try to clean up a round whose successor was never announced. A resumed run does too."""

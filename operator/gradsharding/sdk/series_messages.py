@@ -53,11 +53,11 @@ def _describe_history(series: SeriesSpec, position: SeriesPosition) -> Iterator[
     restart = position.restart
     if restart is not None and (last is None or last < restart.round):
         yield restart.describe()
-    if (summary := position.summary) is not None:
-        if series.best is not None and (best := summary.best) is not None:
+    if (standing := position.standing) is not None:
+        if series.best is not None and (best := standing.best) is not None:
             value = best.describe(series.best.metric)
             yield f"best so far: {value} {best.source}, for the model {best.model}"
-        for warning in summary.warnings:
+        for warning in standing.warnings:
             yield f"warning: {warning.code}: {warning.message}"
     if position.number is not None and position.number > series.last_round:
         yield (

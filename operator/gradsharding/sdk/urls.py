@@ -13,9 +13,9 @@ from gradsharding.api.fields import shown
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.client.connection.waiting import warn
-from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.documents.urls import ObjectLocation, UrlSet
 from gradsharding.errors import RoundFailed, StoreRefused
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.sdk.session.arguments import UsageError, check_range, check_text, optional_path
 from gradsharding.sdk.session.connections import open_buckets, open_client
 from gradsharding.sdk.session.resources import Resource, read_resource

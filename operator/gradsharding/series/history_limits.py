@@ -8,7 +8,7 @@ class HistoryLimits:
     """Tests lower these, so that a short history behaves like a long one."""
 
     min_rounds: int = 20
-    """A shorter history is replayed within one step, and has no checkpoint."""
+    """A shorter history is replayed within one step, and has no summary."""
 
     first_piece: int = 25
     """Rounds read before a backlog is known, by a step that may be ahead of other series' rounds."""

@@ -13,11 +13,11 @@ from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.rounds.results import committed_manifest, failed_digests, is_planned
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.output import read_output
-from gradsharding.series.checkpoint import checkpoint_round, is_long
 from gradsharding.series.history import StoredRounds, newest_near, stored_rounds
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.progress import RoundEnd, SeriesProgress, series_progress
 from gradsharding.series.records import RoundRecord, read_record
+from gradsharding.series.summary import is_long, summary_round
 from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class RoundOutcomes:
         series = self._series
         hint = self._announced
         if hint is None:
-            hint = checkpoint_round(series, self._output)
+            hint = summary_round(series, self._output)
         if hint is None or not is_long(series, hint, self._limits):
             return None
         return newest_near(series, self._output, hint, is_announced=self._announced is not None)

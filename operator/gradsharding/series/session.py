@@ -22,7 +22,7 @@ from gradsharding.series.actions import OwnedRound
 from gradsharding.series.going_back.discards import Discards
 from gradsharding.series.going_back.obsolete_updates import ObsoleteUpdates
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
-from gradsharding.series.housekeeping.maintenance import Maintenance, SeriesSummary
+from gradsharding.series.housekeeping.maintenance import Maintenance, SeriesStanding
 from gradsharding.series.housekeeping.ranking import Ranker
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.patience import decide_stop
@@ -89,7 +89,7 @@ class SeriesSession:
         """The output bucket as a step reads it; see ``reading_ahead``."""
         self.clock = clock
         self.pointer = PointerWriter(series, pointer)
-        self.summary: SeriesSummary | None = None
+        self.standing: SeriesStanding | None = None
         """The result of the last ``maintain``."""
         self.has_housekeeping = False
         """Whether a ``maintain`` since the last ``observe`` has left work that can follow at once."""
@@ -461,11 +461,11 @@ class SeriesSession:
         self._expected = [desired]
         self.has_rival = False
 
-    def maintain(self) -> SeriesSummary:
+    def maintain(self) -> SeriesStanding:
         """Apply retention, and update the metrics and best round. Errors become warnings."""
         self._snapshot.discard()  # no site waits any longer, and deletions need current reads
         offered = self.pointer.stored and self.pointer.stored.best
-        summary = self._maintenance.after(self.progress, offered.key if offered else None)
+        standing = self._maintenance.after(self.progress, offered.key if offered else None)
         last = self.progress.last_successful_round
         self.has_housekeeping = self._maintenance.has_housekeeping
         pending = self._ranker.first_pending
@@ -486,8 +486,8 @@ class SeriesSession:
         own += spec_warnings(self.series)
         if not self._fills_secrets:
             own += ignored_secret_warnings(self.series)
-        self.summary = replace(summary, warnings=summary.warnings + own)
-        return self.summary
+        self.standing = replace(standing, warnings=standing.warnings + own)
+        return self.standing
 
 
 @contextmanager

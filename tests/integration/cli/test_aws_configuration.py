@@ -13,8 +13,8 @@ from support.round_kit import manifest
 
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Store
-from gradsharding.client.issuing import Issuer, UrlRequest
-from gradsharding.frameworks.place import Place
+from gradsharding.flower_nvflare.place import Place
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.sdk.session.connections import open_buckets
 
 

@@ -225,7 +225,7 @@ def test_windows_file_names_and_command_lines(machine, tmp_path):
         f"""
         import json
         from gradsharding.cli.systems import split_command
-        from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
+        from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
         assert ends_with_separator("models" + chr(92))
         print(json.dumps([name for name in {valid + invalid} if file_name_problem([name])]))
         print(json.dumps([split_command(line) for line in {lines}]))

@@ -20,7 +20,7 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import spec
 
 from gradsharding.client import Store, download, upload
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.reconcile import Round, RoundOptions
 
@@ -53,7 +53,7 @@ def run(*arguments, cwd=None, **environment):
 def average(bucket, prefix, output):
     wanted = spec(updates_bucket=bucket.name, updates_prefix=prefix, output=output)
     round_ = Round(wanted, "uid", bucket, bucket, RoundOptions(started=time.time(), wait=False))
-    return asyncio.run(Runner(round_, InlinePlatform(bucket.origin)).run())
+    return asyncio.run(RoundDriver(round_, InlinePlatform(bucket.origin)).run())
 
 
 @pytest.mark.parametrize("name", ["torch_cases.py", "library_cases.py", "sharded_cases.py"])

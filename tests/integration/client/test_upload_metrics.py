@@ -9,8 +9,8 @@ import safetensors.numpy
 from support.round_kit import checkpoint, tensors
 
 from gradsharding.client import UrlAccess, upload
-from gradsharding.client.issuing import Issuer, UrlRequest
 from gradsharding.errors import ModelWarning
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.numpy import save_update
 from gradsharding.rounds.collection.collect import Collector, UpdateRules
 

@@ -190,7 +190,7 @@ def test_final_model_wins_only_once_frozen(world):
     north = world.invite("north")
     world.start(rounds=2).train(2, loss=0.01)
     world.report(2, ["north"], 0.3)
-    assert (world.settle().best.model, world.running.summary.best.evaluated) == (
+    assert (world.settle().best.model, world.running.standing.best.evaluated) == (
         model_key(0),
         False,
     )

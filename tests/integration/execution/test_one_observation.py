@@ -22,7 +22,7 @@ from support.round_kit import (
 from support.sweeps import soak
 
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.runner import make_dispatcher
+from gradsharding.execution.driver import make_dispatcher
 from gradsharding.platforms.base import FunctionFailed, Throttled, TimedOut
 from gradsharding.platforms.slots import Slots
 from gradsharding.reason import Reason
@@ -143,22 +143,22 @@ async def ended(stepped, shard):
         await asyncio.sleep(0.001)
 
 
-@pytest.mark.parametrize("together", [0.05, 60.0])
-def test_nearby_successes_share_one_reconciliation(bucket, together):
+@pytest.mark.parametrize("batch_results", [0.05, 60.0])
+def test_nearby_successes_share_one_reconciliation(bucket, batch_results):
     """It starts when the last one ends, or shortly after the first."""
     fill(bucket)
 
     async def scenario():
-        pauses = dataclasses.replace(NO_PAUSES, together=together)
+        pauses = dataclasses.replace(NO_PAUSES, batch_results=batch_results)
         stepped = Stepped(bucket, Gated(bucket.origin), pauses=pauses)
         await stepped.until_calls()
         stepped.dispatcher.begin_reconciliation()
         await ended(stepped, 0)
-        if together > 1:
+        if batch_results > 1:
             assert not stepped.dispatcher.changed.is_set()
             await ended(stepped, 1)
         await asyncio.wait_for(stepped.dispatcher.changed.wait(), 5.0)
-        assert stepped.dispatcher.snapshot().running == ({1} if together < 1 else set())
+        assert stepped.dispatcher.snapshot().running == ({1} if batch_results < 1 else set())
         await stepped.dispatcher.stop()
 
     asyncio.run(scenario())
@@ -168,7 +168,7 @@ def test_failure_triggers_reconciliation_immediately(bucket):
     fill(bucket)
 
     async def scenario():
-        pauses = dataclasses.replace(NO_PAUSES, together=60.0)
+        pauses = dataclasses.replace(NO_PAUSES, batch_results=60.0)
         platform = Gated(bucket.origin, end=FunctionFailed("EOF"))
         stepped = Stepped(bucket, platform, pauses=pauses)
         await stepped.until_calls()

@@ -78,7 +78,7 @@ def test_resumes_after_early_objects_expire(bucket, start_after, has_records):
     assert [result.round for result in end.rounds] == [4]
     assert end.progress == SeriesProgress(None, 4, 4, ())
     assert manifest(bucket, 4)["base"]["key"] == "digits/3/model.safetensors"
-    assert end.summary.warnings == ()
+    assert end.standing.warnings == ()
 
 
 def test_requests_do_not_depend_on_round_count(bucket, start_after):
@@ -113,7 +113,7 @@ def test_replaced_initial_model_is_reported(bucket, start_after, has_records):
     start_after(rounds=2)
     keep_records(bucket, has_records)
     put(bucket, "digits/0.safetensors", typed(tensors(99)))
-    (warning,) = run(bucket).summary.warnings
+    (warning,) = run(bucket).standing.warnings
     assert warning.code == "InitialModelReplaced"
     assert "digits/0.safetensors" in warning.message
 
@@ -211,6 +211,6 @@ def test_end_has_metrics_and_best(bucket):
             metadata = {"num_examples": "10", METRICS: encoded({"loss": loss})}
             body = safetensors.numpy.save(tensors(10 * number + client), metadata=metadata)
             bucket.put(f"digits/{number}/updates/{client}.safetensors", body)
-    summary = run(bucket, best={"metric": "loss"}).summary
-    assert summary.metrics == {"loss": 0.5}
-    assert summary.best == Best(2, 0.25, "digits/1/model.safetensors")
+    standing = run(bucket, best={"metric": "loss"}).standing
+    assert standing.metrics == {"loss": 0.5}
+    assert standing.best == Best(2, 0.25, "digits/1/model.safetensors")

@@ -17,9 +17,9 @@ from gradsharding.documents.evaluation import read_record, record_key
 from gradsharding.errors import StoreRefused
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.sdk.series_loop import SeriesRun
-from gradsharding.series import checkpoint
 from gradsharding.series.history import newest_near
 from gradsharding.series.housekeeping.ranking import Ranker
+from gradsharding.series.summary import commit_of, read_summary, write_summary
 
 AGE = 150
 SOAK_AGE = 10_000
@@ -35,10 +35,10 @@ def store():
 
 def forge(old, change):
     """Store a wrong summary with a valid checksum."""
-    stored = checkpoint.read_checkpoint(old.spec, old.bucket)
+    stored = read_summary(old.spec, old.bucket)
     change(stored)
-    commit = checkpoint.commit_of(committed_manifest(old.bucket, model_key(AGE)))
-    checkpoint.write_checkpoint(old.spec, old.bucket, AGE, commit, stored)
+    commit = commit_of(committed_manifest(old.bucket, model_key(AGE)))
+    write_summary(old.spec, old.bucket, AGE, commit, stored)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_round_opens_with_the_offered_best_model_while_the_summary_is_rebuilt(st
     for decision in old.steps():
         assert old.pointer.collects(AGE + 1)
         assert old.pointer.best.key == model_key(BEST)
-        best = decision.position.summary.best
+        best = decision.position.standing.best
         assert best is None or best.model == model_key(BEST)
     assert old.bucket.get(KEY) == intact
     assert old.models() == {0, BEST, AGE - 1, AGE}
@@ -102,7 +102,7 @@ def test_run_prunes_a_finished_series_before_it_returns(store):
     spec = replace(old.spec, retention=series(retention={"rounds": 2}).retention)
     messages = []
     run = SeriesRun(old.world.session(spec), None, messages.append)
-    assert asyncio.run(run.run()).summary.best.model == model_key(BEST)
+    assert asyncio.run(run.run()).standing.best.model == model_key(BEST)
     assert sum("pruning" in message for message in messages) == 1
     assert old.models() == {0, BEST, AGE - 1, AGE}
 
@@ -165,9 +165,9 @@ def test_series_warns_and_continues_without_access_to_the_summary(store):
 
     old = OldSeries(store, AGE)
     store.before = deny
-    summary = old.settle().position.summary
-    assert summary.best.model == model_key(BEST)
-    assert [warning.code for warning in summary.warnings] == ["UpkeepFailed"]
+    standing = old.settle().position.standing
+    assert standing.best.model == model_key(BEST)
+    assert [warning.code for warning in standing.warnings] == ["UpkeepFailed"]
 
 
 def test_discarded_model_is_not_offered_during_the_replay(store):
@@ -187,15 +187,15 @@ def test_successor_of_a_lost_model_is_found_once_and_in_little_memory(store, sco
     old.restart()
     tracemalloc.start()
     try:
-        summary = old.settle().position.summary
+        standing = old.settle().position.standing
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert peak < 1 << 20
-    assert summary.best.model == model_key(0)
-    assert [warning.code for warning in summary.warnings] == ["BestUnavailable"]
+    assert standing.best.model == model_key(0)
+    assert [warning.code for warning in standing.warnings] == ["BestUnavailable"]
     old.restart()
-    assert [decision.position.summary for decision in old.steps()] == [summary]
+    assert [decision.position.standing for decision in old.steps()] == [standing]
 
 
 def test_old_record_that_was_left_open_is_frozen(store):
@@ -251,17 +251,17 @@ def test_very_old_series_with_many_members_finds_a_successor_in_little_memory(st
         assert (operation, key) != ("list", "")
 
     old = OldSeries(store, SOAK_AGE, members=[f"site-{index}" for index in range(100)])
-    assert old.settle().position.summary.best.model == model_key(BEST)
+    assert old.settle().position.standing.best.model == model_key(BEST)
     store.before = forbid_full_listing  # also ends the recording of requests
     old.bucket.delete([model_key(BEST)])
     tracemalloc.start()
     try:
         old.restart()  # so that everything that the runner holds is traced
-        summary = old.settle().position.summary
+        standing = old.settle().position.standing
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     print(f"peak at round {SOAK_AGE}: {peak / (1 << 20):.2f} MiB")
-    assert summary.best.model == model_key(0)
+    assert standing.best.model == model_key(0)
     assert old.pointer.best.key == model_key(0)
     assert peak < 5 << 20

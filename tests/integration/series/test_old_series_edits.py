@@ -11,8 +11,8 @@ from support.stepped_series import model_key
 from gradsharding.api.pointer import SeriesState
 from gradsharding.documents.evaluation import read_record, record_key
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.series.checkpoint import checkpoint_key
 from gradsharding.series.pointer.desired import Announcement
+from gradsharding.series.summary import summary_key
 
 AGE = 60
 
@@ -47,7 +47,7 @@ def test_outage_during_the_replay_does_not_finish_a_series_without_its_best_mode
     store.before = working
     final = old.settle().position
     assert final.ended
-    assert final.summary.best.model == model_key(BEST)
+    assert final.standing.best.model == model_key(BEST)
 
 
 def test_denied_manifest_does_not_keep_a_series_without_members_from_finishing(store):
@@ -55,7 +55,7 @@ def test_denied_manifest_does_not_keep_a_series_without_members_from_finishing(s
     fail_manifest(store, 40, StoreRefused("AccessDenied"))
     final = old.settle().position
     assert final.ended
-    assert "UpkeepFailed" in [warning.code for warning in final.summary.warnings]
+    assert "UpkeepFailed" in [warning.code for warning in final.standing.warnings]
 
 
 def test_raising_lowered_rounds_does_not_run_a_deleted_round_again(store):
@@ -93,10 +93,10 @@ def test_summary_does_not_change_the_results_of_edits():
             old.settle()
             for edit in edits:
                 if not has_summary:
-                    old.bucket.delete([checkpoint_key(old.spec)])
+                    old.bucket.delete([summary_key(old.spec)])
                 old.spec = replace(old.spec, **edit)
                 position = old.settle().position
-                yield position.number, position.summary.best, old.models()
+                yield position.number, position.standing.best, old.models()
 
     assert list(results(has_summary=True)) == list(results(has_summary=False))
 

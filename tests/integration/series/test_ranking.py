@@ -87,7 +87,7 @@ def test_best_remaining_model_is_kept_after_going_back(world):
     assert run.best() == 4
     run.edit(discarded_rounds=(4,))
     assert run.best() == 3
-    assert "BestUnavailable" in [warning.code for warning in run.session.summary.warnings]
+    assert "BestUnavailable" in [warning.code for warning in run.session.standing.warnings]
     run.play(6, 7, 7, 7)
     assert run.best() == 3
     run.play(1)
@@ -101,7 +101,7 @@ def test_discarded_round_scores_only_the_model_before_it(world, entry, value):
     run.play(5, 4, 3, 1)
     run.edit(discarded_rounds=(entry,))
     assert run.best() == entry - 1
-    assert run.session.summary.best.value == value
+    assert run.session.standing.best.value == value
 
 
 def test_edit_of_best_ranks_the_remaining_models(world):

@@ -10,11 +10,11 @@ from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
 from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId, record_key
-from gradsharding.series import checkpoint
 from gradsharding.series.history_limits import HistoryLimits
 from gradsharding.series.housekeeping.maintenance import Maintenance
 from gradsharding.series.housekeeping.ranking import Ranker
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.summary import summary_key
 
 SITES = ("a", "b", "c", "d")
 SMALL_LIMITS = HistoryLimits(min_rounds=1, first_piece=2, piece=5, prune_batch=3, max_groups=4)
@@ -54,7 +54,7 @@ def restart(spec, bucket, last):
     written = []
     for _ in range(100):
         summary = runner.after(SeriesProgress(last + 1, last, last, ()))
-        written.append(bucket.get(checkpoint.checkpoint_key(spec)))
+        written.append(bucket.get(summary_key(spec)))
         if not runner.has_housekeeping:
             files = {info.key for info in bucket.list("") if info.key.endswith(".safetensors")}
             return (summary, ranker.state(), files), written
@@ -68,7 +68,7 @@ def test_resuming_equals_replaying(seed):
     if seed % 3:
         features["retention"] = {"rounds": chance.choice([2, 8])}
     spec = series(SITES, rounds=99, best={"metric": "loss"}, **features)
-    key = checkpoint.checkpoint_key(spec)
+    key = summary_key(spec)
     with MemoryStore() as first, MemoryStore() as second:
         resumed = first.bucket("federation")
         replayed = second.bucket("federation")

@@ -14,10 +14,10 @@ from support.memory_store import MemoryStore
 
 from gradsharding.client import UrlAccess, UrlSet, download, load
 from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
 from gradsharding.client.series.state_folder import StateFolder
 from gradsharding.client.sources.content import FileContent
 from gradsharding.client.sources.model_folder import find_model
-from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
 from gradsharding.documents.urls import Read
 from gradsharding.errors import StoreRefused
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock

@@ -21,7 +21,7 @@ from support.round_kit import (
 )
 
 from gradsharding.errors import RoundFailed, StoreRefused
-from gradsharding.execution.runner import Runner, make_dispatcher
+from gradsharding.execution.driver import RoundDriver, make_dispatcher
 from gradsharding.platforms.base import (
     FunctionFailed,
     OutOfMemory,
@@ -242,14 +242,16 @@ def test_suspended_round_makes_no_call(bucket):
 
 def test_invocations_held_before_their_first_step_run_after_resuming(bucket):
     updates = fill(bucket)
-    runner = Runner(make_round(bucket, wait=False), InlinePlatform(bucket.origin), pauses=NO_PAUSES)
+    driver = RoundDriver(
+        make_round(bucket, wait=False), InlinePlatform(bucket.origin), pauses=NO_PAUSES
+    )
 
     async def scenario():
-        while not runner.dispatcher.snapshot().running:
-            await runner.step()
-        await runner.step(Intent.SUSPEND)  # the event loop has not started the new tasks yet
-        assert (runner.dispatcher.snapshot().running, runner.platform.tasks) == (frozenset(), [])
-        return await runner.run()
+        while not driver.dispatcher.snapshot().running:
+            await driver.step()
+        await driver.step(Intent.SUSPEND)  # the event loop has not started the new tasks yet
+        assert (driver.dispatcher.snapshot().running, driver.platform.tasks) == (frozenset(), [])
+        return await driver.run()
 
     assert asyncio.run(scenario()).succeeded
     assert_mean(bucket, updates)
@@ -300,7 +302,7 @@ def test_cancelled_round_resumes(bucket):
             return await super().invoke(task, attempt)
 
     async def interrupted():
-        running = asyncio.create_task(Runner(make_round(bucket, wait=False), platform).run())
+        running = asyncio.create_task(RoundDriver(make_round(bucket, wait=False), platform).run())
         while not keys_under(bucket, OUTPUT + ".round/uid-1/1/shards/0/"):
             await asyncio.sleep(0.005)
         running.cancel()
@@ -353,7 +355,7 @@ def test_task_is_signed_after_slot_is_acquired(bucket):
     """URLs are valid for one invocation, not for the time spent in the queue."""
     updates = fill(bucket)
     platform = OneAtATime(bucket.origin)
-    runner = Runner(
+    driver = RoundDriver(
         make_round(
             bucket,
             wait=False,
@@ -363,14 +365,14 @@ def test_task_is_signed_after_slot_is_acquired(bucket):
         platform,
         pauses=NO_PAUSES,
     )
-    sign = runner.dispatcher._sign
+    sign = driver.dispatcher._sign
 
     def noting(*arguments):
         platform.steps.append("signed")
         return sign(*arguments)
 
-    runner.dispatcher._sign = noting
-    assert asyncio.run(runner.run()).succeeded
+    driver.dispatcher._sign = noting
+    assert asyncio.run(driver.run()).succeeded
     assert_mean(bucket, updates)
     assert platform.steps == ["signed", "ended"] * 3
 

@@ -27,8 +27,8 @@ from support.secure_rounds import Coordinator, Sites, secure_spec
 from support.virtual_loop import VirtualLoop
 
 from gradsharding.execution.dispatcher import Dispatcher
+from gradsharding.execution.driver import make_dispatcher
 from gradsharding.execution.retries import Limits
-from gradsharding.execution.runner import make_dispatcher
 from gradsharding.platforms.aws_lambda.prices import measured_cost
 from gradsharding.platforms.base import FunctionFailed, OutOfMemory, Throttled
 from gradsharding.platforms.slots import Slots

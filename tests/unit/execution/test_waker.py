@@ -12,7 +12,7 @@ from support.virtual_loop import VirtualLoop
 
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.waker import LEAD_SECONDS, MAX_WAKES, Waker
 from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
 from gradsharding.secure.phases import Phase
@@ -223,13 +223,13 @@ def test_round_uses_the_function_that_it_created_and_woke(bucket, changes):
     round_ = make_round(bucket, spec=plain_spec(members=MEMBERS, **changes))
 
     async def scenario():
-        runner = Runner(round_, platform, "certificates", pauses=NO_PAUSES)
+        driver = RoundDriver(round_, platform, "certificates", pauses=NO_PAUSES)
         asked = []
         for names in ("abc", "d"):
-            await runner.step()
+            await driver.step()
             asked.append(await asyncio.wait_for(platform.asked.get(), 60))
             deliver(bucket, names)
-        return asked, await runner.run()
+        return asked, await driver.run()
 
     asked, finished = asyncio.run(scenario())
     assert finished.succeeded
@@ -244,5 +244,5 @@ def test_unreadable_model_does_not_fail_a_waiting_round(store, bucket):
 
     round_ = make_round(bucket, spec=plain_spec(updates_model={"key": MODEL}))
     store.before = refuse_model
-    step, _ = asyncio.run(Runner(round_, Sleepy(bucket.origin)).step())
+    step, _ = asyncio.run(RoundDriver(round_, Sleepy(bucket.origin)).step())
     assert step.phase is RoundPhase.COLLECTING

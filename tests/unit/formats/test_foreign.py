@@ -9,11 +9,11 @@ import pytest
 import safetensors.numpy
 
 from gradsharding.client import UrlAccess, UrlSet, upload
-from gradsharding.client.initial_model import find_initial_model, upload_initial_model
 from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import UpdateError
 from gradsharding.formats import foreign
 from gradsharding.numpy import load_aggregate
+from gradsharding.sdk.initial_model import find_initial_model, upload_initial_model
 
 UNUSED_STORE = UrlAccess(UrlSet("a", 0, None, None, (), ()), "none")
 LFS = b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 7\n"

@@ -165,3 +165,15 @@ def test_parser_rejects_section_of_other_platform():
     }
     with pytest.raises(ResourceError, match=r"^spec\.function\.lambda .*Lambda.*Narrow"):
         parse_round(manifest(function=given))
+
+
+@pytest.mark.parametrize(("name", "value"), [("memoryMiB", 32_768), ("timeoutSeconds", 3600)])
+def test_platform_may_allow_more_than_the_others(monkeypatch, name, value):
+    capabilities = Capabilities(
+        range(128, 32_768 + 1), range(10, 3600 + 1), startup_seconds=1.0, task_bytes=1 << 20
+    )
+    monkeypatch.setitem(platforms.PLATFORMS, "Wide", Declaration("Wide", capabilities))
+    wide = parse_round(manifest(function={"platform": "Wide", name: value}))
+    assert wide.function.platform == "Wide"
+    with pytest.raises(ResourceError, match=rf"{name} .*Knative.* {value}$"):
+        parse_round(manifest(function={"platform": "Knative", name: value}))

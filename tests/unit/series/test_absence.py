@@ -60,8 +60,8 @@ class History:
         return found
 
 
-def message(summary, code=WarningCode.MEMBER_UNUSED):
-    return "".join(one.message for one in summary.warnings if one.code == code)
+def message(standing, code=WarningCode.MEMBER_UNUSED):
+    return "".join(one.message for one in standing.warnings if one.code == code)
 
 
 @pytest.mark.parametrize("failed", [False, True])
@@ -98,8 +98,8 @@ def test_warning_about_all_members_fits_into_status(bucket):
 @pytest.mark.parametrize("count", [0, 1, 2])
 def test_too_few_members_are_reported_before_any_round(bucket, count):
     history = History(bucket, NAMES[:count])
-    summary = history.restarted(history.names).after(history.progress)
-    assert (f"lists {count}," in message(summary, WarningCode.TOO_FEW_MEMBERS)) == (count < 2)
+    standing = history.restarted(history.names).after(history.progress)
+    assert (f"lists {count}," in message(standing, WarningCode.TOO_FEW_MEMBERS)) == (count < 2)
 
 
 def test_status_counts_members_behind_metrics_and_best(bucket):
@@ -107,7 +107,7 @@ def test_status_counts_members_behind_metrics_and_best(bucket):
     history = History(bucket)
     history.end()
     history.end(NAMES)
-    summary = history.restarted(NAMES).after(history.progress)
-    status = project({}, SeriesPosition(Reason.COLLECTING, "", summary=summary), 1, 0.0)
+    standing = history.restarted(NAMES).after(history.progress)
+    status = project({}, SeriesPosition(Reason.COLLECTING, "", standing=standing), 1, 0.0)
     assert status["memberCoverage"] == {"loss": {"count": 3, "members": 3}}
     assert status["best"]["memberCoverage"] == {"count": 2, "members": 3}

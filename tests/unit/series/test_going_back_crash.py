@@ -83,7 +83,7 @@ def ruined():
 def assert_recovered(bucket, expected):
     end = run(bucket, **TAKEN_BACK)
     assert (end.progress.succeeded, end.progress.dropped) == (4, (3, 4))
-    assert end.summary.warnings == ()
+    assert end.standing.warnings == ()
     now = pointer(bucket)
     assert (now.state, now.model.key) == (SeriesState.FINISHED, "digits/6/model.safetensors")
     np.testing.assert_equal(model(bucket, 6), expected)

@@ -31,11 +31,11 @@ from gradsharding.client.connection.waiting import (
 )
 from gradsharding.client.download import download
 from gradsharding.client.errors import IdentityRequired, TooLate
+from gradsharding.client.objects.options import ignore_step_progress, parse_shard_size
 from gradsharding.client.series.assignment import Assignment
 from gradsharding.client.series.last_wait import LastWait
 from gradsharding.client.series.participation import RoundCounts, not_included
 from gradsharding.client.series.rejections import is_about_notice, rejection_message, rejection_of
-from gradsharding.client.transfer.options import ignore_step_progress, parse_shard_size
 from gradsharding.client.upload import Uploaded, upload
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats.metadata.metrics import ranking_first

@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.client.objects.manifest import read_manifest
 from gradsharding.client.series.user_folder import user_state_folder
-from gradsharding.client.transfer.manifest import read_manifest
 from gradsharding.model_files.filesystem import replacing
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from gradsharding.api.pointer import Model
 from gradsharding.client.connection.access import Access
-from gradsharding.client.transfer.manifest import ManifestCache, model_digest
+from gradsharding.client.objects.manifest import ManifestCache, model_digest
 from gradsharding.documents.manifest import Manifest
 
 MAX_ROUNDS = 30

@@ -7,9 +7,9 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.access import Access
 from gradsharding.client.download import DownloadRequest
+from gradsharding.client.objects.manifest import read_manifest
+from gradsharding.client.objects.options import DownloadOptions
 from gradsharding.client.series.model_check import read_model_header
-from gradsharding.client.transfer.manifest import read_manifest
-from gradsharding.client.transfer.options import DownloadOptions
 from gradsharding.documents import config_limits
 from gradsharding.errors import ObjectGone
 from gradsharding.formats import TensorEntry

@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.api.pointer import SeriesState
+from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.lineage import Lineage, ModelVersion
-from gradsharding.client.transfer.manifest import ManifestCache
 
 if TYPE_CHECKING:
     from gradsharding.api.pointer import Model, Pointer

@@ -8,7 +8,7 @@ from typing import Any, cast
 from kubernetes.aio.client import ApiClient, CoreV1Api
 
 from gradsharding.kube.invitations.secret import TYPE, Unusable
-from gradsharding.platforms.knative.api import API_ERRORS
+from gradsharding.kubernetes_api import API_ERRORS
 
 Json = dict[str, Any]
 

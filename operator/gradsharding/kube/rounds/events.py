@@ -12,7 +12,7 @@ from typing import Any
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.kube.rounds.status import blocked_by, find_condition
-from gradsharding.kube.runtime.runner_factory import RoundIdentity
+from gradsharding.kube.runtime.driver_factory import RoundIdentity
 from gradsharding.platforms.base import one_line
 from gradsharding.reason import Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code

@@ -17,7 +17,7 @@ from gradsharding.errors import (
     StoreError,
     StoreUnreachable,
 )
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.threads import in_thread
 from gradsharding.kube.rounds.events import describe_retry
 from gradsharding.kube.rounds.orphans import Orphaned, is_orphan
@@ -30,15 +30,15 @@ from gradsharding.kube.rounds.status import (
     owner_of,
     parse_time,
 )
+from gradsharding.kube.runtime.driver_factory import DriverFactory, RoundIdentity
 from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.kube.runtime.reasons import blocking_reason
-from gradsharding.kube.runtime.runner_factory import RoundIdentity, RunnerFactory
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import FIRST, store_of
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import WaitReason
-from gradsharding.platforms.knative.api import API_ERRORS
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.report import RESPONDED
@@ -84,7 +84,7 @@ class RoundReconciler:
     def __init__(
         self,
         body: Mapping[str, Any],
-        factory: RunnerFactory,
+        factory: DriverFactory,
         metrics: Metrics,
         report_attempts: ReportAttempts,
         timing: OperatorTiming,
@@ -109,7 +109,7 @@ class RoundReconciler:
         self._ca = ""
         self._was_open = False
         self._members: tuple[Member, ...] | None = None
-        self._runner: Runner | None = None
+        self._driver: RoundDriver | None = None
         self._lock = asyncio.Lock()
         self._spec: RoundSpec | None = None
         """The spec of the last reconciliation, if that left the round waiting for updates."""
@@ -154,8 +154,8 @@ class RoundReconciler:
     ) -> Reconciliation:
         self._spec = None
         self._generation = body["metadata"].get("generation")
-        if self._runner is not None:
-            self._runner.begin_reconciliation()
+        if self._driver is not None:
+            self._driver.begin_reconciliation()
         self._last_pass = self._monotonic()
         try:
             spec = _parse(body)
@@ -182,8 +182,8 @@ class RoundReconciler:
             reason = blocking_reason(error)
             if reason in _STORE_ERRORS:
                 self._metrics.store_errors.labels(_STORE_ERRORS[reason]).inc()
-            elif reason in _OUTAGES and self._runner is not None:  # the round itself saw no error
-                self._runner.round.note_outage(self._factory.clock())
+            elif reason in _OUTAGES and self._driver is not None:  # the round itself saw no error
+                self._driver.round.note_outage(self._factory.clock())
             return self._blocked(spec, status, reason, error, intent)
 
     async def _current_members(
@@ -223,23 +223,23 @@ class RoundReconciler:
     async def _step(
         self, spec: RoundSpec, status: Mapping[str, Any], intent: Intent
     ) -> Reconciliation:
-        previous = self._runner
+        previous = self._driver
         try:
-            runner = await self._open(spec, intent)
+            driver = await self._open(spec, intent)
         except GradsShardingError:
             # Count the reconciliation even though it never reached the store.
             self._metrics.passes.observe(self._monotonic() - self._last_pass)
             raise
-        if runner is not previous and blocked_by(status) in _OUTAGES:
-            runner.round.note_earlier_outage()
+        if driver is not previous and blocked_by(status) in _OUTAGES:
+            driver.round.note_earlier_outage()
         if intent is Intent.RUN:
             now = self._factory.clock()
-            runner.round.started = collecting_since(status, self.identity.created, now)
+            driver.round.started = collecting_since(status, self.identity.created, now)
         started = self._monotonic()
         while True:
             with self._metrics.passes.time():
-                step = await step_unless_unreachable(runner, intent, self._timing.outage)
-            observed = self._observe(step, runner, intent)
+                step = await step_unless_unreachable(driver, intent, self._timing.outage)
+            observed = self._observe(step, driver, intent)
             if (
                 step.delay
                 or step.finished
@@ -274,13 +274,13 @@ class RoundReconciler:
     async def wait(self, seconds: float) -> None:
         """Wait for ``seconds``, or until ``has_finished_calls``."""
         with self._attended():
-            if self._runner is None:
+            if self._driver is None:
                 await asyncio.sleep(seconds)
                 return
-            while seconds > 0 and self._runner is not None and not self.has_finished_calls:
+            while seconds > 0 and self._driver is not None and not self.has_finished_calls:
                 pause = min(seconds, self._timing.secret_check)
                 seconds -= pause
-                await self._runner.wait(pause)
+                await self._driver.wait(pause)
                 if not await self._adopt_secrets():
                     self._wake()
 
@@ -302,25 +302,25 @@ class RoundReconciler:
             self._wake()
 
     def _wake(self) -> None:
-        if self._runner is not None:
-            self._runner.dispatcher.changed.set()
+        if self._driver is not None:
+            self._driver.dispatcher.changed.set()
 
     async def stop(self) -> None:
         """Cancel all invocations without changing the stored state."""
-        if self._runner is not None:
-            await self._runner.stop()
+        if self._driver is not None:
+            await self._driver.stop()
 
     def release(self) -> None:
         """Release a finished round's headers and connections, but keep its credentials.
 
         The check for late writes reopens the store.
         """
-        self._runner = self._observed = None
+        self._driver = self._observed = None
 
     @property
     def has_finished_calls(self) -> bool:
         """Whether invocations, updates or the spec have changed since the last reconciliation."""
-        return self._runner is not None and self._runner.dispatcher.changed.is_set()
+        return self._driver is not None and self._driver.dispatcher.changed.is_set()
 
     @property
     def reconcile_age(self) -> float:
@@ -330,10 +330,10 @@ class RoundReconciler:
     @property
     def active(self) -> int:
         """Number of invocations in flight."""
-        return len(self._runner.dispatcher.snapshot().running) if self._runner is not None else 0
+        return len(self._driver.dispatcher.snapshot().running) if self._driver is not None else 0
 
-    async def _open(self, spec: RoundSpec, intent: Intent) -> Runner:
-        """Read the Secrets, validate the endpoint and return the runner, rebuilt for a new CA."""
+    async def _open(self, spec: RoundSpec, intent: Intent) -> RoundDriver:
+        """Read the Secrets, validate the endpoint and return the driver, rebuilt for a new CA."""
         factory = self._factory
         try:
             ca = await factory.read_secrets(spec, self.identity.namespace, self._keys)
@@ -343,25 +343,25 @@ class RoundReconciler:
             # Deleting a namespace removes its Secrets first; use the last known credentials.
             ca = self._ca
         await factory.check(spec)
-        if self._runner is not None and ca == self._ca:
-            return self._runner
-        if self._runner is not None:
-            await self._runner.stop()
-            await self._runner.settle()
+        if self._driver is not None and ca == self._ca:
+            return self._driver
+        if self._driver is not None:
+            await self._driver.stop()
+            await self._driver.settle()
         # Use a thread, because resolving ambient credentials can make network requests.
         is_over = intent is Intent.DELETE
-        self._runner = await in_thread(
-            lambda: factory.runner(
+        self._driver = await in_thread(
+            lambda: factory.driver(
                 spec, self.identity, self._keys, ca, is_over, lambda: self._members
             )
         )
         self._ca = ca
         self._reported = 0
         self._was_open = True
-        return self._runner
+        return self._driver
 
-    def _observe(self, step: Step, runner: Runner, intent: Intent) -> RoundObservation:
-        calls = runner.dispatcher.snapshot()
+    def _observe(self, step: Step, driver: RoundDriver, intent: Intent) -> RoundObservation:
+        calls = driver.dispatcher.snapshot()
         self._metrics.attempts(calls.attempts[self._reported :], self.method)
         self._report_attempts(self.identity, calls.attempts[self._reported :])
         self._reported = len(calls.attempts)
@@ -371,15 +371,15 @@ class RoundReconciler:
             last = calls.attempts[-1] if calls.attempts else None
             if last is not None and step.plan and last.revision == step.plan.revision:
                 message = describe_retry(last) or message
-            blocker = runner.platform.trouble
+            blocker = driver.platform.trouble
             if blocker is not None and blocker[0] == Reason.REDUCING:
                 message = blocker[1]
                 blocker = None
         if blocker is None and step.blocker is not None:
             reason, cause = step.blocker
             blocker = (reason, cause if reason is Reason.AWAITING_SAMPLE else f"{cause}. {_HELD}")
-        if runner.dispatcher.store_error is not None and not calls.running:
-            blocker = (Reason.STORE_DENIED, str(runner.dispatcher.store_error))
+        if driver.dispatcher.store_error is not None and not calls.running:
+            blocker = (Reason.STORE_DENIED, str(driver.dispatcher.store_error))
         return RoundObservation(
             step.phase,
             step.counts,
@@ -466,17 +466,20 @@ class RoundReconciler:
 
 
 async def step_unless_unreachable(
-    runner: Runner, intent: Intent, interval: float, outage: Callable[[str], str] = current_outage
+    driver: RoundDriver,
+    intent: Intent,
+    interval: float,
+    outage: Callable[[str], str] = current_outage,
 ) -> Step:
     """Reconcile once, but raise StoreUnreachable as soon as the store is known to be down.
 
     A silent store takes minutes to time out, and the status has to report it sooner. The
     reconciliation continues in its thread, and the next one waits for it.
     """
-    task = asyncio.ensure_future(runner.step(intent))
+    task = asyncio.ensure_future(driver.step(intent))
     try:
         while not (await asyncio.wait([task], timeout=interval))[0]:
-            if runner.is_reconciling and (message := outage(runner.round.context.output.origin)):
+            if driver.is_reconciling and (message := outage(driver.round.context.output.origin)):
                 raise StoreUnreachable(message)
         return task.result()[0]
     finally:

@@ -17,7 +17,7 @@ from gradsharding.errors import StoreRefused
 
 if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
-    from gradsharding.kube.runtime.runner_factory import OpenBucket
+    from gradsharding.kube.runtime.driver_factory import OpenBucket
     from gradsharding.store import Bucket
 
 UNTOUCHED = "gradsharding.dev/store-untouched"

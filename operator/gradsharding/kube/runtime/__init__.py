@@ -1,4 +1,4 @@
 """What the reconcilers share: the API, Secrets, settings and metrics.
 
-Start at ``runner_factory.py``.
+Start at ``driver_factory.py``.
 """

@@ -21,7 +21,7 @@ from kubernetes.aio.client import (
 
 from gradsharding.errors import SettingsError
 from gradsharding.kube.runtime.secrets import SecretUnusable
-from gradsharding.platforms.knative.api import API_ERRORS
+from gradsharding.kubernetes_api import API_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -49,7 +49,7 @@ from gradsharding.kube.series.owned_rounds import (
 )
 from gradsharding.kube.series.status import SeriesEvents
 from gradsharding.kube.series.store_calls import StoreCalls
-from gradsharding.platforms.knative.api import API_ERRORS
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.rounds.state.warnings import warnings_in
@@ -71,8 +71,8 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.kube.invitations.api import SecretsApi
     from gradsharding.kube.invitations.shielding import ShieldingCheck
+    from gradsharding.kube.runtime.driver_factory import DriverFactory
     from gradsharding.kube.runtime.metrics import Metrics
-    from gradsharding.kube.runtime.runner_factory import RunnerFactory
     from gradsharding.kube.runtime.timing import OperatorTiming
     from gradsharding.store import Bucket
 
@@ -105,7 +105,7 @@ class SeriesReconciler:
         self,
         body: Json,
         api: SeriesApi,
-        factory: RunnerFactory,
+        factory: DriverFactory,
         timing: OperatorTiming,
         metrics: Metrics,
         post: Post,

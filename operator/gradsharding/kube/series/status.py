@@ -19,7 +19,7 @@ from gradsharding.rounds.state.warnings import warnings_in
 
 if TYPE_CHECKING:
     from gradsharding.errors import ModelWarning
-    from gradsharding.series.housekeeping.maintenance import SeriesSummary
+    from gradsharding.series.housekeeping.maintenance import SeriesStanding
     from gradsharding.series.stepping.position import SeriesPosition
 
 Json = dict[str, Any]
@@ -66,8 +66,8 @@ def project(
             status["lastSuccess"] = position.progress.last_successful_round
     if _has_new_model(old, status):
         status["lastModelTime"] = moment
-    if position.summary is not None:
-        _set_summary(status, position.summary)
+    if position.standing is not None:
+        _set_standing(status, position.standing)
     if "best" in status:  # kubectl cannot round a column
         status["bestRounded"] = f"{status['best']['value']:.5g}"
     set_warnings(status, warnings)
@@ -99,15 +99,15 @@ def _has_new_model(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     return "lastModelTime" not in old or new["lastSuccess"] > old.get("lastSuccess", -1)
 
 
-def _set_summary(status: Json, summary: SeriesSummary) -> None:
+def _set_standing(status: Json, standing: SeriesStanding) -> None:
     """Replace the metrics, the best round, and the warnings that end when their cause does."""
     values = {
-        "metrics": dict(summary.metrics),
-        "coverage": dict(summary.coverage),
+        "metrics": dict(standing.metrics),
+        "coverage": dict(standing.coverage),
         "memberCoverage": {
-            name: asdict(coverage) for name, coverage in summary.member_coverage.items()
+            name: asdict(coverage) for name, coverage in standing.member_coverage.items()
         },
-        "best": None if summary.best is None else summary.best.to_json("memberCoverage"),
+        "best": None if standing.best is None else standing.best.to_json("memberCoverage"),
         "warnings": [
             warning for warning in status.get("warnings", ()) if warning["code"] not in _TRANSIENT
         ],
@@ -116,7 +116,7 @@ def _set_summary(status: Json, summary: SeriesSummary) -> None:
         status.pop(name, None)
         if value:
             status[name] = value
-    set_warnings(status, summary.warnings)
+    set_warnings(status, standing.warnings)
 
 
 _TRANSIENT_WITH_EVENT = (

@@ -16,6 +16,7 @@ in bytes unless a name specifies MiB.
 
 from dataclasses import dataclass, replace
 
+from gradsharding.api.platforms import max_memory_mib, max_timeout_seconds
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
 
@@ -92,8 +93,8 @@ LADDERS = {
 """Ladders by method shape. If the ranges of all updates are held, prefetching adds little."""
 
 MIN_MEMORY_MIB = 96
-MAX_MEMORY_MIB = 10_240
-MAX_TIMEOUT_SECONDS = 900
+MAX_MEMORY_MIB = max_memory_mib()
+MAX_TIMEOUT_SECONDS = max_timeout_seconds()
 MAX_SHARDS = 10_000
 """Limits of the resource's schema. Suggested settings stay within them."""
 

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, cast
 
-import aiohttp
 from kubernetes.aio.client import (
     ApiClient,
     ApiException,
@@ -23,9 +22,6 @@ from gradsharding.platforms.knative.service import GROUP, MANAGED_BY, PLURAL, VE
 TIMEOUT = 10.0
 """Seconds per request, so that an unresponsive API server cannot hang a reconciliation."""
 
-API_ERRORS = (ApiException, OSError, TimeoutError, aiohttp.ClientError)
-"""The errors of a Kubernetes API request, with or without a response."""
-
 Json = dict[str, Any]
 
 
@@ -37,7 +33,7 @@ async def _request(method: Callable[..., Awaitable[Any]], *path: Any, **options:
 class KnativeApi:
     """Client for the Services, revisions, pods, Events and pull secrets of functions.
 
-    Methods raise one of API_ERRORS.
+    Methods raise one of ``kubernetes_api.API_ERRORS``.
     """
 
     def __init__(self, client: ApiClient) -> None:

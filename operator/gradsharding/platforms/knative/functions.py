@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 
 import aiohttp
 
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import FunctionSpec
-from gradsharding.platforms.knative.api import API_ERRORS, KnativeApi
+from gradsharding.platforms.knative.api import KnativeApi
 from gradsharding.platforms.knative.monitor import FunctionMonitor
 from gradsharding.platforms.knative.pods import killed_for_memory
 from gradsharding.platforms.knative.preparation import SharedService
@@ -61,7 +62,7 @@ class KnativeFunctions:
     def was_replaced(self, namespace: str, name: str, started: float) -> bool:
         """Whether a request sent at monotonic time ``started`` may have reached a deleted pod."""
         at = self.replaced.get((namespace, name))
-        return at is not None and started < at + self.timing.leaving
+        return at is not None and started < at + self.timing.stale_routing
 
     def slots_of(self, namespace: str, name: str, limit: int) -> Slots:
         """Return a function's concurrency slots."""
@@ -78,7 +79,7 @@ class KnativeFunctions:
 
         Returns the pod's name, or an empty string if there is no such kill.
         """
-        deadline = time.monotonic() + self.timing.oom
+        deadline = time.monotonic() + self.timing.oom_report
         while True:
             try:
                 pods = await self.api.list_pods(namespace, name)

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from gradsharding.platforms.knative.api import API_ERRORS, KnativeApi
+from gradsharding.kubernetes_api import API_ERRORS
+from gradsharding.platforms.knative.api import KnativeApi
 from gradsharding.platforms.knative.pods import awaits_kubelet, is_lost, node_of, ready
 from gradsharding.platforms.knative.timing import KnativeTiming
 

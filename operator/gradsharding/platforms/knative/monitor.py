@@ -14,8 +14,9 @@ from typing import Any
 
 from kubernetes.aio.client import ApiException
 
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import NodeLost, WaitReason, not_starting, one_line
-from gradsharding.platforms.knative.api import API_ERRORS, Json, KnativeApi
+from gradsharding.platforms.knative.api import Json, KnativeApi
 from gradsharding.platforms.knative.lost_pods import LostPods
 from gradsharding.platforms.knative.pods import cannot_pull, progress, ready, why_not_running
 from gradsharding.platforms.knative.timing import KnativeTiming
@@ -201,7 +202,7 @@ class PodWait:
 
     def is_long(self, now: float) -> bool:
         """Whether the function has been without pods for longer than a normal cold start."""
-        return now - self._had_pods >= self._timing.quiet
+        return now - self._had_pods >= self._timing.cold_start
 
     def report(self, found: Inspection, is_queued: bool, now: float) -> WaitReason | None:
         """Describe the wait. ``is_queued`` means that other rounds hold all slots."""
@@ -217,7 +218,7 @@ class PodWait:
         detail = f": {found.detail}" if found.detail else ""
         if now - self._had_pods > self._timing.ready:
             return not_starting(f"Knative Service {self._name} has no ready pod{detail}")
-        if now - self._began < self._timing.quiet:
+        if now - self._began < self._timing.cold_start:
             return None
         if not found.ready:
             message = f"waiting for a pod of Knative Service {self._name}{detail}"

@@ -20,6 +20,7 @@ from kubernetes.aio.client import ApiException
 
 from gradsharding.api.platforms import KNATIVE
 from gradsharding.errors import RoundFailed
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.planning.sizing.task_size import oversized_remedy
 from gradsharding.platforms.base import (
     FunctionFailed,
@@ -31,7 +32,6 @@ from gradsharding.platforms.base import (
     WaitReason,
     not_starting,
 )
-from gradsharding.platforms.knative.api import API_ERRORS
 from gradsharding.platforms.knative.errors import is_about_the_object, refused
 from gradsharding.platforms.knative.functions import KnativeFunctions
 from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait

@@ -20,8 +20,9 @@ from typing import Any
 
 from kubernetes.aio.client import ApiException
 
+from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import FunctionSpec, Unreachable
-from gradsharding.platforms.knative.api import API_ERRORS, Json, KnativeApi
+from gradsharding.platforms.knative.api import Json, KnativeApi
 from gradsharding.platforms.knative.errors import is_about_the_object
 from gradsharding.platforms.knative.monitor import condition
 from gradsharding.platforms.knative.service import (
@@ -203,7 +204,7 @@ class SharedService:
             while not (url := _routed_url(self._latest)):
                 waited = time.monotonic() - started
                 # The garbage collector needs a moment for the objects of a deleted Service.
-                if waited > timing.quiet and _has_foreign_objects(self._latest):
+                if waited > timing.cold_start and _has_foreign_objects(self._latest):
                     await self._give_up_name()
                 if self.is_name_taken:
                     raise Unreachable(f"objects of an earlier function hold the name {self.name}")
@@ -213,7 +214,7 @@ class SharedService:
                         f"Knative Service {self.name} has no address after {timing.ready:.0f} s"
                         f"{_why_not_ready(self._latest)}"
                     )
-                await asyncio.sleep(0.2 if waited < timing.quiet else timing.inspection)
+                await asyncio.sleep(0.2 if waited < timing.cold_start else timing.inspection)
                 self._latest = await self._api.get_service(self._namespace, self.name)
             return url
 

@@ -16,16 +16,16 @@ class KnativeTiming:
     batch: float = 2.0
     """Interval between writes of a Service that many rounds use. It is shorter for fewer rounds."""
 
-    oom: float = 10.0
+    oom_report: float = 10.0
     """Time that the kubelet may take to report OOMKilled after a 502."""
 
-    leaving: float = 10.0
+    stale_routing: float = 10.0
     """Time for which routers may still send requests to a pod deleted after a kill."""
 
     inspection: float = 2.5
     """Interval between inspections of a function while invocations wait or run."""
 
-    quiet: float = 7.0
+    cold_start: float = 7.0
     """Duration of a normal cold start, during which a wait without a cause is not reported."""
 
     retry: float = 60.0

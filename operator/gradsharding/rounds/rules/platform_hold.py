@@ -6,18 +6,21 @@ stored: a process that takes over invokes the shards, and finds the cause again.
 
 from dataclasses import replace
 
+from gradsharding.api.platforms import PLATFORMS
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Group, Reason
+from gradsharding.reason import Reason
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
 from gradsharding.rounds.state.step import RoundPhase, Step
+
+_DECLARED_GROUPS = {platform.unusable_reasons for platform in PLATFORMS.values()}
 
 UNUSABLE_PLATFORM = {
     Reason.FUNCTIONS_NOT_STARTING,
     Reason.PULL_SECRET_MISSING,
     Reason.FUNCTION_OUTDATED,
     Reason.NO_PROGRESS,
-    *(reason for reason in Reason if reason.group in (Group.KNATIVE, Group.LAMBDA)),
+    *(reason for reason in Reason if reason.group in _DECLARED_GROUPS),
 }
 """The failures that do not depend on a round's updates."""
 

@@ -4,7 +4,7 @@ Everything is derived from the manifests, so a restarted process reaches the sam
 that lags behind another one deletes nothing that the other would keep: later rounds start from, and
 report on, only the newest model that it knows or later ones.
 
-Each call does a bounded piece of the work, and a ``checkpoint`` hands the progress to the next
+Each call does a bounded piece of the work, and a ``summary`` hands the progress to the next
 process. Which rounds have expired is always read from the manifests.
 """
 
@@ -25,13 +25,6 @@ from gradsharding.errors import (
 from gradsharding.planning.inputs.metrics import MemberCoverage, member_coverage
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.results import committed_manifest
-from gradsharding.series.checkpoint import (
-    Checkpoint,
-    commit_of,
-    is_long,
-    read_checkpoint,
-    write_checkpoint,
-)
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.absence import AbsenceTracker
 from gradsharding.series.housekeeping.prune_queue import PruneQueue
@@ -40,13 +33,20 @@ from gradsharding.series.housekeeping.retention import KeptModels, Pruner, Ranki
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.ranking.value import Best
+from gradsharding.series.summary import (
+    Summary,
+    commit_of,
+    is_long,
+    read_summary,
+    write_summary,
+)
 from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class SeriesSummary:
+class SeriesStanding:
     """The ``metrics`` of the last successful round, the ``best`` round, and current ``warnings``.
 
     ``coverage`` has the share of that round's weight behind each metric that is partial, and
@@ -109,7 +109,7 @@ class Maintenance:
             series, self._pruner, self._ranker.confirms_loss, self._limits.prune_batch
         )
         self._saved_at: tuple[int, bool] | None = None
-        """The last successful round at the last checkpoint, and whether the series had ended."""
+        """The last successful round at the last summary, and whether the series had ended."""
 
     @property
     def has_backlog(self) -> bool:
@@ -133,7 +133,7 @@ class Maintenance:
             self._advance_ranking(last, self._limits.first_piece)
         return not self._is_replaying
 
-    def after(self, progress: SeriesProgress, offered: str | None = None) -> SeriesSummary:
+    def after(self, progress: SeriesProgress, offered: str | None = None) -> SeriesStanding:
         """Catch up with ``progress``. Blocks, and makes no request if there is nothing to do.
 
         ``offered`` is the best model that the pointer names, which is kept even if it was beaten
@@ -177,7 +177,7 @@ class Maintenance:
             self._has_outage = False
             warnings = self._queue.warnings() or list(self._save_warnings)
         warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
-        return SeriesSummary(
+        return SeriesStanding(
             self._metrics,
             self._best,
             tuple(warnings),
@@ -186,9 +186,9 @@ class Maintenance:
         )
 
     def _resume(self, last: int | None) -> None:
-        """Continue from the checkpoint, the first time that this is called."""
+        """Continue from the summary, the first time that this is called."""
         if not self._has_resumed and last is not None and is_long(self._series, last, self._limits):
-            stored = read_checkpoint(self._series, self._output)
+            stored = read_summary(self._series, self._output)
             try:
                 if stored.retention is not None:
                     self._queue.restore(stored.retention)
@@ -201,10 +201,10 @@ class Maintenance:
     def _save(self, last: int, has_ended: bool) -> None:
         if not is_long(self._series, last, self._limits) or last not in self._kept:
             return
-        checkpoint = Checkpoint(self._ranker.state(), self._queue.state())
+        summary = Summary(self._ranker.state(), self._queue.state())
         self._save_warnings = []
         try:
-            write_checkpoint(self._series, self._output, last, self._commit, checkpoint)
+            write_summary(self._series, self._output, last, self._commit, summary)
         except StoreRefused as error:
             message = f"cannot store the summary, so each edit or restart reads all rounds: {error}"
             self._save_warnings = [ModelWarning(WarningCode.UPKEEP_FAILED, message)]

@@ -7,8 +7,8 @@ from typing import Any
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreUnreachable
 from gradsharding.reason import WarningCode
-from gradsharding.series.checkpoint import from_spans, to_spans
 from gradsharding.series.housekeeping.retention import KeptModels, Pruner
+from gradsharding.series.summary import from_spans, to_spans
 
 _log = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ class PruneQueue:
         self._batch = batch
         self._next_unexpired = series.first_round
         self._is_confirmed = True
-        """False while only a checkpoint says that the queued rounds have expired."""
+        """False while only a summary says that the queued rounds have expired."""
         self._is_swept = False
         """Whether every pruned round was queued for a last check after the series ended."""
         self._kept_models = KeptModels()

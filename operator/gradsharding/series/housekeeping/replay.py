@@ -41,7 +41,7 @@ class Replay:
         self._rechecked_at: int | None = None
         self._refusal: str | None = None
         self._restored_before = series.first_round
-        """The scores of earlier models than this one may be known only from a checkpoint."""
+        """The scores of earlier models than this one may be known only from a summary."""
 
     @property
     def first_pending(self) -> int | None:

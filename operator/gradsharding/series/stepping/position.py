@@ -7,7 +7,7 @@ from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.series.actions import Hold, OwnedRound, RetryRound
-from gradsharding.series.housekeeping.maintenance import SeriesSummary
+from gradsharding.series.housekeeping.maintenance import SeriesStanding
 from gradsharding.series.progress import SeriesProgress
 
 
@@ -29,7 +29,7 @@ class SeriesPosition:
     progress: SeriesProgress | None = None
     event: str = ""
     """The type of Event to post once: Normal, Warning, or empty if the rounds' Events suffice."""
-    summary: SeriesSummary | None = None
+    standing: SeriesStanding | None = None
     awaited: tuple[str, ...] = ()
     """The members whose updates, or else final evaluations, the series is waiting for."""
     expired: tuple[str, ...] | None = None

@@ -202,7 +202,7 @@ class SeriesStepper:
                 tries=tries,
                 progress=progress,
                 restart=session.series.restarts.latest,
-                summary=session.summary,
+                standing=session.standing,
                 expired=session.expired_members,
             )
         delay = decision.delay

@@ -9,7 +9,7 @@ import pytest
 import safetensors.numpy
 
 from gradsharding.client import UrlAccess, upload
-from gradsharding.client.issuing import Issuer, UrlRequest
+from gradsharding.members.issuing import Issuer, UrlRequest
 
 
 @pytest.fixture(autouse=True)

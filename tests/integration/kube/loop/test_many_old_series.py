@@ -23,9 +23,9 @@ from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.rounds.results import committed_manifest
-from gradsharding.series import checkpoint
 from gradsharding.series.session import SeriesSession
 from gradsharding.series.stepping.step import SeriesStepper
+from gradsharding.series.summary import commit_of, read_summary, summary_key, write_summary
 
 COUNT = int(os.environ.get("SOAK_SERIES", "300"))
 AGE = 1000
@@ -60,11 +60,11 @@ class OldSeries:
         paused = replace(self.spec, suspend=True)
         while stepper.step(paused, {}, (0, 0)).delay == 0:
             pass
-        return checkpoint.read_checkpoint(self.spec, self.bucket)
+        return read_summary(self.spec, self.bucket)
 
     def store_summary(self, summary):
-        commit = checkpoint.commit_of(committed_manifest(self.bucket, self.spec.output_key(AGE)))
-        checkpoint.write_checkpoint(self.spec, self.bucket, AGE, commit, summary)
+        commit = commit_of(committed_manifest(self.bucket, self.spec.output_key(AGE)))
+        write_summary(self.spec, self.bucket, AGE, commit, summary)
 
     def deliver(self):
         """Make the open round ready. The series is then ``is_open`` once the next one collects."""
@@ -158,4 +158,4 @@ def test_restart_beside_many_old_series(world, tmp_path):
             print(f"\n{case}:", {name: round(value, 1) for name, value in figures.items()})
             assert figures["peak RSS (MiB)"] < MEMORY_LIMIT_MIB
             for series in everyone:
-                series.bucket.delete([checkpoint.checkpoint_key(series.spec)])
+                series.bucket.delete([summary_key(series.spec)])

@@ -29,7 +29,7 @@ from support.strict_s3 import AWS, StrictS3
 
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.aws_lambda.platform import PLAIN_BYTES, LambdaPlatform
 from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
@@ -216,7 +216,7 @@ def test_round_survives_throttling_and_killed_environment(task_root, tmp_path):
                 bucket, uid=platform.name, wait=False, tuning=TUNING,
                 spec=spec(function=function, output={"bucket": "federation", "key": key}),
             )  # fmt: skip
-            return await Runner(round_, platform).run()
+            return await RoundDriver(round_, platform).run()
 
         def refuse(number):
             return 429 if number in (1, 2, 5) else None

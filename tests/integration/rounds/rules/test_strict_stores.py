@@ -25,7 +25,7 @@ from support.round_kit import (
 )
 from support.sweeps import crossed
 
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.planning.equal_parts import are_equal, part_sizes
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.tuning import Tuning
@@ -290,10 +290,10 @@ def test_lost_unequal_part_is_uploaded_again(bucket, platform):
 def test_rejected_plan_writes_back_off(bucket, platform):
     wanted = prepare(bucket, OUTPUT)
     bucket.put_new = lambda _key, _body: False
-    runner = Runner(make_round(bucket, wait=False, spec=wanted), platform, pauses=NO_PAUSES)
+    driver = RoundDriver(make_round(bucket, wait=False, spec=wanted), platform, pauses=NO_PAUSES)
 
     async def delays():
-        return [(await runner.step())[0].delay for _ in range(32)]
+        return [(await driver.step())[0].delay for _ in range(32)]
 
     found = asyncio.run(delays())
     assert found == sorted(found)

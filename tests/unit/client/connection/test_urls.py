@@ -5,9 +5,9 @@ import json
 import pytest
 
 from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.client.issuing import part_layout
 from gradsharding.documents.urls import Multipart, ObjectLocation, Read, UpdateUrls, UrlSet
 from gradsharding.errors import ResourceError, UpdateError
+from gradsharding.members.issuing import part_layout
 from gradsharding.transfer_sizes import MAX_PARTS, MAX_PUT_BYTES, PART_BYTES
 
 SECRET = "https://store:9000/b/k?X-Amz-Signature=c0ffee"

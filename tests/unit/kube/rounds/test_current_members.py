@@ -9,8 +9,8 @@ from support.memory_store import MemoryStore
 from support.round_kit import manifest, tensors, upload
 
 from gradsharding.kube.rounds.reconciler import RoundReconciler
+from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.metrics import Metrics
-from gradsharding.kube.runtime.runner_factory import RunnerFactory
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.series.owned_rounds import members_due
@@ -35,7 +35,7 @@ def test_member_removed_while_the_series_is_read_does_not_count():
         bucket = store.bucket("federation")
         for number in (1, 2, 3):
             upload(bucket, f"{number}.safetensors", tensors(number))
-        factory = RunnerFactory(
+        factory = DriverFactory(
             Settings(PodSettings("image"), ("store.test",), ambient_credentials=True),
             secrets=None,
             api_servers=set(),

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from gradsharding.kube.rounds.events import AttemptReporter
 from gradsharding.kube.rounds.status import RoundObservation, project
-from gradsharding.kube.runtime.runner_factory import RoundIdentity
+from gradsharding.kube.runtime.driver_factory import RoundIdentity
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collected import Rejection
 from gradsharding.rounds.collection.collection_status import waiting_step

@@ -30,8 +30,8 @@ from gradsharding.kube.rounds.late_writes import AFTER_SECONDS, WITHIN_SECONDS, 
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import RoundObservation, project
 from gradsharding.kube.rounds.write_guard import UNTOUCHED
+from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.metrics import Metrics
-from gradsharding.kube.runtime.runner_factory import RunnerFactory
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.platforms.base import FunctionFailed
@@ -61,7 +61,7 @@ class World:
 
     def __init__(self, bucket):
         self.bucket_, self.now, self.lists, self.away = bucket, START, [], False
-        self.factory = RunnerFactory(
+        self.factory = DriverFactory(
             Settings(PodSettings("image"), ("store.test",), ambient_credentials=True),
             secrets=None,
             api_servers=set(),
@@ -357,7 +357,7 @@ def test_finished_round_keeps_only_credentials(bucket):
 
     async def run():
         await reconciler.remove_late(body, False)
-        kept = weakref.ref(reconciler._runner.round)
+        kept = weakref.ref(reconciler._driver.round)
         await reconciler.stop()
         reconciler.release()
         # The thread that built the round holds it until it exits, which is after it has responded.

@@ -12,8 +12,8 @@ from support.secure_rounds import Sites, resource
 
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import find_condition, must_write, project
+from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.metrics import Metrics
-from gradsharding.kube.runtime.runner_factory import RunnerFactory
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.platforms.knative.service import PodSettings
@@ -52,7 +52,7 @@ def test_phases_are_polled_between_reconciliations_and_shown_in_the_status():
     with MemoryStore() as store:
         bucket = store.bucket("federation")
         sites = Sites(bucket, roster)
-        factory = RunnerFactory(
+        factory = DriverFactory(
             Settings(PodSettings("image"), ("store.test",), ambient_credentials=True),
             secrets=None,
             api_servers=set(),

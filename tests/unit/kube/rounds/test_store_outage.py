@@ -9,7 +9,7 @@ from support.memory_store import MemoryStore
 from support.round_kit import make_round
 
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.kube.rounds.reconciler import step_unless_unreachable
 from gradsharding.rounds.state.step import Intent, RoundPhase
 
@@ -17,15 +17,15 @@ from gradsharding.rounds.state.step import Intent, RoundPhase
 def test_hanging_reconciliation_reports_outage_and_recovers():
     responds = threading.Event()
     store = MemoryStore()
-    runner = Runner(make_round(store.bucket("federation")), InlinePlatform(store.origin))
+    driver = RoundDriver(make_round(store.bucket("federation")), InlinePlatform(store.origin))
     store.before = lambda _op, _key: responds.wait()
 
     async def scenario():
         for _ in range(2):
             with pytest.raises(StoreUnreachable, match=store.origin):
-                await step_unless_unreachable(runner, Intent.RUN, 0.001, lambda origin: origin)
+                await step_unless_unreachable(driver, Intent.RUN, 0.001, lambda origin: origin)
         responds.set()
-        return await step_unless_unreachable(runner, Intent.RUN, 0.001, lambda _origin: "")
+        return await step_unless_unreachable(driver, Intent.RUN, 0.001, lambda _origin: "")
 
     try:
         assert asyncio.run(scenario()).phase is RoundPhase.COLLECTING

@@ -8,8 +8,8 @@ from support.rebinding import Resolver, isolated_network
 from support.round_kit import manifest
 
 from gradsharding.api.spec import parse_round
+from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.endpoints import EndpointRefused, checked_addresses
-from gradsharding.kube.runtime.runner_factory import RunnerFactory
 from gradsharding.kube.runtime.secrets import RotatingKeys
 from gradsharding.kube.runtime.settings import PodSettings, Settings
 from gradsharding.kube.wiring import OperatorWiring, choose_bucket
@@ -30,7 +30,7 @@ OPERATIONS = {
 )
 def test_rebound_name_is_never_contacted(scheme, style, host, operation):
     settings, resolver = Settings(PodSettings("image"), ("*",), True), Resolver([])
-    factory = RunnerFactory(
+    factory = DriverFactory(
         settings,
         secrets=None,
         api_servers=set(),

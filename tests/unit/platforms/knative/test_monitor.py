@@ -189,7 +189,7 @@ def test_queued_round_reports_cause():
 
 def test_cold_start_after_pause_is_not_blocked():
     async def run():
-        async with world(timing=replace(QUICK, quiet=0.0)) as here:
+        async with world(timing=replace(QUICK, cold_start=0.0)) as here:
             platform = await here.make()
             platform._last_watched -= 120
             platform._wait = PodWait("f", here.functions.timing, platform._last_watched)
@@ -253,7 +253,7 @@ def restore(api, reason, message):
 @pytest.mark.parametrize(("reason", "message"), [("RevisionFailed", FOREIGN), ("NotOwned", "")])
 def test_restored_function_gets_another_name(reason, message):
     async def run():
-        async with world(timing=replace(QUICK, quiet=0.0, ready=5.0)) as here:
+        async with world(timing=replace(QUICK, cold_start=0.0, ready=5.0)) as here:
             platform = await here.make()
             [first_name] = here.api.services
             for number in (2, 3):
@@ -269,7 +269,7 @@ def test_restored_function_gets_another_name(reason, message):
 
 def test_function_keeps_its_name_while_garbage_is_collected():
     async def run():
-        async with world(timing=replace(QUICK, quiet=3600.0, ready=0.0)) as here:
+        async with world(timing=replace(QUICK, cold_start=3600.0, ready=0.0)) as here:
             platform = await here.make()
             name = restore(here.api, "RevisionFailed", FOREIGN)
             with pytest.raises(Unreachable):

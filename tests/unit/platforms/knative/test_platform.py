@@ -208,7 +208,7 @@ def test_request_to_terminating_pod_is_unreachable(leaving, kind):
         async def respond(request):
             return web.Response(status=502, body=b"EOF")
 
-        async with world(respond, timing=replace(QUICK, leaving=leaving)) as here:
+        async with world(respond, timing=replace(QUICK, stale_routing=leaving)) as here:
             here.api.pods = [killed_pod()]
             platform = await here.make()
             ends = []

@@ -14,7 +14,7 @@ from gradsharding.platforms.base import Throttled, Unreachable
 
 UIDS = [str(number) for number in range(300)]
 READY = pod(conditions=[V1PodCondition(type="Ready", status="True")])
-UNWATCHED = replace(QUICK, inspection=3600.0, quiet=3600.0)
+UNWATCHED = replace(QUICK, inspection=3600.0, cold_start=3600.0)
 
 
 class SlowApi(Api):

@@ -23,7 +23,7 @@ from gradsharding.api.members import Member
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.collected import Attendance
@@ -139,8 +139,8 @@ def test_changed_members_end_the_listing_backoff(bucket, platform):
     def remove_west(_step, _calls):
         current[0] = listed("north", "south")
 
-    # Without the wake-up, the runner would sleep until the deadline in 60 s.
-    work = asyncio.wait_for(Runner(round_, platform).run(remove_west), 50)
+    # Without the wake-up, the driver would sleep until the deadline in 60 s.
+    work = asyncio.wait_for(RoundDriver(round_, platform).run(remove_west), 50)
     assert asyncio.run(work).succeeded
 
 

@@ -10,7 +10,7 @@ from support.round_kit import PREFIX, Clock, make_round, spec, tensors, upload
 
 from gradsharding.api.members import Member
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.rounds.state.step import Calls, RoundPhase
 from gradsharding.rounds.state.timing import ListingCadence, Timing
 
@@ -29,7 +29,7 @@ def collecting(bucket, timing, count=3):
 
 
 def simulate(round_, seconds, on_time=lambda _elapsed: None):
-    """Reconcile and peek as a runner does. Return the time at which collection ended, if it did."""
+    """Reconcile and peek as a driver does. Return the time at which collection ended, if it did."""
     clock = round_.context.clock
     start, due = clock.now, 0.0
     while (elapsed := clock.now - start) < seconds:
@@ -118,26 +118,26 @@ def test_failed_peek_leaves_the_error_to_a_reconciliation(store, bucket, error):
 
 def test_no_peeks_while_a_reconciliation_is_blocked(store, bucket):
     """The operator begins one, and may then find that the Secret is gone or the endpoint refused."""
-    runner, requests = Runner(collecting(bucket, SERIES), InlinePlatform(bucket.origin)), []
+    driver, requests = RoundDriver(collecting(bucket, SERIES), InlinePlatform(bucket.origin)), []
 
     async def block():
-        await runner.step()
+        await driver.step()
         store.before = lambda *request: requests.append(request)
-        runner.begin_reconciliation()
-        await runner.wait(5 * runner.round.peek_delay)
+        driver.begin_reconciliation()
+        await driver.wait(5 * driver.round.peek_delay)
 
     asyncio.run(block())
     assert requests == []
 
 
-def test_runner_does_not_wait_for_the_next_reconciliation(bucket):
+def test_driver_does_not_wait_for_the_next_reconciliation(bucket):
     round_ = collecting(bucket, Timing(shortest=HOUR, longest=HOUR).in_series())
 
     def arrive(step, _calls):
         if step.until is not None:
             deliver(bucket, 0, 1, 2)
 
-    work = Runner(round_, InlinePlatform(bucket.origin)).run(arrive)
+    work = RoundDriver(round_, InlinePlatform(bucket.origin)).run(arrive)
     assert asyncio.run(asyncio.wait_for(work, 50)).succeeded
 
 

@@ -115,7 +115,7 @@ def download(
     with handle_interrupts("run the same command again to resume"), ExitStack() as opened:
         from gradsharding.client import Federation
         from gradsharding.client import download as get
-        from gradsharding.client.transfer.file_names import ends_with_separator, file_name_problem
+        from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
         from gradsharding.documents.keys import INDEX_SUFFIX
 
         if urls is not None and file is None and source and not source.startswith("s3://"):

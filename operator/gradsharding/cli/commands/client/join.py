@@ -239,7 +239,7 @@ def join(
         )
         from gradsharding.client import Federation, Invitation
         from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
-        from gradsharding.client.transfer.file_names import file_name_problem
+        from gradsharding.client.objects.file_names import file_name_problem
         from gradsharding.joining.loop import JoinLoop
         from gradsharding.joining.options import JoinOptions
         from gradsharding.joining.preflight import Preflight

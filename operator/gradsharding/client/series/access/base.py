@@ -11,15 +11,15 @@ from gradsharding.api.pointer import MAX_BYTES, Pointer
 from gradsharding.client.connection.operations import read_if_exists
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.errors import TooLate
+from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.deadline import DeadlineEstimate
-from gradsharding.client.transfer.manifest import ManifestCache
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from gradsharding.client.connection.access import Access
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.last_wait import LastWait
-    from gradsharding.client.transfer.sending import Uploaded
     from gradsharding.documents.invitation import Receipt, UnscoredModel
     from gradsharding.store.wire.response import Response
 

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from gradsharding.api.pointer import Pointer
     from gradsharding.client.connection.access import Access
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.last_wait import LastWait
-    from gradsharding.client.transfer.sending import Uploaded
     from gradsharding.documents.invitation import Invitation, Receipt, UnscoredModel
     from gradsharding.documents.urls import UpdateUrls
 

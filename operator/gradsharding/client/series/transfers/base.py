@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from gradsharding.api.pointer import Model, Pointer
     from gradsharding.client.connection.waiting import Pause, Tell
     from gradsharding.client.download import Downloaded
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.access.base import SeriesAccess
     from gradsharding.client.series.assignment import Assignment
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.series.participation import RoundCounts
     from gradsharding.client.sources.content import Update
-    from gradsharding.client.transfer.sending import Uploaded
 
     StepProgress = Callable[[str, int, int], object]
     """Receives the name of a step, the bytes that are done, and the total."""

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from gradsharding.api.pointer import Pointer
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.series.transfers.delivery import Delivery
     from gradsharding.client.sources.content import Update
-    from gradsharding.client.transfer.sending import Uploaded
     from gradsharding.model_files.reading import StoredTensor
 
 _NO_ROOM = (

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.connection.operations import IgnoreDenied
 from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.objects import sending
+from gradsharding.client.objects.folder import stored_etag
+from gradsharding.client.objects.options import UploadOptions
+from gradsharding.client.objects.single_put import is_damaged
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.client.series.participation import UNREADABLE_ETAG, SentUpdate
 from gradsharding.client.series.rejections import rejection_of
 from gradsharding.client.sources.content import MemoryContent
-from gradsharding.client.transfer import sending
-from gradsharding.client.transfer.folder import stored_etag
-from gradsharding.client.transfer.options import UploadOptions
-from gradsharding.client.transfer.single_put import is_damaged
 from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import StoreRefused, UpdateError

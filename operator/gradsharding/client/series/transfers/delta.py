@@ -22,6 +22,9 @@ from gradsharding.client.download import (
     download_from_copy,
     download_model,
 )
+from gradsharding.client.objects.manifest import ManifestCache
+from gradsharding.client.objects.mapping_limit import warn_if_unmappable
+from gradsharding.client.objects.options import DownloadOptions
 from gradsharding.client.series.lineage import Lineage
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.participation import SentUpdate
@@ -32,9 +35,6 @@ from gradsharding.client.series.transfers.downloaded_base import aggregated_tens
 from gradsharding.client.series.transfers.error_feedback import ErrorFeedback, seal_residual
 from gradsharding.client.series.transfers.model_copy import ModelCopy, NeedsFullModel
 from gradsharding.client.series.transfers.plain import PlainTransfer, takes_deltas
-from gradsharding.client.transfer.manifest import ManifestCache
-from gradsharding.client.transfer.mapping_limit import warn_if_unmappable
-from gradsharding.client.transfer.options import DownloadOptions
 from gradsharding.errors import ResourceError
 from gradsharding.formats import safetensors
 from gradsharding.formats.names import is_of
@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.client.connection.waiting import Tell
     from gradsharding.client.download import Downloaded
+    from gradsharding.client.objects.options import Progress
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.local_update import LocalUpdate
     from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.client.sources.content import Update
-    from gradsharding.client.transfer.options import Progress
-    from gradsharding.client.transfer.sending import Uploaded
 
 log = logging.getLogger(__name__)
 

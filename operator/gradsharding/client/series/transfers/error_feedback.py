@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.lineage import Lineage
     from gradsharding.client.series.state_folder import StateFolder
-    from gradsharding.client.transfer.sending import Uploaded
 
 _RECORD = "residual"
 

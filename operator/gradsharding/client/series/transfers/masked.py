@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client.errors import TooLate
+from gradsharding.client.objects.options import UploadOptions
+from gradsharding.client.objects.sending import Uploaded, send
 from gradsharding.client.secure.pinned_site import SiteLocation
 from gradsharding.client.series.assignment import Assignment, shared_values
 from gradsharding.client.series.local_update import local_update
@@ -30,8 +32,6 @@ from gradsharding.client.series.transfers.delta import delta_rules, lineage_of
 from gradsharding.client.series.transfers.downloaded_base import aggregated_tensors
 from gradsharding.client.series.transfers.received import Received, ReceivedFiles
 from gradsharding.client.sources.content import content_of
-from gradsharding.client.transfer.options import UploadOptions
-from gradsharding.client.transfer.sending import Uploaded, send
 from gradsharding.errors import ObjectGone, ResourceError, StoreError, StoreRefused, UpdateError
 from gradsharding.formats.checkpoint import joined
 from gradsharding.formats.metadata.masked import MASKED

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from gradsharding.client.download import Downloaded
+from gradsharding.client.objects.options import DownloadOptions, Progress
+from gradsharding.client.objects.receiving import PartialDownload, Source, Verifier
+from gradsharding.client.objects.shard_files import join_shards
 from gradsharding.client.series.lineage import Lineage, ModelVersion
 from gradsharding.client.series.state_folder import RESUMABLE, StateFolder
-from gradsharding.client.transfer.options import DownloadOptions, Progress
-from gradsharding.client.transfer.receiving import PartialDownload, Source, Verifier
-from gradsharding.client.transfer.shard_files import join_shards
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.model_files.filesystem import (

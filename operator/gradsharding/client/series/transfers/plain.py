@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.client.connection.waiting import Pause
 from gradsharding.client.download import download, download_model
 from gradsharding.client.errors import IdentityRequired
+from gradsharding.client.objects.options import DownloadOptions
 from gradsharding.client.series.transfers.base import Transfer
 from gradsharding.client.series.transfers.delivery import Delivery
-from gradsharding.client.transfer.options import DownloadOptions
 from gradsharding.errors import StoreRefused
 
 if TYPE_CHECKING:
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from gradsharding.api.pointer import Model, Pointer
     from gradsharding.client.connection.waiting import Tell
     from gradsharding.client.download import Downloaded
+    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.assignment import Assignment
     from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.client.series.transfers.downloaded_base import DownloadedBase
     from gradsharding.client.sources.content import Update
-    from gradsharding.client.transfer.sending import Uploaded
 
 
 def takes_deltas(pointer: Pointer) -> bool:

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.download import DownloadRequest, download_copy, download_from_copy
+from gradsharding.client.objects.file_names import ends_with_separator
+from gradsharding.client.objects.mapping_limit import warn_if_unmappable
+from gradsharding.client.objects.options import DownloadOptions
+from gradsharding.client.objects.receiving import Source
+from gradsharding.client.objects.shard_files import create_folder
+from gradsharding.client.objects.shard_layout import plan_shards, read_stored_header
 from gradsharding.client.series.state_folder import RESUMABLE
-from gradsharding.client.transfer.file_names import ends_with_separator
-from gradsharding.client.transfer.mapping_limit import warn_if_unmappable
-from gradsharding.client.transfer.options import DownloadOptions
-from gradsharding.client.transfer.receiving import Source
-from gradsharding.client.transfer.shard_files import create_folder
-from gradsharding.client.transfer.shard_layout import plan_shards, read_stored_header
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats import safetensors
 from gradsharding.model_files.filesystem import replace_file, replacing, sha256_of
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from gradsharding.api.pointer import Model
     from gradsharding.client.connection.access import Access
     from gradsharding.client.download import Downloaded
+    from gradsharding.client.objects.manifest import ManifestCache
     from gradsharding.client.series.state_folder import StateFolder
-    from gradsharding.client.transfer.manifest import ManifestCache
     from gradsharding.secure.roster import Roster
 
 

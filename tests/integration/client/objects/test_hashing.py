@@ -13,9 +13,9 @@ import safetensors.numpy
 from support.scripted_server import passed_on, serving
 
 from gradsharding.client import Store, upload
+from gradsharding.client.objects.options import DownloadOptions
+from gradsharding.client.objects.receiving import PartialDownload, Source
 from gradsharding.client.sources.content import MemoryContent
-from gradsharding.client.transfer.options import DownloadOptions
-from gradsharding.client.transfer.receiving import PartialDownload, Source
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding_reducer import kernels
 

@@ -18,9 +18,9 @@ from gradsharding_reducer.network.etags import etag_mismatch
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from gradsharding.client.objects.options import UploadOptions
+    from gradsharding.client.objects.stored import Destination
     from gradsharding.client.sources.content import Content
-    from gradsharding.client.transfer.options import UploadOptions
-    from gradsharding.client.transfer.stored import Destination
     from gradsharding.store.wire.response import Response
 
 _MAX_ETAG_MISMATCHES = 2

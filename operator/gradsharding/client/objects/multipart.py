@@ -27,7 +27,7 @@ from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, Upda
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from gradsharding.client.transfer.writing import Writer
+    from gradsharding.client.objects.writing import Writer
 
 _MAX_AGE_SECONDS = 30 * 24 * 3600
 

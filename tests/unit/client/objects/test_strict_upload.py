@@ -34,7 +34,7 @@ from support.upload_client import (
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, RetryPolicy, Store, UrlAccess, upload
-from gradsharding.client.transfer.folder import stored_etag
+from gradsharding.client.objects.folder import stored_etag
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
 

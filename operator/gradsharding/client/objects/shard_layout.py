@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.operations import read_range
-from gradsharding.client.transfer.receiving import Source
+from gradsharding.client.objects.receiving import Source
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, TensorEntry, safetensors

@@ -16,9 +16,9 @@ from typing import Any
 from gradsharding.api.series import KIND, parse_series
 from gradsharding.api.spec import API_VERSION
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
+from gradsharding.flower_nvflare.models import fetch, send
+from gradsharding.flower_nvflare.place import Place
 from gradsharding.formats import shown
-from gradsharding.frameworks.models import fetch, send
-from gradsharding.frameworks.place import Place
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.reason.stored import read_reason
 from gradsharding_reducer.methods import METHODS

@@ -1,6 +1,6 @@
 """Store a summary of a series' history, so that an edit or a restart need not replay it.
 
-The checkpoint is only a cache. Any runner overwrites it, and one that cannot be used is ignored. It
+The summary is only a cache. Any runner overwrites it, and one that cannot be used is ignored. It
 names the commit of its newest round, so it stays valid while an earlier release adds rounds, and
 becomes void when that round is deleted or runs again. Every function may raise StoreError.
 """
@@ -31,55 +31,55 @@ _EVALUATION_RULES = 2
 """The version of the ranking by evaluations. Raising it replays only the series that have any."""
 
 
-class Checkpoint(NamedTuple):
+class Summary(NamedTuple):
     """The states of the ``ranking`` and of ``retention``. Either is None if it is unknown."""
 
     ranking: Mapping[str, Any] | None = None
     retention: Mapping[str, Any] | None = None
 
 
-def checkpoint_key(series: SeriesSpec) -> str:
+def summary_key(series: SeriesSpec) -> str:
     """Return the key in the output bucket, whose ending keeps it from counting as a config file."""
     return str(series.template["output"]["key"]).replace(NUMBER, "summary") + SERIES_SUFFIX
 
 
 def is_long(series: SeriesSpec, number: int, limits: HistoryLimits) -> bool:
-    """Return whether the history up to this round is worth a checkpoint."""
+    """Return whether the history up to this round is worth a summary."""
     return number - series.first_round + 1 >= limits.min_rounds
 
 
-def checkpoint_round(series: SeriesSpec, output: Bucket) -> int | None:
-    """Return the last successful round as of the checkpoint, which may be out of date."""
+def summary_round(series: SeriesSpec, output: Bucket) -> int | None:
+    """Return the last successful round as of the summary, which may be out of date."""
     content = _read_content(series, output)
     return None if content is None else int(content["round"])
 
 
-def read_checkpoint(series: SeriesSpec, output: Bucket) -> Checkpoint:
-    """Return the parts of the checkpoint that hold for this spec and the stored rounds."""
+def read_summary(series: SeriesSpec, output: Bucket) -> Summary:
+    """Return the parts of the summary that hold for this spec and the stored rounds."""
     content = _read_content(series, output)
     if content is None or content.get("series") != _series_digest(series):
-        return Checkpoint()
+        return Summary()
     manifest = committed_manifest(output, series.output_key(content["round"]))
     if manifest is None or commit_of(manifest) != content.get("commit"):
-        return Checkpoint()
+        return Summary()
     has_same_rules = content.get("rules") == _rules_digest(series)
     ranking = content.get("ranking") if has_same_rules else None
-    return Checkpoint(ranking, content.get("retention"))
+    return Summary(ranking, content.get("retention"))
 
 
-def write_checkpoint(
-    series: SeriesSpec, output: Bucket, last: int, commit: str, checkpoint: Checkpoint
+def write_summary(
+    series: SeriesSpec, output: Bucket, last: int, commit: str, summary: Summary
 ) -> None:
-    """Store a checkpoint with one request. ``commit`` is that of the round ``last``."""
+    """Store a summary with one request. ``commit`` is that of the round ``last``."""
     content = {
         "series": _series_digest(series),
         "rules": _rules_digest(series),
         "round": last,
         "commit": commit,
-        **checkpoint._asdict(),
+        **summary._asdict(),
     }
     document = {"version": VERSION, "sha256": _digest(content), "content": content}
-    output.put(checkpoint_key(series), canonical_json(document))
+    output.put(summary_key(series), canonical_json(document))
 
 
 def commit_of(manifest: Manifest) -> str:
@@ -108,7 +108,7 @@ def from_spans(spans: Iterable[list[int]], within: range) -> set[int]:
 
 def _read_content(series: SeriesSpec, output: Bucket) -> Mapping[str, Any] | None:
     try:
-        document = read_document(output, checkpoint_key(series))
+        document = read_document(output, summary_key(series))
     except StoreRefused as error:  # permissions may name only the rounds' own keys
         _log.debug("series %s: cannot read the summary: %s", series.name, error)
         return None

@@ -1,4 +1,4 @@
-"""The runner's handling of store outages and cancelled reconciliations."""
+"""The driver's handling of store outages and cancelled reconciliations."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ from support.round_kit import NO_PAUSES, assert_mean, make_round, run, spec, ten
 from support.sleep_clock import Clock
 
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.runner import Runner
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.store_retries import STORE_TRIES
 from gradsharding.rounds.state.step import Intent, RoundPhase
 
@@ -40,9 +40,9 @@ def run_with(store, bucket, away):
 
     round_.reconcile = counted
     store.before = before
-    runner = Runner(round_, InlinePlatform(bucket.origin), pauses=NO_PAUSES, sleep=clock.sleep)
+    driver = RoundDriver(round_, InlinePlatform(bucket.origin), pauses=NO_PAUSES, sleep=clock.sleep)
     try:
-        return asyncio.run(runner.run()), clock.slept
+        return asyncio.run(driver.run()), clock.slept
     finally:
         store.before = lambda op, key: None
 
@@ -68,9 +68,9 @@ def test_initially_unreachable_store_fails_immediately(store, bucket):
         raise StoreUnreachable("no connection")
 
     store.before = away
-    runner = Runner(make_round(bucket), InlinePlatform(bucket.origin), sleep=clock.sleep)
+    driver = RoundDriver(make_round(bucket), InlinePlatform(bucket.origin), sleep=clock.sleep)
     with pytest.raises(StoreUnreachable):
-        asyncio.run(runner.run())
+        asyncio.run(driver.run())
     assert clock.slept == []
 
 
@@ -87,22 +87,22 @@ def test_next_step_waits_for_cancelled_reconciliation(store, bucket):
 
     async def scenario():
         store.before = before
-        runner = Runner(make_round(bucket), InlinePlatform(bucket.origin))
-        first = asyncio.ensure_future(runner.step(Intent.RUN))
+        driver = RoundDriver(make_round(bucket), InlinePlatform(bucket.origin))
+        first = asyncio.ensure_future(driver.step(Intent.RUN))
         await asyncio.to_thread(reached.wait, 30)
         first.cancel()
         with pytest.raises(asyncio.CancelledError):
             await first
-        assert runner.is_reconciling
+        assert driver.is_reconciling
         # A running round would overlap its reads, in threads with another name.
-        second = asyncio.ensure_future(runner.step(Intent.SUSPEND))
+        second = asyncio.ensure_future(driver.step(Intent.SUSPEND))
         for _ in range(20):
             await asyncio.sleep(0)
         assert len(set(inside)) == 1, "the second pass has not begun"
         gate.set()
         step, _ = await second
         assert len(set(inside)) == 2
-        await runner.stop()
+        await driver.stop()
         return step
 
     assert asyncio.run(scenario()).phase is RoundPhase.COLLECTING

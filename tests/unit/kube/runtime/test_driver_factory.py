@@ -7,8 +7,8 @@ import pytest
 from support.round_kit import manifest
 
 from gradsharding.api.spec import parse_round
+from gradsharding.kube.runtime.driver_factory import MAX_CERTIFICATE_BYTES, DriverFactory
 from gradsharding.kube.runtime.endpoints import EndpointRefused
-from gradsharding.kube.runtime.runner_factory import MAX_CERTIFICATE_BYTES, RunnerFactory
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.settings import PodSettings, Settings
 
@@ -16,7 +16,7 @@ ADDRESSES = {"kubernetes.default.svc": ["10.96.0.1"], "default.svc": []}
 
 
 def factory(resolve=None, allowed="*.svc", secrets=None):
-    return RunnerFactory(
+    return DriverFactory(
         Settings(PodSettings("image"), (allowed,), ambient_credentials=True),
         secrets=secrets,
         api_servers={("10.96.0.1", 443)},

@@ -27,8 +27,8 @@ from gradsharding.client import (
     upload,
 )
 from gradsharding.client.connection.parallel import run_all
-from gradsharding.client.transfer.options import DownloadOptions
-from gradsharding.client.transfer.receiving import PartialDownload, source_of
+from gradsharding.client.objects.options import DownloadOptions
+from gradsharding.client.objects.receiving import PartialDownload, source_of
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.rounds.collection.collect import Collector
 

@@ -7,8 +7,8 @@ import sys
 import numpy as np
 import pytest
 
-from gradsharding.frameworks import Place, Rounds, send
-from gradsharding.frameworks.rounds import unnamed_statistics
+from gradsharding.flower_nvflare import Place, Rounds, send
+from gradsharding.flower_nvflare.rounds import unnamed_statistics
 from gradsharding_reducer.methods import METHODS
 
 

@@ -16,7 +16,7 @@ from support.scripted_server import Reply, refusal, serving
 
 from gradsharding.cli import main
 from gradsharding.client import async_download, download, load
-from gradsharding.client.transfer.options import parse_shard_size
+from gradsharding.client.objects.options import parse_shard_size
 from gradsharding.errors import StoreRefused
 from gradsharding.formats.safetensors import write_packed
 from gradsharding.model_files.filesystem import exclusive_lock

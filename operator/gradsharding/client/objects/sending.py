@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.client.connection.access import CANNOT_SIGN
 from gradsharding.client.connection.operations import UploadLost
-from gradsharding.client.transfer.stored import Destination, collision_warning
+from gradsharding.client.objects.stored import Destination, collision_warning
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from gradsharding.client.connection.access import Access
+    from gradsharding.client.objects.options import UploadOptions
+    from gradsharding.client.objects.writing import Writer
     from gradsharding.client.sources.content import Content
-    from gradsharding.client.transfer.options import UploadOptions
-    from gradsharding.client.transfer.writing import Writer
     from gradsharding.errors import ModelWarning
 
 
@@ -56,8 +56,8 @@ def send(
     stored that, so it also counts as uploaded. The exceptions are those of ``upload``.
     """
     # Imported here, so that importing the client stays fast.
-    from gradsharding.client.transfer.single_put import SinglePut, is_own_write
-    from gradsharding.client.transfer.writing import Writer
+    from gradsharding.client.objects.single_put import SinglePut, is_own_write
+    from gradsharding.client.objects.writing import Writer
 
     part_bytes, issued = store.cut(key, content.size, options.part_bytes)
     destination = Destination(store, key, content, metadata, part_bytes, options.origin)
@@ -87,8 +87,8 @@ def send(
 
 def _send_in_parts(writer: Writer, issued: str | None) -> str:
     """Run a multipart upload, and start over if the store can no longer complete it."""
-    from gradsharding.client.transfer.multipart import MultipartUpload
-    from gradsharding.client.transfer.single_put import SinglePut
+    from gradsharding.client.objects.multipart import MultipartUpload
+    from gradsharding.client.objects.single_put import SinglePut
 
     destination = writer.destination
     upload = MultipartUpload(writer, issued)

@@ -1,4 +1,4 @@
-"""Build a round's runner from its credentials, certificates, buckets and platform."""
+"""Build a round's driver from its credentials, certificates, buckets and platform."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any, NoReturn
 from gradsharding.api.platforms import Declaration, declared
 from gradsharding.api.spec import VIRTUAL_HOST, RoundSpec
 from gradsharding.errors import RoundFailed
+from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.retries import Pauses
-from gradsharding.execution.runner import Runner
 from gradsharding.execution.threads import in_thread
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.endpoints import check_endpoint, checked_addresses
@@ -65,8 +65,8 @@ class RoundIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class RunnerFactory:
-    """Build runners; one factory is shared by all rounds."""
+class DriverFactory:
+    """Build drivers; one factory is shared by all rounds."""
 
     settings: Settings
     secrets: KubeApi
@@ -163,7 +163,7 @@ class RunnerFactory:
         named = spec.store.credentials_secret_name is not None
         return self.bucket(spec, name, keys if named else self.ambient(), ca or None, check_host)
 
-    def runner(
+    def driver(
         self,
         spec: RoundSpec,
         identity: RoundIdentity,
@@ -171,8 +171,8 @@ class RunnerFactory:
         ca: str,
         only_clean_up: bool = False,
         members: CurrentMembers | None = None,
-    ) -> Runner:
-        """Build a runner.
+    ) -> RoundDriver:
+        """Build a driver.
 
         Raises StoreRefused if the store settings are invalid, and RoundFailed if the platform is
         not allowed, unless ``only_clean_up`` is set.
@@ -202,7 +202,7 @@ class RunnerFactory:
             members=members,
         )
         round_ = Round(spec, identity.uid, updates, output, options)
-        return Runner(
+        return RoundDriver(
             round_,
             platform,
             ca or None,

@@ -45,7 +45,7 @@ _QUEUED_FACTOR = 4
 """A round that waits behind others reconciles this much less often, since hundreds may do so."""
 
 
-class Runner:
+class RoundDriver:
     """Drive a round from one event loop.
 
     ``ca_pem`` holds additional CA certificates for reducers. ``noise_secret`` seeds the noise.

@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from gradsharding.client.connection.operations import IgnoreDenied, overwrite, read_if_exists
+from gradsharding.client.objects.sending import Uploaded, send
+from gradsharding.client.objects.stored import KeyExists, collision_warning, key_exists
 from gradsharding.client.sources.content import Content, ContentWithHeader, FileContent, header_of
-from gradsharding.client.transfer.sending import Uploaded, send
-from gradsharding.client.transfer.stored import KeyExists, collision_warning, key_exists
 from gradsharding.errors import UpdateError
 from gradsharding.formats import HEADER_LIMIT, checkpoint, foreign, safetensors
 from gradsharding.formats.header import check_header_length
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gradsharding.client.connection.access import Access
-    from gradsharding.client.transfer.options import UploadOptions
+    from gradsharding.client.objects.options import UploadOptions
     from gradsharding.formats import UpdateHeader
 
 WITHDRAWN = b"{}"

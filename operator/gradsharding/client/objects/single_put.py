@@ -17,8 +17,8 @@ from gradsharding.errors import StoreError, StoreRefused
 from gradsharding_reducer.network.etags import etag_mismatch
 
 if TYPE_CHECKING:
-    from gradsharding.client.transfer.stored import Destination
-    from gradsharding.client.transfer.writing import Writer
+    from gradsharding.client.objects.stored import Destination
+    from gradsharding.client.objects.writing import Writer
     from gradsharding.store.wire.response import Response
 
 

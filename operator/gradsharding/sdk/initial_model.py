@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gradsharding.client.connection.access import Access
+from gradsharding.client.objects.options import Progress, UploadOptions
+from gradsharding.client.objects.sending import send
+from gradsharding.client.objects.stored import Destination, KeyExists
 from gradsharding.client.sources.content import Content, FileContent, header_of
 from gradsharding.client.sources.conversion import converted, needs_conversion
 from gradsharding.client.sources.model_folder import (
@@ -16,9 +19,6 @@ from gradsharding.client.sources.model_folder import (
     find_model,
 )
 from gradsharding.client.sources.shards import ModelFile, OpenFiles, as_one_file, open_shards
-from gradsharding.client.transfer.options import Progress, UploadOptions
-from gradsharding.client.transfer.sending import send
-from gradsharding.client.transfer.stored import Destination, KeyExists
 from gradsharding.errors import ModelWarning, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, TensorEntry, npy, safetensors
 from gradsharding.formats.header import listed

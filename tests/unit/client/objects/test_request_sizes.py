@@ -19,10 +19,10 @@ from support.upload_client import Interrupted, interrupt
 
 from gradsharding.client import RetryPolicy, Store, UrlAccess, download, upload
 from gradsharding.client.connection.parallel import is_cancelled, run_all
-from gradsharding.client.issuing import Issuer, UrlRequest
-from gradsharding.client.transfer.options import DownloadOptions
-from gradsharding.client.transfer.receiving import PartialDownload, Source
+from gradsharding.client.objects.options import DownloadOptions
+from gradsharding.client.objects.receiving import PartialDownload, Source
 from gradsharding.errors import StoreUnreachable
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.planning.estimates.cost import of_readers, of_updates
 from gradsharding.transfer_sizes import Default, range_size
 

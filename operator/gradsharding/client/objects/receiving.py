@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gradsharding.client.connection.access import Access
-    from gradsharding.client.transfer.options import DownloadOptions
+    from gradsharding.client.objects.options import DownloadOptions
     from gradsharding.model_files.growing import GrowingFile
     from gradsharding.store.wire.response import Response
 
