@@ -237,3 +237,10 @@ def retry_until_reachable(request: Callable[[], T], tell: Tell, pause_seconds: f
 
 def _outage_message(error: StoreUnreachable) -> str:
     return f"waiting for the store: {error}"
+
+
+def sleep_through(waiting: Waiting) -> Pointer:
+    """Block until the wait has found its pointer."""
+    while isinstance(found := waiting.look(), float):
+        time.sleep(found)
+    return found

@@ -126,7 +126,7 @@ def _update_key(federation: Federation, pointer: Pointer, number: int | None) ->
 
 def resolve_best(federation: Federation) -> tuple[Access, str, list[str]]:
     """Find the best model of a series, and its config files. Raises as ``resolve_model`` does."""
-    from gradsharding.client.series.federation import best_model
+    from gradsharding.client.series.loop.downloads import best_model
 
     model, config = best_model(federation.poll())
     return federation.access.other(model.bucket), model.key, list(config)

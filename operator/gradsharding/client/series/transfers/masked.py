@@ -285,7 +285,7 @@ class MaskedTransfer(Transfer):
                 found += dropped
                 mark = metrics_mark(metrics or marked_metrics(model.metadata, pointer.best_metric))
             for warning in found:
-                warnings.warn(warning, stacklevel=5)
+                warnings.warn(warning, stacklevel=6)
             context = _context(roster, assignment, tensors)
             scale = Scale(roster.weight_of(self._access.client), roster.total_weight, roster.range)
             try:
@@ -308,7 +308,7 @@ class MaskedTransfer(Transfer):
         self._masking_seconds = time.monotonic() - started
         # Last, so that if a filter raises the warning, a repeated call still sends the file.
         for warning in rounding:
-            warnings.warn(warning, stacklevel=5)
+            warnings.warn(warning, stacklevel=6)
 
     def _check_downloads(self, pointer: Pointer, assignment: Assignment) -> None:
         # Fetching the model now would not do: the bucket may have given the trainer another one.

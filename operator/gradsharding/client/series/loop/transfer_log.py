@@ -1,0 +1,20 @@
+"""Log the size and duration of each download and upload."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING
+
+from gradsharding.api.pointer import Pointer
+
+if TYPE_CHECKING:
+    pass
+
+log = logging.getLogger(__name__)
+
+
+def log_transfer(pointer: Pointer, action: str, size: int, started: float) -> None:
+    """``started`` is a time of ``time.monotonic``."""
+    seconds = time.monotonic() - started
+    log.info("round %d: %s %d bytes in %.1f s", pointer.round, action, size, seconds)
