@@ -36,6 +36,7 @@ nav:
   - Overview: index.md
   - Try it:
       - guides/simulate.md
+      - guides/custom-method.md
       - quickstart.md
       - guides/average.md
       - guides/python.md
@@ -101,6 +102,7 @@ nav:
           - reference/slow-sites.md
           - reference/evaluation.md
           - reference/compression.md
+          - reference/custom-methods.md
           - reference/reports.md
           - reference/trial-workers.md
           - reference/resuming-trials.md

@@ -42,6 +42,11 @@ SUITES = {
         "Does `plan` predict each method's memory?",
         "Minutes; 5 GB of disk",
     ),
+    "custom_methods": Suite(
+        "suites.micro.custom_methods",
+        "What does a user's own function cost beside the built-in median?",
+        "Minutes; 7 GB of disk",
+    ),
     "many_clients": Suite(
         "suites.scaling.many_clients",
         "What does a round of 10,000 clients need?",

@@ -35,6 +35,12 @@ def test_readme_trial(tmp_path):
     assert load(tmp_path / "trial/model.safetensors")["w"] == pytest.approx([7], abs=0.1)
 
 
+def test_custom_method_guide(tmp_path):
+    text = (ROOT / "docs/guides/custom-method.md").read_text()
+    assert promised_output(text) in run_with_python(text, tmp_path)
+    assert "def fednova(" in (tmp_path / "trial/fednova.py").read_text()
+
+
 @pytest.mark.soak
 def test_simulation_continues_with_more_rounds(tmp_path):
     text = (ROOT / "docs/guides/simulate.md").read_text()

@@ -10,7 +10,8 @@ the round would then run again without that update.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import math
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
     from gradsharding_reducer.custom.declaration import CustomFunction, Sites
     from gradsharding_reducer.decoding import Row, Values
-    from gradsharding_reducer.elements import Bytes, Doubles, Flags
+    from gradsharding_reducer.elements import Bytes, Doubles, Elements, Flags
     from gradsharding_reducer.methods.base import FoldRequest, Segment
     from gradsharding_reducer.quantization import Quantized
 
@@ -159,18 +160,15 @@ class CustomFold:
         """Write one call's elements to ``out``. The last of the ``rows`` is the base's."""
         kind = piece.kind
         offset = piece.offset + start * kind.width
-        tile = self._tile[: len(rows) * len(out)].reshape(len(rows), len(out))
-        for row, wide in zip(rows, tile, strict=True):
-            decoding.widen(kind, row, wide, self._scratch, self._findings)
+        tile = self._widened(kind, rows)
         updates = tile[:-1]
         base = tile[-1]
         ignored = None
         infinities = None
-        finite = np.isfinite(tile)
-        if not finite.all():
+        if not math.isfinite(np.vdot(tile, tile)):  # much faster than checking every value
             self._validator.validate(elements.of("F64"), list(updates), offset, kind.width)
             infinities = Infinities(updates[0] == np.inf, updates[0] == -np.inf)
-            ignored = ~finite.all(axis=0)
+            ignored = ~np.isfinite(tile).all(axis=0)
             tile[:, ignored] = 0.0
         if not self._has_deltas:
             np.subtract(updates, base, out=updates)
@@ -179,6 +177,18 @@ class CustomFold:
         self._stepper.step(piece, start, np.zeros(len(out)), out, infinities)
         if infinities is not None:
             infinities.put(out.view(kind.bits), kind.exponent)
+
+    def _widened(self, kind: Elements, rows: list[Values]) -> Doubles:
+        """Convert the rows to one contiguous matrix of float64."""
+        values = self._tile[: len(rows) * len(rows[0])]
+        tile = values.reshape(len(rows), -1)
+        if kind.numpy.kind == "f" and decoding.EncodedValues not in map(type, rows):
+            # With many sites the rows are short, and a call for each would cost more than its work.
+            np.concatenate(cast("list[NDArray[Any]]", rows), out=values)
+            return tile
+        for row, wide in zip(rows, tile, strict=True):
+            decoding.widen(kind, row, wide, self._scratch, self._findings)
+        return tile
 
 
 def _is_float(segment: Segment) -> bool:
