@@ -47,6 +47,9 @@ print((int(sizes["VmData"]) - int(sizes["VmRSS"])) * 1024)
 """
 PROBE_REDUCER = (sys.executable, "-I", "-c", MEASURE)
 
+_BLAS_BUFFER_BYTES = 32 * MIB
+"""OpenBLAS reserves a second buffer at its first call, which only a custom method makes."""
+
 _FEWER = "lower spec.function.maxConcurrency"
 _FREE_MEMORY = f"free some memory, or {_FEWER}"
 
@@ -219,6 +222,8 @@ class LocalPlatform:
             # alone), and excludes mapped files. The limit is raised by the difference, so that
             # the cap applies to resident memory.
             untouched = await self._measure_start(function, sandbox)
+            if function.custom is not None:
+                untouched += _BLAS_BUFFER_BYTES
             sandbox = replace(sandbox, limit_bytes=sandbox.limit_bytes + untouched)
         elif self.command is not None and self._launcher.kind != UNCAPPED_KIND:
             await self._measure_start(function, sandbox)

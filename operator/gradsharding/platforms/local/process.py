@@ -22,6 +22,7 @@ OUT_OF_MEMORY_EXIT = 12
 
 NO_MEMORY = re.compile(
     r"MemoryError|[Cc]annot allocate memory|can't start new thread|failed to map segment|bad_alloc"
+    r"|Memory allocation still failed"
 )
 """Out-of-memory messages from an interpreter or library that fails before the reducer runs."""
 

@@ -15,10 +15,10 @@ from gradsharding.reason import Reason
 __all__ = ["bucket", "store"]
 
 
-def finish(bucket, path, memory_mib=128, **options):
+def finish(bucket, path, **options):
     platform = LocalPlatform(**options)
     platform.method_file, function = declare(path, {})
-    wanted = custom_spec(function, function_memoryMiB=memory_mib, function_shards=1)
+    wanted = custom_spec(function, function_memoryMiB=128, function_shards=1)
     return run(make_round(bucket, wait=False, spec=wanted), platform)
 
 
@@ -42,6 +42,18 @@ def test_function_may_print_and_use_blas_and_twenty_arrays(bucket, tmp_path, opt
     assert finished.succeeded, finished.message
     expected = flat(model(0)) + flat(updates[0])
     np.testing.assert_allclose(flat(output_tensors(bucket)), expected, rtol=1e-7)
+
+
+def test_untouched_buffer_of_blas_does_not_count_toward_the_cap(bucket, tmp_path):
+    source = """
+        BALLAST = np.ones(9_000_000)
+
+        def method(deltas, shares):
+            return shares @ deltas
+    """
+    fill(bucket)
+    finished = finish(bucket, write_method(tmp_path, source), caps=[RLIMIT_KIND])
+    assert finished.succeeded, finished.message
 
 
 @pytest.mark.parametrize("caps", [None, [RLIMIT_KIND]])
