@@ -28,7 +28,7 @@ def wrong_models(ledger):
         for name in sorted(ledger.models[0]):
             change = _mean_delta(ledger, number, name)
             state = states.get((source, name), (0.0, 0.0))
-            step, states[number, name] = _optimize(aggregation, change, *state)
+            step, states[number, name] = _optimize(aggregation, number, change, *state)
             if not _matches(ledger, number, name, step):
                 yield f"the tensor {name} of model {number} differs from the oracle's"
 
@@ -63,7 +63,7 @@ def _mean_delta(ledger, number, name):
     return total / sum(training.weight for training in trainings)
 
 
-def _optimize(aggregation, change, momentum, variance):
+def _optimize(aggregation, number, change, momentum, variance):
     """Return the step at a learning rate of 1, and the new state."""
     match aggregation:
         case {"method": "FedAvgM", "serverMomentum": beta}:
@@ -73,6 +73,9 @@ def _optimize(aggregation, change, momentum, variance):
             momentum = beta1 * momentum + (1 - beta1) * change
             variance = beta2 * variance + (1 - beta2) * change**2
             return momentum / (np.sqrt(variance) + tau), (momentum, variance)
+        case {"method": "Custom"}:  # the function of test_custom_method.py
+            momentum = momentum / 2 + change
+            return momentum / number, (momentum, variance)
     return change, (momentum, variance)
 
 

@@ -1,0 +1,67 @@
+"""Series of a user's function, which needs the round's number and keeps state."""
+
+import pytest
+from simulation.features import members
+from support.custom_rounds import write_method
+
+from gradsharding.api.pointer import SeriesState
+from gradsharding.custom_methods.method_file import declare
+from gradsharding.reason import Reason
+from gradsharding_reducer.custom.declaration import FILE_VARIABLE
+
+DECAYING = """
+    def method(deltas, shares, state, round):
+        assert round != {fails_in}
+        state[0] = state[0] / 2 + shares @ deltas
+        return state[0] / round
+"""
+
+
+@pytest.fixture
+def deploy(tmp_path, monkeypatch):
+    """Give the reducers the function that the oracle knows, and return the aggregation section."""
+
+    def deploy(fails_in=None):
+        path = write_method(tmp_path, DECAYING.format(fails_in=fails_in))
+        monkeypatch.setenv(FILE_VARIABLE, str(path))
+        custom = declare(path, {}).function.to_document()
+        del custom["round"]
+        return {"method": "Custom", "custom": custom}
+
+    return deploy
+
+
+@pytest.mark.parametrize(
+    "features",
+    [
+        {"compression": "Int8", "retention": {"rounds": 2}},
+        {"members": members("abc"), "sampling": {"count": 2}},
+    ],
+)
+def test_state_and_number_survive_a_restart(start, deploy, features):
+    world = start(aggregation=deploy(), **features)
+    world.reach(2, SeriesState.AGGREGATING)
+    world.start_runner()
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 2, 3]
+
+
+def test_going_back_continues_with_the_earlier_state(start, deploy):
+    world = start(rounds=4, aggregation=deploy())
+    world.reach(3)
+    world.discard(2)
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 4]
+
+
+def test_fixed_function_aggregates_the_kept_updates(start, deploy):
+    world = start(rounds=2, aggregation=deploy(fails_in=2))
+    assert world.settle() is Reason.ROUND_FAILED
+    world.stop_sites()
+
+    world.edit(template=world.spec["template"] | {"aggregation": deploy()})
+    world.run_until(lambda: world.status is not None)
+    world.retry_failed_round()
+
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 2]
