@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 from simulation.features import DEADLINE_SECONDS, members, parse, series_spec
 from simulation.ledger import POINTER, model_key
+from simulation.world import MAIN
 from support.invitation_secrets import with_secrets
 
 from gradsharding.client import Federation
@@ -243,3 +244,17 @@ def test_evaluator_with_credentials_scores_the_newest_model(start):
     evaluator.start()
     assert world.settle() is Reason.FINISHED
     assert scorers(world, range(4)) == ["", "e", "e", "e"]
+
+
+def test_new_invitation_has_the_deadline_of_the_current_model(start):
+    world = start()
+    world.sites["e"].stop()
+    world.reach(2)
+    world.stop_sites()
+    world.scheduler.run(5)
+    world.stop_runner(MAIN)
+
+    world.start_site("e")
+
+    (access,) = [document for key, document in world.ledger.access.items() if "/e/" in key]
+    assert set(access["scores_due"]) == {model_key(0), model_key(1)}

@@ -131,10 +131,11 @@ class EvaluationKeeper:
         return tuple(sorted({name for record in records for name in self._awaited_for(record)}))
 
     def catch_up(self, pointer: Pointer | None) -> None:
-        """Find the open records of the models before the pointer's. Writes nothing."""
+        """Find the open records of the pointer's model and those before it. Writes nothing."""
         with self._recording_failure():
             if (number := self._number(pointer)) is not None:
                 self._read_before(number)
+                self._read(number)
 
     def is_left_behind(self, number: int) -> bool:
         """Return whether an open record precedes so many closed ones that it needs ``include``."""
