@@ -60,7 +60,7 @@ def check_optimizer(optimizer: object) -> None:
             raise SettingsError(
                 f"the optimizer {type(nested).__name__} is not supported, because it would move "
                 "each global model toward its own copy of the weights: use another, such as AdamW, "
-                "or create it anew in each round of a Site that has neither optimizer= nor overlap"
+                "or create a new one in each round of a Site that has neither optimizer= nor overlap"
             )
 
 

@@ -1,6 +1,6 @@
 """Make the Trainer's schedule follow a learning rate in the series' settings.
 
-Each round's rates are computed anew from the groups' ``initial_lr``, which never changes and is
+Each round's rates are computed from the groups' ``initial_lr``, which never changes and is
 part of a checkpoint. Every rank, and a site that has resumed, therefore gets the same rates.
 """
 
