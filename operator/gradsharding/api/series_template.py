@@ -16,12 +16,15 @@ from gradsharding.api.spec import API_VERSION
 from gradsharding.api.trainer_settings import validated_settings
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import default_threshold
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.custom.declaration import CustomFunction
+from gradsharding_reducer.methods import METHODS, built_in
+from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.custom import Custom
 
 _TEMPLATE = """\
 # Run this series on your machine, with store credentials from the environment:
 #
-#   gradsharding run FILE
+#   gradsharding run FILE{run_options}
 #
 # Or in a namespace that the operator watches:
 #
@@ -159,6 +162,7 @@ class SeriesTemplate:
     ``exclude`` has the patterns of the tensors that stay at the sites. ``has_evaluation`` asks
     the members to score every model. ``parameters`` replace the defaults of the method.
     ``evaluators`` are further members, which never train and are the only ones to score.
+    ``method`` is a built-in method's name, or ``FILE.py[:FUNCTION]``, which ``custom`` describes.
     """
 
     bucket: str
@@ -192,6 +196,7 @@ class SeriesTemplate:
     keep_rounds: int | None = None
     evaluators: tuple[str, ...] = ()
     evaluation_seconds: int | None = None
+    custom: CustomFunction | None = None
 
     @property
     def initial_folder(self) -> str:
@@ -206,7 +211,7 @@ class SeriesTemplate:
     @property
     def is_weighted(self) -> bool:
         """Whether the method weights updates by their example counts."""
-        return METHODS[self.method].takes_weights
+        return self._implementation().takes_weights
 
     def model_key(self, number: int | str) -> str:
         """Return the key of a round's output. Round 0 is the initial model."""
@@ -214,11 +219,7 @@ class SeriesTemplate:
 
     def render(self) -> str:
         """Render and validate the YAML. Raises ResourceError, which names the option to change."""
-        method = METHODS.get(self.method)
-        if method is None:
-            raise ResourceError(
-                f"unknown method {self.method!r:.80}: set --method to one of {', '.join(METHODS)}"
-            )
+        method = self._implementation()
         if self.evaluators and self.members is None:
             raise ResourceError("--evaluators needs --members with the sites that train")
         if NUMBER in self.prefix:
@@ -253,6 +254,7 @@ class SeriesTemplate:
                 policy += _MODEL_DIGEST.format(_quoted(self.model_digest))
         tensors = _TENSORS.format(", ".join(map(_quoted, self.exclude))) if self.exclude else ""
         text = _TEMPLATE.format(
+            run_options="" if self.custom is None else f" --method {self.custom.file}",
             api_version=API_VERSION,
             kind=KIND,
             name=_quoted(self.name),
@@ -294,7 +296,19 @@ class SeriesTemplate:
             raise ResourceError(f"{error}. Change {option}.") from None
         return text
 
+    def _implementation(self) -> AggregationMethod:
+        if self.custom is not None:
+            return Custom(self.custom)
+        if self.method not in built_in():
+            raise ResourceError(
+                f"unknown method {self.method!r:.80}: set --method to one of "
+                f"{', '.join(built_in())}, or to the FILE.py of your own function"
+            )
+        return METHODS[self.method]
+
     def _parameter_fields(self) -> dict[str, str]:
+        if self.custom is not None:
+            return {"custom": _custom_lines(self.custom)}
         known = {parameter.name: parameter for parameter in METHODS[self.method].parameters}
         for name, value in self.parameters.items():
             if name not in known:
@@ -345,6 +359,20 @@ def default_name(prefix: str) -> str:
 
 def _quoted(text: str | None) -> str:
     return yaml.safe_dump(text, default_style='"', allow_unicode=True, width=sys.maxsize).strip()
+
+
+def _custom_lines(function: CustomFunction) -> str:
+    """Render the value of ``aggregation.custom``. A series sets its ``round``."""
+    lines = [
+        " # reducers run only the file that has this digest",
+        f"file: {_quoted(function.file)}",
+        f"function: {_quoted(function.function)}",
+        f"sha256: {_quoted(function.sha256)}",
+        f"needs: [{', '.join(function.needs)}]",
+    ]
+    if function.parameters:
+        lines.append(f"parameters: {json.dumps(function.parameters, ensure_ascii=False)}")
+    return "\n        ".join(lines)
 
 
 def _block(fields: dict[str, str]) -> str:

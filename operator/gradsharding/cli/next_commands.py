@@ -50,8 +50,9 @@ def series_commands(series: SeriesTemplate, file: Path, profile: str | None) -> 
         store += ["--addressing-style", series.addressing_style]
     bucket = f"s3://{series.bucket}/"
     trainer = ["--client", "client-1", *_TRAINER, *required_join_options(series)]
+    method = [] if series.custom is None else ["--method", series.method]
     commands = {
-        "run": [path_argument(file), *credentials],
+        "run": [path_argument(file), *method, *credentials],
         "join": [bucket + series.pointer_key, *trainer, *store],
         # Only the pointer knows the final model of a series that finishes early or goes back.
         "download": [bucket + series.pointer_key, "--final", "final/", *store],

@@ -45,7 +45,12 @@ Seed = Annotated[
 ]
 Rounds = Annotated[int, typer.Option(min=1, metavar="N", help="Number of rounds.")]
 Method = Annotated[
-    str, typer.Option(metavar="NAME", help="Aggregation method, such as FedAdam or FedMedian.")
+    str,
+    typer.Option(
+        metavar="NAME|FILE.py",
+        help="Aggregation method, such as FedAdam or FedMedian, or your own function as "
+        "FILE.py or FILE.py:FUNCTION.",
+    ),
 ]
 Parameters = Annotated[
     list[str] | None,

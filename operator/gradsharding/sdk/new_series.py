@@ -14,6 +14,7 @@ from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.store import Store, open_store
+from gradsharding.custom_methods.method_file import declare, is_reference
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
 from gradsharding.formats import TensorEntry, shown
@@ -77,6 +78,7 @@ def init_series(
         StoreRefused: The prefix holds another model (code ``KeyExists``), or a request was denied.
         StoreUnreachable: The store did not respond after retries.
     """
+    wanted = with_custom_method(wanted)
     prefix = wanted.prefix.removesuffix("/") + "/"
     style = wanted.addressing_style
     min_clients = _min_clients(wanted)
@@ -122,6 +124,13 @@ def init_series(
     return NewSeries(
         settings, tuple(found.config), stored.bytes, stored.bytes_sent, stored.warnings
     )
+
+
+def with_custom_method(wanted: SeriesTemplate) -> SeriesTemplate:
+    """Fill in ``custom`` if the method is a file, which this runs. Raises ResourceError."""
+    if wanted.custom is not None or not is_reference(wanted.method):
+        return wanted
+    return replace(wanted, custom=declare(wanted.method, wanted.parameters).function)
 
 
 def check_initial_model(model: Path, store: Access, folder: str) -> None:

@@ -33,6 +33,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding init first.safetensors s3://federation/digits/ --clients 10 --min-clients 8 --rounds 50 --method FedAdam
 
+  gradsharding init my-model/ s3://federation/chat/ --clients 3 --method fednova.py --parameter rate=0.5
+
 Rerun the command to resume an interrupted upload. It never overwrites a different model or file.
 
 [bold]Exit status[/bold]  0 ready to run · 2 invalid model or option, or the file has different content · \
@@ -173,7 +175,7 @@ def init(
         warnings = (
             *series.warnings,
             *(sampling_warnings(compression) if sample and sample < len(names or ()) else ()),
-            *momentum_warnings(method, settings.parameters),
+            *(() if settings.custom else momentum_warnings(method, settings.parameters)),
             *misread_settings(trainer_settings),
             *settings_warnings(settings.trainer_settings),
         )
