@@ -114,16 +114,29 @@ spec:
                 - rule: >-
                     has(self.output.statePrefix) == (has(self.output.patch)
                     || has(self.aggregation.method)
-                    && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
-                  message: must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or patch is set
+                    && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                    || has(self.aggregation.custom) && has(self.aggregation.custom.needs)
+                    && 'state' in self.aggregation.custom.needs)
+                  message: >-
+                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or Custom that needs
+                    state, or patch is set
                   fieldPath: .output.statePrefix
                 # methods: that keep state
                 - rule: >-
                     !has(self.aggregation.state) || has(self.output.patch)
                     || has(self.aggregation.method)
                     && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
-                  message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or with output.patch
+                    || has(self.aggregation.custom) && has(self.aggregation.custom.needs)
+                    && 'state' in self.aggregation.custom.needs
+                  message: >-
+                    applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, or Custom that needs state, or with
+                    output.patch
                   fieldPath: .aggregation.state
+                - rule: >-
+                    !has(self.updates.metrics) || self.updates.metrics != 'Never' || !has(self.aggregation.custom)
+                    || !has(self.aggregation.custom.needs) || !('metrics' in self.aggregation.custom.needs)
+                  message: must not be Never, because aggregation.custom.needs has metrics
+                  fieldPath: .updates.metrics
                 # methods: that take no base
                 - rule: >-
                     !has(self.output.patch) || !has(self.aggregation.method)
@@ -149,8 +162,10 @@ spec:
                     !has(self.aggregation.base) || has(self.aggregation.clipping)
                     || has(self.updates.content) && self.updates.content == 'Deltas'
                     || has(self.aggregation.method)
-                    && self.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
-                  message: applies only to FedAdagrad, FedAdam, FedAvgM or FedYogi, to clipping of Weights, or to Deltas
+                    && self.aggregation.method in ['Custom', 'FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                  message: >-
+                    applies only to Custom, FedAdagrad, FedAdam, FedAvgM or FedYogi, to clipping of Weights, or to
+                    Deltas
                   fieldPath: .aggregation.base
                 # methods: with at least 2 * byzantine + 3 updates
                 - rule: >-
@@ -174,9 +189,12 @@ spec:
                   fieldPath: .updates.minCount
                 # methods: with at most 256 updates
                 - rule: >-
-                    !has(self.aggregation.method) || !(self.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
-                    || has(self.members) || has(self.updates.maxCount) && self.updates.maxCount <= 256
-                  message: must be set to at most 256 for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                    !has(self.aggregation.method)
+                    || !(self.aggregation.method in ['Bulyan', 'Custom', 'Krum', 'MultiKrum']) || has(self.members)
+                    || has(self.updates.maxCount) && self.updates.maxCount <= 256
+                  message: >-
+                    must be set to at most 256 for Bulyan, Custom, Krum or MultiKrum, which can compare every pair of
+                    updates
                   fieldPath: .updates.maxCount
                 # methods: that average all updates
                 - rule: >-
@@ -257,9 +275,10 @@ spec:
                 # methods: with at most 256 updates
                 - rule: >-
                     !has(self.members) || size(self.members) <= 256 || !has(self.aggregation.method)
-                    || !(self.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum'])
+                    || !(self.aggregation.method in ['Bulyan', 'Custom', 'Krum', 'MultiKrum'])
                   message: >-
-                    must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                    must have at most 256 entries for Bulyan, Custom, Krum or MultiKrum, which can compare every pair of
+                    updates
                   fieldPath: .members
                 - rule: >-
                     !has(self.output.statePrefix)
@@ -274,6 +293,20 @@ spec:
                     self.output.statePrefix + 'variance.safetensors'])
                     && !(has(self.output.patch)
                     && self.aggregation.base.key == self.output.statePrefix + 'residual.safetensors')
+                  message: must differ from the optimizer state files under output.statePrefix
+                  fieldPath: .aggregation.base.key
+                - rule: >-
+                    !has(self.output.statePrefix) || !has(self.aggregation.custom)
+                    || !has(self.aggregation.custom.needs) || !('state' in self.aggregation.custom.needs)
+                    || !(self.output.key in [self.output.statePrefix + 'state0.safetensors',
+                    self.output.statePrefix + 'state1.safetensors'])
+                  message: must differ from the optimizer state files under output.statePrefix
+                  fieldPath: .output.key
+                - rule: >-
+                    !has(self.output.statePrefix) || !has(self.aggregation.base) || !has(self.aggregation.custom)
+                    || !has(self.aggregation.custom.needs) || !('state' in self.aggregation.custom.needs)
+                    || !(self.aggregation.base.key in [self.output.statePrefix + 'state0.safetensors',
+                    self.output.statePrefix + 'state1.safetensors'])
                   message: must differ from the optimizer state files under output.statePrefix
                   fieldPath: .aggregation.base.key
                 - rule: >-
@@ -584,6 +617,9 @@ spec:
                         must be at least 1 / keep for MultiKrum and 1 for Krum, because only the selected updates are
                         averaged
                       fieldPath: .maxWeightShare
+                    - rule: "has(self.custom) == (has(self.method) && self.method == 'Custom')"
+                      message: must be set if and only if method is Custom
+                      fieldPath: .custom
                     # methods: with parameter beta
                     - rule: >-
                         !has(self.beta) || has(self.method) && self.method in ['FedTrimmedAvg']
@@ -656,9 +692,9 @@ spec:
                       fieldPath: .base
                     # methods: that need a base
                     - rule: >-
-                        !has(self.method) || !(self.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
+                        !has(self.method) || !(self.method in ['Custom', 'FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
                         || has(self.base)
-                      message: is required for FedAdagrad, FedAdam, FedAvgM or FedYogi
+                      message: is required for Custom, FedAdagrad, FedAdam, FedAvgM or FedYogi
                       fieldPath: .base
                   properties:
                     method:
@@ -668,11 +704,82 @@ spec:
                         are the element-wise median and trimmed mean. Krum, MultiKrum and Bulyan discard outlying
                         updates. FedAvgM, FedAdagrad, FedAdam and FedYogi apply a server optimizer step to the base
                         model. ModularSum adds unsigned integers with wraparound and requires invalidUpdatePolicy Fail.
-                        FedMedian, FedTrimmedAvg, Bulyan and ModularSum require weighting Uniform. Unset means FedAvg.
+                        FedMedian, FedTrimmedAvg, Bulyan and ModularSum require weighting Uniform. Custom calls your
+                        own NumPy function, which custom names. Unset means FedAvg.
                       # methods: all
                       enum: [FedAvg, FedMedian, FedTrimmedAvg, Krum, MultiKrum, Bulyan, FedAvgM, FedAdagrad, FedAdam,
-                        FedYogi, ModularSum]
+                        FedYogi, ModularSum, Custom]
                       default: FedAvg
+                    custom:
+                      type: object
+                      description: >-
+                        custom names your own NumPy function, and is set only for method Custom. Its file must be in the
+                        reducer's image or Lambda package.
+                      required: [file, function, sha256]
+                      x-kubernetes-validations:
+                        - rule: "has(self.round) == (has(self.needs) && 'round' in self.needs)"
+                          message: must be set if and only if needs has round
+                          fieldPath: .round
+                      properties:
+                        file:
+                          type: string
+                          description: file is the name of the function's file, without a folder, such as fednova.py.
+                          maxLength: 103
+                          x-kubernetes-validations:
+                            - rule: self.matches('^[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}[.]py$')
+                              message: >-
+                                must be the name of a .py file without its folder, in letters, digits, '_', '-' and '.'
+                        function:
+                          type: string
+                          description: function is the name of the function in that file.
+                          maxLength: 63
+                          x-kubernetes-validations:
+                            - rule: self.matches('^[A-Za-z_][A-Za-z0-9_]{0,62}$')
+                              message: must be a Python name of up to 63 ASCII characters
+                        sha256:
+                          type: string
+                          description: >-
+                            sha256 is the digest of the file, as sha256sum prints it. A reducer runs no file with
+                            another digest.
+                          maxLength: 64
+                          x-kubernetes-validations:
+                            - rule: self.matches('^[0-9a-f]{64}$')
+                              message: must be 64 hexadecimal digits in lower case, as sha256sum prints them
+                        needs:
+                          type: array
+                          maxItems: 7
+                          description: >-
+                            needs lists the arguments that the function names after its deltas: shares, sites, metrics,
+                            base, round, state or gram. Unset means none.
+                          items:
+                            type: string
+                            description: needs[] is the name of an argument.
+                            enum: [shares, sites, metrics, base, round, state, gram]
+                        # A value may have one of three types, so it has none here, and CEL cannot read this field.
+                        # Only the operator checks that the keys are Python names.
+                        parameters:
+                          type: object
+                          description: >-
+                            parameters maps up to 32 of the function's keyword-only arguments to numbers, strings or
+                            booleans. Unset means the function's defaults.
+                          maxProperties: 32
+                          additionalProperties:
+                            description: parameters[] is a number, a string of up to 1000 characters, or a boolean.
+                            x-kubernetes-preserve-unknown-fields: true
+                            maxLength: 1000
+                            # No list or mapping satisfies these bounds.
+                            minItems: 1
+                            maxItems: 0
+                            minProperties: 1
+                            maxProperties: 0
+                        round:
+                          type: integer
+                          format: int32
+                          description: >-
+                            round is the number that the function gets as round, and is set only if needs has round. A
+                            series sets it for its rounds.
+                          minimum: 0
+                          maximum: 2000000
                     beta:
                       type: number
                       description: >-
@@ -742,10 +849,10 @@ spec:
                     base:
                       type: object
                       description: >-
-                        base is the model that the round starts from. FedAvgM, FedAdagrad, FedAdam, FedYogi and clipping
-                        of Weights require it. With updates.content Deltas, any other method except ModularSum adds its
-                        result to the base. Every update must contain the base model's selected tensors. Unset means no
-                        base model.
+                        base is the model that the round starts from. FedAvgM, FedAdagrad, FedAdam, FedYogi, Custom and
+                        clipping of Weights require it. With updates.content Deltas, any other method except ModularSum
+                        adds its result to the base. Every update must contain the base model's selected tensors. Unset
+                        means no base model.
                       required: [key]
                       properties:
                         key:
@@ -769,7 +876,8 @@ spec:
                       type: object
                       description: >-
                         state is the previous round's state: the optimizer state of FedAvgM, FedAdagrad, FedAdam and
-                        FedYogi, and the residual of output.patch. Unset means all zeros.
+                        FedYogi, the state of a custom function, and the residual of output.patch. Unset means all
+                        zeros.
                       required: [prefix]
                       properties:
                         prefix:
@@ -864,8 +972,9 @@ spec:
                       maxItems: 100
                       description: >-
                         buffers lists glob patterns for the normalization statistics, such as BatchNorm's running mean
-                        and variance. They bypass the server optimizer and get the mean. With noise, they are not
-                        updated. An empty list selects none. Unset means the names that PyTorch, Keras and Flax use.
+                        and variance. They bypass the server optimizer or custom function, and get the mean. With noise,
+                        they are not updated. An empty list selects none. Unset means the names that PyTorch, Keras and
+                        Flax use.
                       items:
                         type: string
                         description: buffers[] is a glob pattern, such as *.running_var.
@@ -959,7 +1068,8 @@ spec:
                       description: >-
                         statePrefix is the folder for the new state, ending with a slash. FedAvgM writes
                         momentum.safetensors there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors.
-                        A round with a patch writes residual.safetensors. Leave it unset for other rounds.
+                        A custom function that needs state writes state0.safetensors and state1.safetensors. A round
+                        with a patch writes residual.safetensors. Leave it unset for other rounds.
                       maxLength: 900
                       x-kubernetes-validations:
                         - rule: self.endsWith('/')

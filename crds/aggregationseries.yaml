@@ -169,7 +169,7 @@ spec:
                 # methods: that need a base
                 - rule: >-
                     has(self.initialModel) || !has(self.template.aggregation.method)
-                    || !(self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
+                    || !(self.template.aggregation.method in ['Custom', 'FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
                   message: is required for a method that needs a base model
                   messageExpression: >-
                     'is required for ' + self.template.aggregation.method + ', which needs a base model'
@@ -190,7 +190,7 @@ spec:
                     has(self.compression) || has(self.lateUpdates) || has(self.secureAggregation)
                     || !has(self.template.updates.content) || self.template.updates.content != 'Deltas'
                     || has(self.template.aggregation.method)
-                    && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                    && self.template.aggregation.method in ['Custom', 'FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
                   message: >-
                     must be Weights unless the method uses a base model or spec.compression or spec.lateUpdates is set,
                     because an average of deltas is not a model: use FedAvgM, which by default adds the average to the
@@ -200,10 +200,12 @@ spec:
                 - rule: >-
                     has(self.compression)
                     || has(self.template.output.statePrefix) == (has(self.template.aggregation.method)
-                    && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi'])
+                    && self.template.aggregation.method in ['FedAdagrad', 'FedAdam', 'FedAvgM', 'FedYogi']
+                    || has(self.template.aggregation.custom) && has(self.template.aggregation.custom.needs)
+                    && 'state' in self.template.aggregation.custom.needs)
                   message: >-
-                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, unless
-                    spec.compression is set
+                    must be set if and only if method is FedAdagrad, FedAdam, FedAvgM or FedYogi, or Custom that needs
+                    state, unless spec.compression is set
                   fieldPath: .template.output.statePrefix
                 # With compression, statePrefix defaults to the output key plus '.state/'.
                 - rule: >-
@@ -252,9 +254,11 @@ spec:
                 # methods: with at most 256 updates
                 - rule: >-
                     !has(self.template.aggregation.method)
-                    || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum']) || has(self.members)
-                    || has(self.template.updates.maxCount) && self.template.updates.maxCount <= 256
-                  message: must be set to at most 256 for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                    || !(self.template.aggregation.method in ['Bulyan', 'Custom', 'Krum', 'MultiKrum'])
+                    || has(self.members) || has(self.template.updates.maxCount) && self.template.updates.maxCount <= 256
+                  message: >-
+                    must be set to at most 256 for Bulyan, Custom, Krum or MultiKrum, which can compare every pair of
+                    updates
                   fieldPath: .template.updates.maxCount
                 # methods: that average all updates
                 - rule: >-
@@ -381,9 +385,11 @@ spec:
                 - rule: >-
                     !has(self.members) || size(self.members.filter(m, !has(m.role) || m.role == 'Trainer')) <= 256
                     || !has(self.template.aggregation.method)
-                    || !(self.template.aggregation.method in ['Bulyan', 'Krum', 'MultiKrum']) || has(self.sampling)
+                    || !(self.template.aggregation.method in ['Bulyan', 'Custom', 'Krum', 'MultiKrum'])
+                    || has(self.sampling)
                   message: >-
-                    must have at most 256 entries for Bulyan, Krum or MultiKrum, which compare every pair of updates
+                    must have at most 256 entries for Bulyan, Custom, Krum or MultiKrum, which can compare every pair of
+                    updates
                   fieldPath: .members
               properties:
                 rounds:
@@ -752,6 +758,10 @@ spec:
                   - rule: has(self.output.split) == self.output.key.endsWith('.safetensors.index.json')
                     message: must end with '.safetensors.index.json' if and only if split is set
                     fieldPath: .output.key
+                  - rule: '!has(self.updates.metrics) || self.updates.metrics != ''Never'' || !has(self.aggregation.custom) || !has(self.aggregation.custom.needs)
+                      || !(''metrics'' in self.aggregation.custom.needs)'
+                    message: must not be Never, because aggregation.custom.needs has metrics
+                    fieldPath: .updates.metrics
                   - rule: '!has(self.aggregation.method) || !(self.aggregation.method in [''Krum'', ''MultiKrum'']) || self.updates.minCount
                       >= 2 * (has(self.aggregation.byzantine) ? self.aggregation.byzantine : 0) + 3'
                     message: must be at least 2 * byzantine + 3 for Krum or MultiKrum
@@ -767,6 +777,11 @@ spec:
                   - rule: '!has(self.output.statePrefix) || !(self.output.key in [self.output.statePrefix + ''momentum.safetensors'',
                       self.output.statePrefix + ''variance.safetensors'']) && !(has(self.output.patch) && self.output.key == self.output.statePrefix
                       + ''residual.safetensors'')'
+                    message: must differ from the optimizer state files under output.statePrefix
+                    fieldPath: .output.key
+                  - rule: '!has(self.output.statePrefix) || !has(self.aggregation.custom) || !has(self.aggregation.custom.needs)
+                      || !(''state'' in self.aggregation.custom.needs) || !(self.output.key in [self.output.statePrefix + ''state0.safetensors'',
+                      self.output.statePrefix + ''state1.safetensors''])'
                     message: must differ from the optimizer state files under output.statePrefix
                     fieldPath: .output.key
                   - rule: '!has(self.updates.maxCount) || !has(self.aggregation.maxWeightShare) || double(self.updates.maxCount)
@@ -1016,6 +1031,9 @@ spec:
                           double(has(self.keep) ? self.keep : 1) * double(self.maxWeightShare) >= 0.999999999999'
                         message: must be at least 1 / keep for MultiKrum and 1 for Krum, because only the selected updates are averaged
                         fieldPath: .maxWeightShare
+                      - rule: has(self.custom) == (has(self.method) && self.method == 'Custom')
+                        message: must be set if and only if method is Custom
+                        fieldPath: .custom
                       - rule: '!has(self.beta) || has(self.method) && self.method in [''FedTrimmedAvg'']'
                         message: applies only to FedTrimmedAvg
                         fieldPath: .beta
@@ -1070,7 +1088,8 @@ spec:
                             are the element-wise median and trimmed mean. Krum, MultiKrum and Bulyan discard outlying updates. FedAvgM,
                             FedAdagrad, FedAdam and FedYogi apply a server optimizer step to the base model. ModularSum adds unsigned
                             integers with wraparound and requires invalidUpdatePolicy Fail. FedMedian, FedTrimmedAvg, Bulyan and
-                            ModularSum require weighting Uniform. Unset means FedAvg.
+                            ModularSum require weighting Uniform. Custom calls your own NumPy function, which custom names. Unset
+                            means FedAvg.
                           enum:
                           - FedAvg
                           - FedMedian
@@ -1083,7 +1102,78 @@ spec:
                           - FedAdam
                           - FedYogi
                           - ModularSum
+                          - Custom
                           default: FedAvg
+                        custom:
+                          type: object
+                          description: custom names your own NumPy function, and is set only for method Custom. Its file must be
+                            in the reducer's image or Lambda package.
+                          required:
+                          - file
+                          - function
+                          - sha256
+                          x-kubernetes-validations:
+                          - rule: '!has(self.round)'
+                            message: 'must not be set: the series numbers its rounds'
+                            fieldPath: .round
+                          properties:
+                            file:
+                              type: string
+                              description: file is the name of the function's file, without a folder, such as fednova.py.
+                              maxLength: 103
+                              x-kubernetes-validations:
+                              - rule: self.matches('^[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}[.]py$')
+                                message: must be the name of a .py file without its folder, in letters, digits, '_', '-' and '.'
+                            function:
+                              type: string
+                              description: function is the name of the function in that file.
+                              maxLength: 63
+                              x-kubernetes-validations:
+                              - rule: self.matches('^[A-Za-z_][A-Za-z0-9_]{0,62}$')
+                                message: must be a Python name of up to 63 ASCII characters
+                            sha256:
+                              type: string
+                              description: sha256 is the digest of the file, as sha256sum prints it. A reducer runs no file with
+                                another digest.
+                              maxLength: 64
+                              x-kubernetes-validations:
+                              - rule: self.matches('^[0-9a-f]{64}$')
+                                message: must be 64 hexadecimal digits in lower case, as sha256sum prints them
+                            needs:
+                              type: array
+                              maxItems: 7
+                              description: 'needs lists the arguments that the function names after its deltas: shares, sites, metrics,
+                                base, round, state or gram. Unset means none.'
+                              items:
+                                type: string
+                                description: needs[] is the name of an argument.
+                                enum:
+                                - shares
+                                - sites
+                                - metrics
+                                - base
+                                - round
+                                - state
+                                - gram
+                            parameters:
+                              type: object
+                              description: parameters maps up to 32 of the function's keyword-only arguments to numbers, strings
+                                or booleans. Unset means the function's defaults.
+                              maxProperties: 32
+                              additionalProperties:
+                                description: parameters[] is a number, a string of up to 1000 characters, or a boolean.
+                                x-kubernetes-preserve-unknown-fields: true
+                                maxLength: 1000
+                                minItems: 1
+                                maxItems: 0
+                                minProperties: 1
+                                maxProperties: 0
+                            round:
+                              type: integer
+                              format: int32
+                              description: round must not be set in a series.
+                              minimum: 0
+                              maximum: 2000000
                         beta:
                           type: number
                           description: 'beta is the fraction that FedTrimmedAvg trims: it drops the floor(beta * n) smallest and
@@ -1221,8 +1311,9 @@ spec:
                           type: array
                           maxItems: 100
                           description: buffers lists glob patterns for the normalization statistics, such as BatchNorm's running
-                            mean and variance. They bypass the server optimizer and get the mean. With noise, they are not updated.
-                            An empty list selects none. Unset means the names that PyTorch, Keras and Flax use.
+                            mean and variance. They bypass the server optimizer or custom function, and get the mean. With noise,
+                            they are not updated. An empty list selects none. Unset means the names that PyTorch, Keras and Flax
+                            use.
                           items:
                             type: string
                             description: buffers[] is a glob pattern, such as *.running_var.
@@ -1314,8 +1405,9 @@ spec:
                         statePrefix:
                           type: string
                           description: statePrefix is the folder for the new state, ending with a slash. FedAvgM writes momentum.safetensors
-                            there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors. A round with a patch writes
-                            residual.safetensors. Leave it unset for other rounds.
+                            there; FedAdagrad, FedAdam and FedYogi also write variance.safetensors. A custom function that needs
+                            state writes state0.safetensors and state1.safetensors. A round with a patch writes residual.safetensors.
+                            Leave it unset for other rounds.
                           maxLength: 900
                           x-kubernetes-validations:
                           - rule: self.endsWith('/')

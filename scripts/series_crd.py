@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from gradsharding.api.custom import SET_BY_SERIES
 from gradsharding.api.series import (
     INHERITED,
     NEEDS_NUMBER,
@@ -70,6 +71,10 @@ def template(crd: Mapping[str, Any]) -> dict[str, Any]:
     aggregation[RULES] = [
         rule for rule in aggregation[RULES] if rule.get("fieldPath") != ".base"
     ] + [_forbid("base", INHERITED), _forbid("state", INHERITED)]
+    custom = aggregation["properties"]["custom"]
+    custom[RULES] = [rule for rule in custom[RULES] if rule.get("fieldPath") != ".round"]
+    custom[RULES].append(_forbid("round", SET_BY_SERIES))
+    custom["properties"]["round"]["description"] = "round must not be set in a series."
     fields["updates"][RULES].append(_forbid("model", INHERITED))
     for section, name in (path.split(".") for path in _INHERITED):
         fields[section]["properties"][name] = {

@@ -107,7 +107,9 @@ CHOICES = {
 SERVER_METHODS = ["FedAvgM", "FedAdagrad", "FedAdam", "FedYogi"]
 CHOOSING_METHODS = ["Krum", "MultiKrum", "Bulyan"]
 METHODS = ["FedAvg", "FedMedian", "FedTrimmedAvg", *CHOOSING_METHODS, *SERVER_METHODS, "ModularSum"]
-NEED_BASE = "FedAdagrad, FedAdam, FedAvgM or FedYogi"
+"""The built-in methods."""
+NEED_BASE = "Custom, FedAdagrad, FedAdam, FedAvgM or FedYogi"
+KEEP_STATE = "FedAdagrad, FedAdam, FedAvgM or FedYogi, or Custom that needs state"
 EXPLICIT = {"weighting": "Explicit", "weights": {"hospital-7": 3, "site/b": 2**53}}
 TRIMMED = {"method": "FedTrimmedAvg", "weighting": "Uniform"}
 BUCKETS = ("spec.updates.bucket", "spec.output.bucket")
@@ -299,6 +301,80 @@ LATE_REJECTED = [
     ),
 ]
 
+CUSTOM = "spec.aggregation.custom"
+FUNCTION = {"file": "fednova.py", "function": "fednova", "sha256": "0a" * 32}
+NEEDS = ["shares", "sites", "metrics", "base", "round", "state", "gram"]
+PARAMETERS = {"rate": 0.5, "tiny": 1e-9, "whole": 2.0, "steps": -3, "mode": "007", "on": False}
+
+
+def custom(**function: Any) -> dict[str, Any]:
+    """A round of the user's own function."""
+    return {
+        "spec.aggregation": BASE | {"method": "Custom", "custom": FUNCTION | function},
+        "spec.updates.maxCount": 256,
+    }
+
+
+def many_parameters(count: int) -> dict[str, str]:
+    return {f"p{number:062}": "ü" * 1000 for number in range(count)}
+
+
+STATEFUL = custom(needs=["state"]) | server_only()
+CUSTOM_ACCEPTED = [
+    Good("custom", custom()),
+    Good("custom-needs-everything", custom(needs=NEEDS, round=2_000_000) | server_only()),
+    Good("custom-needs-in-any-order", custom(needs=["round", "gram", "gram"], round=0)),
+    Good("custom-empty", custom(needs=[], parameters={})),
+    Good("custom-null-is-unset", custom(needs=None, round=None, parameters={"rate": None})),
+    Good("custom-parameters", custom(parameters=PARAMETERS)),
+    Good("custom-most-parameters", custom(parameters=many_parameters(32))),
+    Good("custom-longest-names", custom(file="_a-1." * 20 + ".py", function="f" * 63)),
+    Good("custom-with-state", STATEFUL | {"spec.aggregation.state": {"prefix": "digits/6/state/"}}),
+    Good("custom-patch", patched(method="Custom", custom=FUNCTION)),
+    Good("custom-patch-named-like-state", patched(method="Custom", custom=FUNCTION) | key("digits/7/state/state0.safetensors")),
+    Good("custom-without-metrics", custom(needs=["shares"]) | {"spec.updates.metrics": "Never"}),
+    Good("custom-members", custom() | many_members(256) | {"spec.updates.maxCount": None}),
+    Good("built-in-output-named-like-state", server() | key("digits/7/state/state0.safetensors")),
+]  # fmt: skip
+
+CUSTOM_REJECTED = [
+    Bad("custom-unset", custom() | {CUSTOM: None}, CUSTOM, "if and only if method is Custom"),
+    Bad("custom-of-the-mean", {CUSTOM: FUNCTION}, CUSTOM, "if and only if method is Custom"),
+    *(Bad(f"custom-without-{name}", custom(**{name: None}), f"{CUSTOM}.{name}", MISSING) for name in FUNCTION),
+    *(
+        Bad(f"custom-{name}={value!a:.20}", custom(**{name: value}), f"{CUSTOM}.{name}", keyword)
+        for name, keyword, values in (
+            ("file", "without its folder", ("../a.py", "a/b.py", ".a.py", "a.pyc", "a.py\n", "")),
+            ("file", "", ("a" * 101 + ".py",)),
+            ("function", "Python name", ("1st", "a.b", "ü", "")),
+            ("function", "", ("f" * 64,)),
+            ("sha256", "64 hexadecimal", ("0a", "0A" * 32)),
+            ("needs", "", ("shares", ["shares"] * 8)),
+            ("parameters", "", ([1], many_parameters(33))),
+            ("source", "", ("def f(deltas): ...",)),
+        )
+        for value in values
+    ),
+    *(
+        Bad(f"custom-parameter={value!a:.20}", custom(parameters={"rate": value}), f"{CUSTOM}.parameters.rate")
+        for value in ([], [0.9, 0.99], {}, {"first": 1}, "a" * 1001)
+    ),
+    Bad("custom-round-unset", custom(needs=["round"]), f"{CUSTOM}.round", "needs has round"),
+    Bad("custom-round-not-needed", custom(round=7), f"{CUSTOM}.round", "needs has round"),
+    *(Bad(f"custom-round={value}", custom(needs=["round"], round=value), f"{CUSTOM}.round") for value in (-1, 2_000_001)),
+    Bad("custom-metrics-discarded", custom(needs=["metrics"]) | {"spec.updates.metrics": "Never"}, "spec.updates.metrics", "needs has metrics"),
+    Bad("custom-without-base", custom() | {"spec.aggregation.base": None}, "spec.aggregation.base", f"required for {NEED_BASE}"),
+    Bad("custom-without-state-prefix", custom(needs=["state"]), "spec.output.statePrefix", KEEP_STATE),
+    Bad("custom-state-prefix-not-needed", custom(needs=["gram"]) | server_only(), "spec.output.statePrefix", KEEP_STATE),
+    Bad("custom-state-not-needed", custom() | {"spec.aggregation.state": {"prefix": "state/"}}, "spec.aggregation.state", KEEP_STATE),
+    Bad("custom-output-is-state", STATEFUL | key("digits/7/state/state1.safetensors"), KEY, "state files"),
+    Bad("custom-base-is-state", STATEFUL | {"spec.aggregation.base.key": "digits/7/state/state0.safetensors"}, "spec.aggregation.base.key", "state files"),
+    Bad("custom-clipped", custom() | {"spec.aggregation.clipping": {"maxNorm": 1}}, "spec.aggregation.clipping", "applies only to"),
+    Bad("custom-noisy", custom() | {"spec.aggregation.noise": {"multiplier": 1}}, "spec.aggregation.noise", "requires clipping"),
+    Bad("custom-late", late() | {"spec.aggregation": custom()["spec.aggregation"]}, LATE, "applies only to"),
+    *(Bad(f"custom-of-{count}", custom() | {"spec.updates.maxCount": count}, "spec.updates.maxCount", "256") for count in (None, 257)),
+]  # fmt: skip
+
 SECURE = "spec.secureAggregation"
 
 
@@ -331,6 +407,7 @@ def secure_rejected(
         ("invalidUpdatePolicy", {"invalidUpdatePolicy": "Fail"}),
         *(("method", {"method": one}) for one in ("FedMedian", "FedTrimmedAvg", "ModularSum")),
         *(("method", {"method": one}) for one in CHOOSING_METHODS),
+        ("method", {"method": "Custom", "custom": FUNCTION}),
     ]
     settings = [
         ("id", "../up", "letters"),
@@ -377,6 +454,7 @@ SECURE_REJECTED = [
 ]  # fmt: skip
 
 ACCEPTED = [
+    *CUSTOM_ACCEPTED,
     Good("secure", secure()),
     Good("secure-pinned-model", secure(modelDigest="0a" * 32)),
     Good("secure-largest", secure(members=keyed(100, weight=2**31 - 1), threshold=51, range=0.5)),
@@ -569,6 +647,7 @@ ACCEPTED = [
 ]
 
 REJECTED = [
+    *CUSTOM_REJECTED,
     *SECURE_REJECTED,
     *LATE_REJECTED,
     *MEMBERS_REJECTED,
@@ -1058,7 +1137,7 @@ REJECTED = [
         "state-of-the-mean",
         {"spec.aggregation": {"state": {"prefix": "state/"}}},
         "spec.aggregation.state",
-        f"only to {NEED_BASE}",
+        f"only to {KEEP_STATE}",
     ),
     Bad(
         "no-base",
@@ -1070,13 +1149,13 @@ REJECTED = [
         "no-state-prefix",
         server() | {"spec.output.statePrefix": None},
         "spec.output.statePrefix",
-        NEED_BASE,
+        KEEP_STATE,
     ),
     Bad(
         "state-prefix-of-the-mean",
         {"spec.output.statePrefix": "digits/7/state/"},
         "spec.output.statePrefix",
-        NEED_BASE,
+        KEEP_STATE,
     ),
     Bad(
         "base-is-the-output",

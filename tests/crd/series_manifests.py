@@ -6,11 +6,15 @@ manifests.py covers the rules that a template inherits from a round.
 from crd.manifests import (
     ABSENT,
     API_VERSION,
+    FUNCTION,
+    KEEP_STATE,
     LATE,
     MEMBERS,
     MEMBERS_ACCEPTED,
     MEMBERS_REJECTED,
     MISSING,
+    NEEDS,
+    PARAMETERS,
     SECURE,
     SUM,
     Bad,
@@ -59,6 +63,9 @@ MASKED = {
     MODEL: "digits/0.safetensors",
     "spec.pointer": AT,
 }
+CUSTOM = "spec.template.aggregation.custom"
+CUSTOM_SERIES = {METHOD: "Custom", CUSTOM: FUNCTION, MODEL: "digits/0.safetensors", MAX_COUNT: 256}
+CUSTOM_OF_MEMBERS = without(CUSTOM_SERIES, MAX_COUNT)
 
 INTEGERS = {
     "spec.rounds": (1, 1_000_000),
@@ -78,6 +85,11 @@ def key_of(length):
 
 
 SERIES_ACCEPTED = [
+    Good("custom", CUSTOM_SERIES | {f"{CUSTOM}.parameters": PARAMETERS}),
+    Good("custom-needs-everything", CUSTOM_SERIES | {f"{CUSTOM}.needs": NEEDS, STATE: "digits/{round}/state/"}),
+    Good("custom-deltas", CUSTOM_SERIES | {"spec.template.updates.content": "Deltas"}),
+    Good("custom-compressed-with-state", CUSTOM_SERIES | COMPRESSED | {f"{CUSTOM}.needs": ["state"]}),
+    Good("custom-sampled-from-many", CUSTOM_OF_MEMBERS | SAMPLED | many_members(257)),
     Good("secure", MASKED),
     Good("secure-adam-evaluated", MASKED | ADAM | {EVALUATION: {}}),
     Good("secure-pinned-model", MASKED | {f"{SECURE}.modelDigest": "0a" * 32}),
@@ -135,7 +147,20 @@ SERIES_ACCEPTED = [
     ),
 ]  # fmt: skip
 
+CUSTOM_SERIES_REJECTED = [
+    Bad("custom-unset", without(CUSTOM_SERIES, CUSTOM), CUSTOM, "if and only if method is Custom"),
+    Bad("custom-without-model", without(CUSTOM_SERIES, MODEL), "spec.initialModel", "for Custom"),
+    Bad("custom-round", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["round"], f"{CUSTOM}.round": 1}, f"{CUSTOM}.round", "numbers its rounds"),
+    Bad("custom-without-state-prefix", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["state"]}, STATE, KEEP_STATE),
+    Bad("custom-state-prefix-not-needed", CUSTOM_SERIES | {STATE: "digits/{round}/state/"}, STATE, KEEP_STATE),
+    Bad("custom-metrics-discarded", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["metrics"], "spec.template.updates.metrics": "Never"}, "spec.template.updates.metrics", "needs has metrics"),
+    Bad("custom-late", CUSTOM_OF_MEMBERS | LATE_SERIES, LATE, "applies only to"),
+    Bad("custom-without-limit", CUSTOM_OF_MEMBERS, MAX_COUNT, "256"),
+    Bad("custom-of-too-many", CUSTOM_OF_MEMBERS | many_members(257), MEMBERS, "256"),
+]  # fmt: skip
+
 SERIES_REJECTED = [
+    *CUSTOM_SERIES_REJECTED,
     *secure_rejected(MASKED, "spec.template.aggregation", MEMBERS, lambda rows: {MEMBERS: rows}),
     *(
         Bad(f"secure-without-{path}", without(MASKED, path), SECURE, "requires")

@@ -6,10 +6,14 @@ import pytest
 from crd.manifests import (
     ACCEPTED,
     ALLOWED_CHANGES,
+    CUSTOM,
     DEFAULTS,
     MINIMAL,
+    PARAMETERS,
     REFUSED_CHANGES,
     REJECTED,
+    Bad,
+    custom,
     manifest,
 )
 from crd.place import CRDS
@@ -68,6 +72,23 @@ def test_spec_is_immutable(created, case):
 def test_suspend_and_members_are_mutable(created):
     for case in ALLOWED_CHANGES:
         assert "(no change)" not in patch(created, manifest(case.changes, {})).stdout
+
+
+def test_parameters_of_a_custom_function_are_immutable(namespace):
+    """They have no type in the schema, so the rule's comparison could fail or overlook them."""
+    document = manifest({"metadata.name": "custom"} | custom(parameters=PARAMETERS))
+    in_namespace("create", "-f", "-", document=document)
+    name = "aggregationround/custom"
+    patch(name, {"spec": {"suspend": True}})
+    for change in ({"rate": 0.25}, {"rate": None}, {"rate": None, "renamed": 0.5}):
+        process = patch(name, manifest({f"{CUSTOM}.parameters": change}, {}), check=False)
+        assert immutability_message("aggregationrounds") in process.stderr, change
+
+
+def test_server_rejects_unknown_need(dry_run):
+    """It is not among the shared cases, because the parser writes the path as ``needs.0``."""
+    case = Bad("unknown-need", custom(needs=["deltas"]), f"{CUSTOM}.needs[0]", "deltas")
+    assert_rejected(dry_run(manifest(case.changes)), case)
 
 
 def test_reapplying_same_manifest_changes_nothing(created):

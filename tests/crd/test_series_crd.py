@@ -7,6 +7,8 @@ from crd.manifests import MEMBERS, SECURE, keyed, manifest, members
 from crd.place import CRDS
 from crd.rules import immutability_message
 from crd.series_manifests import (
+    CUSTOM,
+    CUSTOM_SERIES,
     MASKED,
     SERIES,
     SERIES_ACCEPTED,
@@ -101,6 +103,21 @@ def test_secure_series_keeps_its_id_while_its_roster_changes(namespace):
         assert immutability_message("aggregationseries") in process.stderr
     roster = {MEMBERS: keyed(5, weight=2), f"{SECURE}.threshold": 5, f"{SECURE}.range": 2}
     assert "(no change)" not in patch("aggregationseries/masked", manifest(roster, {})).stdout
+
+
+def test_custom_function_is_mutable(namespace):
+    in_namespace(
+        "create", "-f", "-", document=series_with({"metadata.name": "own"} | CUSTOM_SERIES)
+    )
+    edited = {"file": "v2.py", "sha256": "1b" * 32, "needs": ["round"], "parameters": {"rate": 0.1}}
+    assert (
+        "(no change)" not in patch("aggregationseries/own", manifest({CUSTOM: edited}, {})).stdout
+    )
+
+
+def test_server_keeps_the_function_of_a_generated_round(dry_run):
+    series = parse_series(series_with(CUSTOM_SERIES | {f"{CUSTOM}.needs": ["round"]}))
+    assert parse_round(accepted(dry_run(series.manifest(2, 1)))) == series.round(2, 1)
 
 
 def test_server_keeps_the_roster_of_a_generated_round(dry_run):

@@ -7,7 +7,7 @@ import yaml
 from crd.rules import rules_by_field
 from support.scripts import script
 
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 CRD_METHODS = script("crd_methods")
 SERIES_CRD = script("series_crd")
@@ -34,7 +34,7 @@ def test_method_lists_are_current(crd):
     assert text == CRD_METHODS.filled(text), "run: make generate"
 
 
-@pytest.mark.parametrize("original", METHODS)
+@pytest.mark.parametrize("original", built_in())
 def test_new_method_joins_the_rules_of_a_method_with_the_same_properties(monkeypatch, original):
     register_copy(monkeypatch, original)
     for schema in generated_schemas():

@@ -51,12 +51,12 @@ def check_counts(
         methods = methods_that(lambda other: other.most_updates == limit)
         if members is not None:
             raise ResourceError(
-                f"spec.members must have at most {limit} entries for {methods}, which compare "
+                f"spec.members must have at most {limit} entries for {methods}, which can compare "
                 f"every pair of updates; got {count}"
             )
         actual = "it is unset" if updates.max_count is None else f"got {updates.max_count}"
         raise ResourceError(
-            f"spec.updates.maxCount must be set to at most {limit} for {methods}, which compare "
+            f"spec.updates.maxCount must be set to at most {limit} for {methods}, which can compare "
             f"every pair of updates; {actual}"
         )
 

@@ -31,12 +31,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradsharding.api import validation as names
+from gradsharding.api.custom import MAX_PARAMETERS, MAX_TEXT
 from gradsharding.api.fields import join_or
 from gradsharding.api.resource_file import resource_in_yaml
 from gradsharding.api.resource_yaml import MAX_CHARACTERS
 from gradsharding.api.spec import RoundSpec, cli_uid, load_round, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding_reducer import methods as registry
+from gradsharding_reducer.custom.declaration import FILE_NAME, IDENTIFIER, NEEDS, SHA256
 
 CRDS = Path(__file__).parents[3] / "crds"
 FULL = manifest(
@@ -449,7 +451,8 @@ def test_crd_has_same_bounds_and_choices(schema):
         ), path
     for path, values in CHOICES.items():
         assert field(schema, path)["enum"] == values
-    assert field(schema, "spec.aggregation.method")["enum"] == METHODS == list(registry.METHODS)
+    methods = field(schema, "spec.aggregation.method")["enum"]
+    assert methods == [*METHODS, "Custom"] == list(registry.METHODS)
 
 
 def methods_in_rules(schema, name):
@@ -459,9 +462,11 @@ def methods_in_rules(schema, name):
     for rule in rules:
         if rule["fieldPath"] == f".{name}":
             in_rule, in_message = (
-                set(re.findall(r"\w+", rule[part])) & set(METHODS) for part in ("rule", "message")
+                set(re.findall(r"\w+", rule[part])) & set(registry.METHODS)
+                for part in ("rule", "message")
             )
-            assert in_rule == in_message, rule
+            # An expression names the round's own method instead of the list.
+            assert in_rule == in_message or "messageExpression" in rule, rule
             found.append(in_rule)
     return found
 
@@ -477,7 +482,7 @@ def test_crd_requires_fail_policy_for_methods_that_need_every_update(schema):
 
 
 def test_crd_restricts_each_parameter_to_its_methods(schema):
-    owners: dict[str, set[str]] = {}
+    owners = {"custom": {"Custom"}}
     for name, method in registry.METHODS.items():
         own = [parameter.name for parameter in method.parameters]
         own += ["base"] * method.needs_base + ["state"] * bool(method.vectors)
@@ -492,6 +497,17 @@ def test_crd_restricts_each_parameter_to_its_methods(schema):
     del owners["state"]  # also depends on output.patch, so its rule is on the spec
     for parameter, methods in owners.items():
         assert set(map(frozenset, methods_in_rules(schema, parameter))) == {frozenset(methods)}
+
+
+def test_crd_has_same_limits_for_a_custom_function(schema):
+    fields = field(schema, "spec.aggregation.custom")["properties"]
+    for name, pattern in (("file", FILE_NAME), ("function", IDENTIFIER), ("sha256", SHA256)):
+        (rule,) = fields[name]["x-kubernetes-validations"]
+        assert rule["rule"] == f"self.matches('^{pattern}$')"
+    assert fields["needs"]["items"]["enum"] == list(NEEDS)
+    assert fields["needs"]["maxItems"] == len(NEEDS)
+    assert fields["parameters"]["maxProperties"] == MAX_PARAMETERS
+    assert fields["parameters"]["additionalProperties"]["maxLength"] == MAX_TEXT
 
 
 def test_crd_documents_parameter_defaults(schema):
@@ -526,7 +542,7 @@ def test_crd_describes_every_field_and_bounds_every_string(schema):
         if name == "metadata":
             continue
         assert re.match(rf"{name}(\[\])? ", node["description"]), f"{name}: {node['description']}"
-        if node["type"] == "string" and name not in ("apiVersion", "kind"):
+        if node.get("type") == "string" and name not in ("apiVersion", "kind"):
             assert node.keys() & {"maxLength", "enum", "format"}, name
 
 
