@@ -129,6 +129,8 @@ class Caller:
             found = f"an array of shape {returned.shape}"
         elif returned.dtype.kind not in "fiu":
             found = f"an array of {returned.dtype}"
+        elif np.any(getattr(returned, "mask", False)):  # importing numpy.ma would cost memory
+            found = "an array with masked elements, whose values are arbitrary: call .filled(0)"
         else:
             return np.asarray(returned)
         raise MethodError(

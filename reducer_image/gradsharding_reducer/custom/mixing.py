@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 _REPEATED_COLUMNS = 64
 _SPIKE = 1e12
 _MADE_UP_SITES = 7
+_ROUNDING = 1e-5
+"""Differences below this share of the largest result may come from float32's rounding."""
 
 
 class MixesColumns(MethodError):
@@ -69,7 +71,34 @@ def check_before_training(declared: CustomFunction, path: Path | None = None) ->
         squared_norms=tuple(map(float, numbers)),
         distances=tuple(float(j - i) for i in numbers for j in numbers if i < j),
     )
-    check_on_made_up_data(Caller(declared, load(declared, path), numbers, sites, _AnyMetrics()))
+    caller = Caller(declared, load(declared, path), numbers, sites, _AnyMetrics())
+    check_on_made_up_data(caller)
+    if _forgets_state(caller):
+        raise MethodError(
+            f"{declared} reads state but never changes it, so it would stay zero. Assign in place, "
+            "as in state[0] = ... or momentum[:] = ..., because momentum = ... only rebinds a name"
+        )
+
+
+def _forgets_state(caller: Caller) -> bool:
+    """Check whether the steps depend on a state that the function never writes."""
+    needs = set(caller.declared.needs)
+    # With any other argument, the function might write only in certain rounds.
+    if "state" not in needs or not needs <= {"shares", "base", "state"}:
+        return False
+    state = _made_up(caller).state
+    try:
+        for scale in (0.0, 1.0, _SPIKE):
+            columns = _made_up(caller)
+            columns.deltas[:] *= scale
+            if not np.array_equal(caller(columns)[1:], state):
+                return False
+        without_state = _made_up(caller)
+        without_state.state.fill(0.0)
+        steps = caller(_made_up(caller))[0]
+        return not np.array_equal(caller(without_state)[0], steps, equal_nan=True)
+    except MethodError:
+        return False  # a function may reject made-up data
 
 
 class _AnyMetrics(dict[str, "Doubles"]):
@@ -87,9 +116,18 @@ def _made_up(caller: Caller) -> Columns:
 
 
 def _require_equal(caller: Caller, expected: Doubles, found: Doubles) -> None:
-    if not np.array_equal(expected, found, equal_nan=True):
-        raise MixesColumns(
-            f"{caller.declared} mixes columns, so its result would depend on the sharding. It gets "
-            "only a part of the model at a time: reduce along axis 0 only, and take the norms, "
-            "distances and angles of whole updates from the argument gram"
+    if np.array_equal(expected, found, equal_nan=True):
+        return
+    message = (
+        f"{caller.declared} mixes columns, so its result would depend on the sharding. It gets "
+        "only a part of the model at a time: reduce along axis 0 only, and take the norms, "
+        "distances and angles of whole updates from the argument gram"
+    )
+    with np.errstate(all="ignore"):
+        is_slight = np.abs(expected - found).max() <= _ROUNDING * np.abs(expected).max()
+    if is_slight:
+        message += (
+            ". The difference is slight, so @ may only have rounded a column differently in "
+            "another position: keep to float64, and use np.where instead of deltas[:, mask]"
         )
+    raise MixesColumns(message)

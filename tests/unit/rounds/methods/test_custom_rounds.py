@@ -3,6 +3,7 @@
 import hashlib
 from dataclasses import replace
 
+import ml_dtypes
 import numpy as np
 import pytest
 from support.custom_rounds import (
@@ -34,6 +35,7 @@ from support.round_kit import (
 )
 
 from gradsharding.custom_methods.method_file import declare
+from gradsharding.errors import ResourceError
 from gradsharding.platforms.base import OutOfMemory
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE, CustomFunction
@@ -185,6 +187,27 @@ def test_excluded_tensors_keep_the_base_and_stay_out_of_gram(bucket, deploy):
     assert_step(bucket, np.r_[np.zeros(30_100), np.full(77, heads[1] @ heads[2])])
 
 
+@pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
+def test_16_bit_models_are_subtracted_in_float64(bucket, deploy, dtype):
+    function = deploy("def method(deltas):\n    return deltas[1]")
+    models = np.random.default_rng(0).standard_normal((3, 1000)).astype(dtype)
+    bucket.put(BASE, encoded_update({"w": models[2]}, metadata={}))
+    for number in range(2):
+        put_update(bucket, number, {"w": models[number]}, deltas=False)
+    assert finish(bucket, custom_spec(function, updates_content="Weights")).succeeded
+    assert bucket.get(OUTPUT).endswith(models[1].tobytes())
+
+
+def test_gram_loses_a_site_that_only_the_last_pass_rejects(bucket, deploy):
+    function = deploy("def method(deltas, gram):\n    return gram[-1] @ deltas")
+    deltas = np.array([flat(update) for update in fill(bucket)])[[0, 2, 3, 4]]
+    diverged = model(6)
+    diverged["norm.running_var"][0] = np.nan  # no measurement reads a statistic
+    put_update(bucket, 1, diverged)
+    assert finish(bucket, custom_spec(function)).succeeded
+    assert_step(bucket, deltas @ deltas[-1] @ deltas)
+
+
 def test_single_site_has_a_gram(bucket, deploy):
     function = deploy("def method(deltas, gram):\n    return deltas[0] / gram[0, 0]")
     (delta,) = map(flat, fill(bucket, sites=1))
@@ -244,6 +267,7 @@ def test_function_may_overwrite_its_arguments(bucket, deploy):
         ("return 1.0", "type float"),
         ("deltas.mean(axis=0)", "returned None"),
         ("return deltas[0] * 1j", "complex128"),
+        ("return np.ma.masked_less(deltas, 0).max(axis=0)", ".filled(0)"),
         ("return np.sqrt(deltas[0])", "NaN or an infinity for tensor 'head.weight'"),
         ("state[1] /= 0; return deltas[0]", "NaN or an infinity"),
         ("return deltas[0] * 1e100", "tensor 'layer.weight'"),
@@ -266,6 +290,40 @@ def test_mistake_fails_the_first_attempt_and_keeps_the_updates(bucket, deploy, b
     assert bucket.stat(OUTPUT) is None
     assert len(keys_under(bucket, PREFIX)) == 5
     assert finish(bucket, custom_spec(deploy(MEAN))).succeeded
+
+
+@pytest.mark.parametrize(("error", "is_slight"), [(1e-12, True), (0.5, False)])
+def test_slight_dependence_on_the_position_is_explained_as_rounding(deploy, error, is_slight):
+    source = f"def method(deltas):\n    deltas[0, 0] *= 1 + {error}\n    return deltas[0]"
+    with pytest.raises(ResourceError, match="mixes columns") as raised:
+        deploy(source)
+    assert ("np.where" in str(raised.value)) == is_slight
+
+
+MOMENTUM = """
+    def method(deltas, state{}):
+        momentum, _ = state
+        {}
+        return momentum
+"""
+
+
+def test_state_that_is_only_rebound_is_rejected_before_training(deploy):
+    with pytest.raises(ResourceError, match="never changes it"):
+        deploy(MOMENTUM.format("", "momentum = 0.9 * momentum + deltas[0]"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "line"),
+    [
+        ("", "momentum[:] = 0.9 * momentum + deltas[0]"),
+        ("", "momentum += deltas[0] > 5"),
+        ("", "momentum = deltas[0]"),
+        (", round", "momentum += deltas[0] * (round == 10)"),
+    ],
+)
+def test_state_may_change_rarely_or_be_unused(deploy, arguments, line):
+    assert "state" in deploy(MOMENTUM.format(arguments, line)).needs
 
 
 def test_killed_reducer_fails_the_first_attempt(bucket, deploy):
