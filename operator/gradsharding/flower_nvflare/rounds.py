@@ -22,6 +22,7 @@ from gradsharding.formats import shown
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.reason.stored import read_reason
 from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods.custom import Custom
 
 COMMAND = ("gradsharding", "run")
 _MAX_ROUNDS = 1_000_000
@@ -65,6 +66,11 @@ class Rounds:
         *,
         warn: Callable[[str], object] | None = None,
     ) -> None:
+        if aggregation.get("method") == Custom.name:
+            raise ResourceError(
+                f"aggregation.method {Custom.name} is not supported with Flower or NVFlare: choose "
+                "a built-in method, or run a series with gradsharding run --method"
+            )
         folder = f"{folder.strip('/')}/{secrets.token_hex(6)}"
         self.store = place.open()
         self.model = initial_model or f"{folder}/initial.safetensors"

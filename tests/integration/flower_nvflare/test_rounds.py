@@ -7,9 +7,10 @@ import sys
 import numpy as np
 import pytest
 
+from gradsharding.errors import ResourceError
 from gradsharding.flower_nvflare import Place, Rounds, send
 from gradsharding.flower_nvflare.rounds import unnamed_statistics
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 
 @pytest.fixture
@@ -19,13 +20,20 @@ def place(monkeypatch):
     return Place("http://127.0.0.1:9000", "federation", "us-east-1")
 
 
-@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("name", built_in())
 def test_every_method_works_with_default_parameters(name, place):
     aggregation = {"method": name}
     if METHODS[name].needs_everyone:
         aggregation["invalidUpdatePolicy"] = "Fail"
     rounds = Rounds("test", place, "folder", None, aggregation, {}, 3, ("gradsharding", "run"))
     assert rounds.updates(1).endswith("/1/updates/")
+
+
+def test_custom_method_is_rejected_before_any_client_trains(place):
+    function = {"file": "own.py", "function": "own", "sha256": "0" * 64}
+    aggregation = {"method": "Custom", "custom": function}
+    with pytest.raises(ResourceError, match="Custom is not supported"):
+        Rounds("test", place, "folder", None, aggregation, {}, 3, ("gradsharding", "run"))
 
 
 @pytest.mark.parametrize("in_one_line", [True, False])
