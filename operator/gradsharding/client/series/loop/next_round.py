@@ -5,10 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Pointer, SeriesState
-from gradsharding.client.connection.waiting import (
-    Pause,
-    Waiting,
-)
+from gradsharding.client.connection.waiting import Pause, Waiting
 from gradsharding.client.series.going_back import RestartHold
 from gradsharding.client.series.rejections import rejection_message
 

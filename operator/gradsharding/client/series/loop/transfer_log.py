@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Pointer
-
-if TYPE_CHECKING:
-    pass
 
 log = logging.getLogger(__name__)
 
