@@ -110,7 +110,8 @@ def _made_up(caller: Caller) -> Columns:
     """Return small, irregular values. Importing ``numpy.random`` would cost several megabytes."""
     rows = caller.sites + 1 + caller.state_rows
     indices = np.arange(rows * caller.width).reshape(rows, caller.width)
-    values = (indices * indices * 7919 % 65_521 - 32_760.25) * 1e-7
+    residues = indices * indices * 7919 % 65_521
+    values = (residues.astype(np.float64) - 32_760.25) * 1e-7
     state = np.abs(values[caller.sites + 1 :])  # it may be a variance
     return Columns(values[: caller.sites], values[caller.sites], state)
 
