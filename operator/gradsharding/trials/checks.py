@@ -8,12 +8,14 @@ from gradsharding.errors import ResourceError
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.secure.roster import MAX_MEMBERS, MIN_MEMBERS
 from gradsharding.trials.job import EVALUATOR, Job
+from gradsharding_reducer.methods.custom import Custom
 
 
 def check_job(job: Job, directory: Path) -> None:
     """Raise UsageError for what ``init`` would miss, or blame on another option."""
     _check_sites(job)
     _check_sample(job)
+    _check_method(job)
     if job.is_secure and (job.function is not None or job.test is not None):
         raise UsageError(
             "--secure cannot be used with --function or --test, because each secure site needs "
@@ -42,6 +44,21 @@ def _check_sites(job: Job) -> None:
         raise UsageError(f"{error}. Change --members.") from None
     if job.test is not None and EVALUATOR in job.sites:
         raise UsageError(f"--test runs as the member {EVALUATOR!r}. Rename that site in --members.")
+
+
+def _check_method(job: Job) -> None:
+    if job.series.custom is None:
+        return
+    if job.is_secure:
+        raise UsageError(
+            "--secure cannot be used with a custom method, which needs each site's own update."
+        )
+    per_round = job.series.sample or len(job.sites)
+    if per_round > Custom.most_updates:
+        raise UsageError(
+            f"a custom method takes at most {Custom.most_updates} sites per round, not "
+            f"{per_round}. Choose fewer with --sample."
+        )
 
 
 def _check_sample(job: Job) -> None:

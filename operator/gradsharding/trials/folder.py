@@ -9,6 +9,7 @@ from pathlib import Path
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock, replacing
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials.job import OptionValue
+from gradsharding_reducer.custom.declaration import CustomFunction
 
 _VERSION = 1
 
@@ -58,6 +59,7 @@ class TrialFolder:
         self.best_folder = path / "best"
         self.model_file = path / "model.safetensors"
         self.model_folder = path / "model"
+        self.earlier_methods = path / "earlier-methods"
         self.logs = path / "logs"
         self.runner_log = path / "run.log"
         self.workers_log = path / "workers.log"
@@ -77,6 +79,10 @@ class TrialFolder:
     def site(self, name: str) -> SiteFiles:
         """Return the paths of a site."""
         return SiteFiles(self.path, name)
+
+    def method_file(self, function: CustomFunction) -> Path:
+        """Return the trial's copy of a custom method."""
+        return self.path / function.file
 
     def group_lock(self, group: int) -> Path:
         """Return the file by which a group of secure sites takes turns."""

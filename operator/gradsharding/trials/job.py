@@ -31,6 +31,7 @@ class Job:
         series: The settings of a new series, without its keys and its store's address.
         sets_rounds: Whether ``series.rounds`` was given, and is not the default.
         overwrites: Whether to replace the trial in the folder, instead of resuming it.
+        method_source: The content of the file that ``series.custom`` describes.
         function: Trains one round. It may be a reference, such as ``train.py:train``.
         test: The function with which the member ``EVALUATOR`` scores every model, likewise.
         evaluate: The function with which the sites themselves score every model.
@@ -45,6 +46,7 @@ class Job:
     has_temporary_model: bool = False
     tensor_names: tuple[str, ...] | None = None
     is_secure: bool = False
+    method_source: bytes = b""
     function: Train | str | None = None
     test: Score | str | None = None
     evaluate: Evaluate | None = None
@@ -122,6 +124,8 @@ def assignments_in(series: SeriesSpec) -> dict[str, list[str]]:
     method = METHODS[series.round(series.first_round, None).aggregation.method]
     names = [parameter.name for parameter in method.parameters]
     parameters = {name: aggregation[name] for name in names if name in aggregation}
+    if aggregation.get("custom"):
+        parameters = aggregation["custom"].get("parameters") or {}
     return {
         "--parameter": spell_assignments(parameters),
         "--setting": spell_assignments(series.trainer_settings or {}),

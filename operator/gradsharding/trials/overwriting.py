@@ -11,6 +11,7 @@ from gradsharding.sdk.session.resources import read_series
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 from gradsharding.trials.results import final_model_path, wrote_best
+from gradsharding.trials.workers.packing import pack
 
 
 @contextmanager
@@ -28,6 +29,7 @@ def overwriting(job: Job, folder: TrialFolder) -> Iterator[None]:
             f"--overwrite would delete the initial model {job.model}. Copy it out of "
             f"{folder.path}, or choose another --dir."
         )
+    _check_functions(job)
     remove_path(folder.overwritten)
     folder.overwritten.mkdir()
     moved = {}
@@ -43,6 +45,13 @@ def overwriting(job: Job, folder: TrialFolder) -> Iterator[None]:
                 remove_path(path)
                 aside.rename(path)
         remove_path(folder.overwritten)
+
+
+def _check_functions(job: Job) -> None:
+    """Raise UsageError if the workers cannot get a function. They start too late to tell."""
+    functions = [given for given in (job.function, job.test, job.evaluate) if callable(given)]
+    if functions and job.max_trainers != 0:
+        pack(functions, functions)
 
 
 def _paths_of_trial(folder: TrialFolder) -> list[Path]:

@@ -21,6 +21,7 @@ from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
 from gradsharding.store.embedded.seaweedfs import HOST
 from gradsharding.trials.assignments import names_in, repeats_untrimmed
+from gradsharding.trials.custom_method import check_edit
 from gradsharding.trials.events import (
     OnEvent,
     Warned,
@@ -66,9 +67,14 @@ def check_options(job: Job, folder: TrialFolder, record: TrialRecord, on_event: 
 
 
 def resume_series(
-    job: Job, folder: TrialFolder, record: TrialRecord, store: Store, runtime: Runtime
+    job: Job,
+    folder: TrialFolder,
+    record: TrialRecord,
+    store: Store,
+    runtime: Runtime,
+    on_event: OnEvent,
 ) -> None:
-    """Check the model, apply ``--rounds`` and ``--patience``, and reopen an interrupted secure round."""
+    """Check the model and method, apply ``--rounds`` and ``--patience``, and reopen a secure round."""
     try:
         check_initial_model(job.model, store, job.series.initial_folder)
     except StoreRefused as error:
@@ -80,6 +86,7 @@ def resume_series(
             f"{folder.path} was started from another model than {given}. Give that model{hint}, "
             f"or {_START_ANOTHER}."
         ) from None
+    check_edit(job, folder, runtime, on_event)
     if _changes_rounds(job, record):
         rounds = job.series.rounds
         _write_number(folder, "rounds", rounds, replace(read_series(folder.series), rounds=rounds))

@@ -4,6 +4,7 @@ import time
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.checks import check_job
 from gradsharding.trials.creating import create_series
+from gradsharding.trials.custom_method import write_method
 from gradsharding.trials.deadlines import restart_deadlines
 from gradsharding.trials.events import (
     Edited,
@@ -77,7 +79,8 @@ def run_trial(
             if record is None:
                 create_series(job, folder, store, on_event)
             else:
-                resume_series(job, folder, record, client_for(store), runtime)
+                resume_series(job, folder, record, client_for(store), runtime, on_event)
+            runtime = replace(runtime, method=write_method(job, folder))
             return _finish(job, folder, store, runtime, on_event, poll_seconds)
 
 

@@ -1,14 +1,16 @@
 """``overwrite`` deletes one trial, and nothing else."""
 
-from types import SimpleNamespace
+import threading
 
 import numpy as np
 import pytest
 
 from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.errors import ResourceError
 from gradsharding.sdk import UsageError
 from gradsharding.trials import simulate
 from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.job import Job
 from gradsharding.trials.overwriting import overwriting
 
 
@@ -47,23 +49,27 @@ def files(path):
     return {file.relative_to(path).as_posix(): file.read_text() for file in found}
 
 
-def overwrite(path, initial=None):
+def overwrite(path, initial=None, train=lambda w, _: (w, 1), **options):
     initial = initial or {"w": np.zeros(2)}
-    simulate(initial, train=lambda w, _: (w, 1), sites=1, directory=path, overwrite=True)
+    simulate(initial, train=train, sites=1, directory=path, overwrite=True, **options)
+
+
+def overwriting_job(tmp_path):
+    return Job(model=tmp_path / "initial", series=None, sets_rounds=False, overwrites=True)
 
 
 def test_users_own_files_stay(folder, tmp_path):
     own = ("notes.txt", "best.safetensors", "model/config.json")
     for name in own:
         write(folder.path / name)
-    with overwriting(SimpleNamespace(overwrites=True, model=tmp_path / "initial"), folder):
+    with overwriting(overwriting_job(tmp_path), folder):
         folder.write_record(TrialRecord(1, [], 1, {}))
     assert set(files(folder.path)) == {*own, ".simulate/trial.json"}
 
 
 def test_trial_returns_if_no_new_one_is_set_up(folder, tmp_path):
     before = files(folder.path)
-    job = SimpleNamespace(overwrites=True, model=tmp_path / "initial")
+    job = overwriting_job(tmp_path)
 
     def fail():
         with overwriting(job, folder):
@@ -72,6 +78,16 @@ def test_trial_returns_if_no_new_one_is_set_up(folder, tmp_path):
 
     with pytest.raises(UsageError):
         fail()
+    assert files(folder.path) == before
+
+
+def test_trial_stays_if_a_function_is_rejected(folder):
+    before = files(folder.path)
+    lock = threading.Lock()
+    with pytest.raises(UsageError, match="`lock`"):
+        overwrite(folder.path, train=lambda weights, _site: (weights, lock))
+    with pytest.raises(ResourceError, match="lambda"):
+        overwrite(folder.path, method=lambda deltas: deltas[0])
     assert files(folder.path) == before
 
 

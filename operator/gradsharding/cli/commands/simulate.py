@@ -37,6 +37,8 @@ A trainer also gets the variables that gradsharding join --help lists.
 
   gradsharding simulate model/ --sites 4 --exec "python train.py" --setting lr=0.01 --dir lr-0.01
 
+  gradsharding simulate model/ --sites 4 --exec "python train.py" --method fednova.py --parameter rate=0.5
+
   gradsharding simulate model/ --members north,south,west --secure --script "python finetune.py"
 
 It leaves the final and best models, report.html, report.json, series.yaml and each site's log in DIR. \
@@ -164,6 +166,7 @@ def simulate(
     with handle_interrupts(_resume_hint(overwrite)):
         require_store("simulate")
         from gradsharding.api.series_template import SeriesTemplate
+        from gradsharding.trials.custom_method import with_method
         from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
 
         series = SeriesTemplate(
@@ -206,7 +209,7 @@ def simulate(
         _check_functions(job)
         for warning in misread_settings(trainer_settings):
             print_error("warning", warning.message)
-        return _run(context, job, directory)
+        return _run(context, with_method(job, method), directory)
 
 
 def _resume_hint(overwrites: bool) -> str:

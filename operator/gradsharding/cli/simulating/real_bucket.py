@@ -34,7 +34,7 @@ def real_bucket_commands(
         bucket="BUCKET",
         prefix="PREFIX/",
         rounds=max(1, series.rounds - lost),
-        method=series.round(series.first_round, None).aggregation.method,
+        method=_method_argument(folder, series),
         best_metric=None if best is None else best.metric,
         best_mode=None if best is None else best.mode,
         patience=None if best is None else best.patience,
@@ -70,6 +70,14 @@ def real_bucket_commands(
         pointer = f"s3://{real.bucket}/{real.pointer_key}"
         yield "# Download the best model:"
         yield _line(["gradsharding", "download", pointer, "--best", "best/"])
+
+
+def _method_argument(folder: TrialFolder, series: SeriesSpec) -> str:
+    aggregation = series.round(series.first_round, None).aggregation
+    if aggregation.custom is None:
+        return aggregation.method
+    path = next_commands.path_argument(folder.method_file(aggregation.custom))
+    return f"{path}:{aggregation.custom.function}"
 
 
 def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[str]:

@@ -17,6 +17,7 @@ from gradsharding.numpy import save_update
 from gradsharding.sdk.inspection.report import SeriesReport
 from gradsharding.sdk.session.arguments import UsageError, require_posix
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.trials.custom_method import with_method
 from gradsharding.trials.events import Event, Polled, Warned
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
@@ -47,6 +48,7 @@ class Trial:
             score of the round's model. With `test` or `evaluate`, it starts with the initial model
             as round 0.
         report: Everything that `report_series` returns.
+        method_file: The path of your own method's source, or None for a built-in method.
     """
 
     directory: Path
@@ -54,6 +56,7 @@ class Trial:
     best_model: Path | None
     history: list[Row] = field(repr=False)
     report: SeriesReport = field(repr=False)
+    method_file: Path | None = None
 
 
 def simulate(
@@ -66,7 +69,7 @@ def simulate(
     sample: int | None = None,
     seed: int = 0,
     rounds: int | None = None,
-    method: str = "FedAvg",
+    method: str | os.PathLike[str] | Callable[..., Any] = "FedAvg",
     parameters: Mapping[str, Any] | None = None,
     settings: Mapping[str, Any] | None = None,
     compression: str | None = None,
@@ -106,7 +109,8 @@ def simulate(
         sample: The number of sites that train in each round. Defaults to all.
         seed: Seeds the sample, and `site.rng` and the global random generators of the functions.
         rounds: The number of rounds, 10 for a new trial. Raise it to continue a finished one.
-        method: The aggregation method.
+        method: The name of a built-in aggregation method, your own function, or its file as
+            `FILE.py` or `FILE.py:FUNCTION`. Its source is written to `directory`.
         parameters: The method's parameters, such as `{"serverMomentum": 0.9}`.
         settings: JSON values that `train` gets as `site.settings`. Keys become strings.
         compression: `Int8` or `Int4`, to quantize uploads and downloads.
@@ -129,9 +133,11 @@ def simulate(
         The final model and the history.
 
     Raises:
-        TrialFailed: A function has raised an exception, or the rounds keep failing.
+        TrialFailed: A function has raised an exception, your own method has failed, or the rounds
+            keep failing.
         UsageError: An argument is invalid, or differs from that of the trial in `directory`.
-        ResourceError: The arguments or the edited `series.yaml` do not make a valid series.
+        ResourceError: The arguments or the edited `series.yaml` do not make a valid series, or
+            your own method has a mistake or cannot be written as source.
         UpdateError: The initial model is invalid.
         StoreError: The embedded store cannot run.
     """
@@ -141,9 +147,9 @@ def simulate(
     arguments.check_signatures(train, test, evaluate)
     arguments.check_kind(Mapping, "a dict", parameters=parameters, settings=settings)
     arguments.check_kind(str | os.PathLike, "a path", directory=directory)
-    arguments.check_kind(
-        str, "a string", method=method, compression=compression, best=best, best_mode=best_mode
-    )
+    if not callable(method):
+        arguments.check_kind(str | os.PathLike, "a name, a function or a path", method=method)
+    arguments.check_kind(str, "a string", compression=compression, best=best, best_mode=best_mode)
     arguments.check_kind(bool, "True or False", overwrite=overwrite)
     series = SeriesTemplate(
         bucket=BUCKET,
@@ -154,7 +160,7 @@ def simulate(
         sample=arguments.integer("sample", sample),
         seed=arguments.integer("seed", seed, minimum=0),
         rounds=arguments.integer("rounds", rounds) or _DEFAULT_ROUNDS,
-        method=method,
+        method="",  # set by with_method
         parameters=arguments.json_values("parameters", parameters),
         trainer_settings=arguments.json_values("settings", settings),
         compression=compression and compression.capitalize(),
@@ -182,6 +188,7 @@ def simulate(
             evaluate=evaluate,
             max_trainers=arguments.integer("workers", workers, minimum=0),
         )
+        job = with_method(job, method)
         results, has_trained = run_trial(
             job, folder, Runtime(), _Listener(progress).receive, poll_seconds
         )
@@ -194,7 +201,15 @@ def simulate(
         )
     _warn_of_skipped_rounds(results.report)
     history = history_rows(results.report)
-    return Trial(folder.path, results.final_model, results.best_model, history, results.report)
+    function = job.series.custom
+    return Trial(
+        directory=folder.path,
+        model=results.final_model,
+        best_model=results.best_model,
+        history=history,
+        report=results.report,
+        method_file=None if function is None else folder.method_file(function),
+    )
 
 
 def _warn_of_text_keys(settings: Mapping[str, Any] | None) -> None:
