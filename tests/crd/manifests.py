@@ -340,7 +340,10 @@ CUSTOM_ACCEPTED = [
 CUSTOM_REJECTED = [
     Bad("custom-unset", custom() | {CUSTOM: None}, CUSTOM, "if and only if method is Custom"),
     Bad("custom-of-the-mean", {CUSTOM: FUNCTION}, CUSTOM, "if and only if method is Custom"),
-    *(Bad(f"custom-without-{name}", custom(**{name: None}), f"{CUSTOM}.{name}", MISSING) for name in FUNCTION),
+    *(
+        Bad(f"custom-without-{name}", custom(**{name: None}), f"{CUSTOM}.{name}", MISSING)
+        for name in FUNCTION
+    ),
     *(
         Bad(f"custom-{name}={value!a:.20}", custom(**{name: value}), f"{CUSTOM}.{name}", keyword)
         for name, keyword, values in (
@@ -356,24 +359,89 @@ CUSTOM_REJECTED = [
         for value in values
     ),
     *(
-        Bad(f"custom-parameter={value!a:.20}", custom(parameters={"rate": value}), f"{CUSTOM}.parameters.rate")
+        Bad(
+            f"custom-parameter={value!a:.20}",
+            custom(parameters={"rate": value}),
+            f"{CUSTOM}.parameters.rate",
+        )
         for value in ([], [0.9, 0.99], {}, {"first": 1}, "a" * 1001)
     ),
     Bad("custom-round-unset", custom(needs=["round"]), f"{CUSTOM}.round", "needs has round"),
     Bad("custom-round-not-needed", custom(round=7), f"{CUSTOM}.round", "needs has round"),
-    *(Bad(f"custom-round={value}", custom(needs=["round"], round=value), f"{CUSTOM}.round") for value in (-1, 2_000_001)),
-    Bad("custom-metrics-discarded", custom(needs=["metrics"]) | {"spec.updates.metrics": "Never"}, "spec.updates.metrics", "needs has metrics"),
-    Bad("custom-without-base", custom() | {"spec.aggregation.base": None}, "spec.aggregation.base", f"required for {NEED_BASE}"),
-    Bad("custom-without-state-prefix", custom(needs=["state"]), "spec.output.statePrefix", KEEP_STATE),
-    Bad("custom-state-prefix-not-needed", custom(needs=["gram"]) | server_only(), "spec.output.statePrefix", KEEP_STATE),
-    Bad("custom-state-not-needed", custom() | {"spec.aggregation.state": {"prefix": "state/"}}, "spec.aggregation.state", KEEP_STATE),
-    Bad("custom-output-is-state", STATEFUL | key("digits/7/state/state1.safetensors"), KEY, "state files"),
-    Bad("custom-base-is-state", STATEFUL | {"spec.aggregation.base.key": "digits/7/state/state0.safetensors"}, "spec.aggregation.base.key", "state files"),
-    Bad("custom-clipped", custom() | {"spec.aggregation.clipping": {"maxNorm": 1}}, "spec.aggregation.clipping", "applies only to"),
-    Bad("custom-noisy", custom() | {"spec.aggregation.noise": {"multiplier": 1}}, "spec.aggregation.noise", "requires clipping"),
-    Bad("custom-late", late() | {"spec.aggregation": custom()["spec.aggregation"]}, LATE, "applies only to"),
-    *(Bad(f"custom-of-{count}", custom() | {"spec.updates.maxCount": count}, "spec.updates.maxCount", "256") for count in (None, 257)),
-]  # fmt: skip
+    *(
+        Bad(f"custom-round={value}", custom(needs=["round"], round=value), f"{CUSTOM}.round")
+        for value in (-1, 2_000_001)
+    ),
+    Bad(
+        "custom-metrics-discarded",
+        custom(needs=["metrics"]) | {"spec.updates.metrics": "Never"},
+        "spec.updates.metrics",
+        "needs has metrics",
+    ),
+    Bad(
+        "custom-without-base",
+        custom() | {"spec.aggregation.base": None},
+        "spec.aggregation.base",
+        f"required for {NEED_BASE}",
+    ),
+    Bad(
+        "custom-without-state-prefix",
+        custom(needs=["state"]),
+        "spec.output.statePrefix",
+        KEEP_STATE,
+    ),
+    Bad(
+        "custom-state-prefix-not-needed",
+        custom(needs=["gram"]) | server_only(),
+        "spec.output.statePrefix",
+        KEEP_STATE,
+    ),
+    Bad(
+        "custom-state-not-needed",
+        custom() | {"spec.aggregation.state": {"prefix": "state/"}},
+        "spec.aggregation.state",
+        KEEP_STATE,
+    ),
+    Bad(
+        "custom-output-is-state",
+        STATEFUL | key("digits/7/state/state1.safetensors"),
+        KEY,
+        "state files",
+    ),
+    Bad(
+        "custom-base-is-state",
+        STATEFUL | {"spec.aggregation.base.key": "digits/7/state/state0.safetensors"},
+        "spec.aggregation.base.key",
+        "state files",
+    ),
+    Bad(
+        "custom-clipped",
+        custom() | {"spec.aggregation.clipping": {"maxNorm": 1}},
+        "spec.aggregation.clipping",
+        "applies only to",
+    ),
+    Bad(
+        "custom-noisy",
+        custom() | {"spec.aggregation.noise": {"multiplier": 1}},
+        "spec.aggregation.noise",
+        "requires clipping",
+    ),
+    Bad(
+        "custom-late",
+        late() | {"spec.aggregation": custom()["spec.aggregation"]},
+        LATE,
+        "applies only to",
+    ),
+    *(
+        Bad(
+            f"custom-of-{count}",
+            custom() | {"spec.updates.maxCount": count},
+            "spec.updates.maxCount",
+            "256",
+        )
+        for count in (None, 257)
+    ),
+]
 
 SECURE = "spec.secureAggregation"
 

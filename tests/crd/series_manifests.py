@@ -150,14 +150,34 @@ SERIES_ACCEPTED = [
 CUSTOM_SERIES_REJECTED = [
     Bad("custom-unset", without(CUSTOM_SERIES, CUSTOM), CUSTOM, "if and only if method is Custom"),
     Bad("custom-without-model", without(CUSTOM_SERIES, MODEL), "spec.initialModel", "for Custom"),
-    Bad("custom-round", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["round"], f"{CUSTOM}.round": 1}, f"{CUSTOM}.round", "numbers its rounds"),
-    Bad("custom-without-state-prefix", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["state"]}, STATE, KEEP_STATE),
-    Bad("custom-state-prefix-not-needed", CUSTOM_SERIES | {STATE: "digits/{round}/state/"}, STATE, KEEP_STATE),
-    Bad("custom-metrics-discarded", CUSTOM_SERIES | {f"{CUSTOM}.needs": ["metrics"], "spec.template.updates.metrics": "Never"}, "spec.template.updates.metrics", "needs has metrics"),
+    Bad(
+        "custom-round",
+        CUSTOM_SERIES | {f"{CUSTOM}.needs": ["round"], f"{CUSTOM}.round": 1},
+        f"{CUSTOM}.round",
+        "numbers its rounds",
+    ),
+    Bad(
+        "custom-without-state-prefix",
+        CUSTOM_SERIES | {f"{CUSTOM}.needs": ["state"]},
+        STATE,
+        KEEP_STATE,
+    ),
+    Bad(
+        "custom-state-prefix-not-needed",
+        CUSTOM_SERIES | {STATE: "digits/{round}/state/"},
+        STATE,
+        KEEP_STATE,
+    ),
+    Bad(
+        "custom-metrics-discarded",
+        CUSTOM_SERIES | {f"{CUSTOM}.needs": ["metrics"], "spec.template.updates.metrics": "Never"},
+        "spec.template.updates.metrics",
+        "needs has metrics",
+    ),
     Bad("custom-late", CUSTOM_OF_MEMBERS | LATE_SERIES, LATE, "applies only to"),
     Bad("custom-without-limit", CUSTOM_OF_MEMBERS, MAX_COUNT, "256"),
     Bad("custom-of-too-many", CUSTOM_OF_MEMBERS | many_members(257), MEMBERS, "256"),
-]  # fmt: skip
+]
 
 SERIES_REJECTED = [
     *CUSTOM_SERIES_REJECTED,

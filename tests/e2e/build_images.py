@@ -4,7 +4,7 @@
 
 BUILDER is called as ``BUILDER python-image NAME:TAG --module MODULE PIP_ARGUMENT...`` and
 must make dev.local/NAME:TAG known to the nodes. With another way to build images, set
-E2E_OPERATOR_IMAGE, E2E_REDUCER_IMAGE and E2E_OOM_IMAGE by hand.
+E2E_OPERATOR_IMAGE, E2E_REDUCER_IMAGE, E2E_OOM_IMAGE and E2E_CUSTOM_IMAGE by hand.
 """
 
 import sys

@@ -7,7 +7,8 @@
 - AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION: store credentials and region. On MinIO they are
   the root user's, with which the tests create a user that has the documented policy.
 - E2E_REDUCER_IMAGE: a reducer image available to the nodes.
-- E2E_OOM_IMAGE: the same with tests/e2e/ballast added; build_images.py builds both.
+- E2E_OOM_IMAGE: the same with tests/e2e/ballast added.
+- E2E_CUSTOM_IMAGE: the same with tests/e2e/custom_method added; build_images.py builds all three.
 - E2E_LONG=1: also run the tests marked on_demand.
 - E2E_GATEWAY: HOST:PORT of Knative's internal gateway, if this machine cannot resolve Services.
 - E2E_PROXY_HOST: a local address that pods can reach (default: the one that routes to the store).

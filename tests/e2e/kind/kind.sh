@@ -17,6 +17,8 @@
 set -euo pipefail
 HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ROOT=$(cd "$HERE/../../.." && pwd)
+METHODS=$ROOT/examples/custom_methods
+METHOD_DOCKERFILE=$HERE/../custom_method/Dockerfile
 
 KNATIVE=knative-v1.21.1
 KOURIER=knative-v1.21.0
@@ -118,6 +120,7 @@ name_images() {
   name_image REDUCER_IMAGE gradsharding-reducer "$SOURCE" reducer_image/Dockerfile "$base"
   name_image MINIO_IMAGE minio "$HERE/minio" Dockerfile ""
   name_image OOM_IMAGE gradsharding-reducer-oom "$HERE/../ballast" Dockerfile "$REDUCER_IMAGE"
+  name_image CUSTOM_IMAGE gradsharding-reducer-custom "$METHODS" "$METHOD_DOCKERFILE" "$REDUCER_IMAGE"
 }
 
 name_image() { # VARIABLE NAME CONTEXT DOCKERFILE BUILD_INPUT
@@ -361,9 +364,11 @@ with_test_settings() { # CMD...
   if [ -z "${E2E_CONTEXT:-}" ]; then
     build_project_images
     build_image "$OOM_IMAGE" --build-arg "REDUCER_IMAGE=$REDUCER_IMAGE" "$HERE/../ballast"
-    load "$OPERATOR_IMAGE" "$REDUCER_IMAGE" "$OOM_IMAGE"
+    build_image "$CUSTOM_IMAGE" --build-arg "REDUCER_IMAGE=$REDUCER_IMAGE" --file "$METHOD_DOCKERFILE" "$METHODS"
+    load "$OPERATOR_IMAGE" "$REDUCER_IMAGE" "$OOM_IMAGE" "$CUSTOM_IMAGE"
   fi
-  env "${settings[@]}" KUBECONFIG="$WORK/kubeconfig" E2E_CONTEXT="${E2E_CONTEXT:-kind-$CLUSTER}" E2E_OOM_IMAGE="$OOM_IMAGE" "$@"
+  settings+=(E2E_OOM_IMAGE="$OOM_IMAGE" E2E_CUSTOM_IMAGE="$CUSTOM_IMAGE")
+  env "${settings[@]}" KUBECONFIG="$WORK/kubeconfig" E2E_CONTEXT="${E2E_CONTEXT:-kind-$CLUSTER}" "$@"
 }
 
 e2e() { with_test_settings "$PYTEST" -m cluster "$ROOT"/tests/e2e/test_{kind_demo,chart_workloads,chart,samples}.py; }
@@ -406,7 +411,7 @@ run_step() {
 [ $# -gt 0 ] || { sed -n '2,/^set /s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 [[ $WAIT_SECONDS =~ ^[1-9][0-9]*$ ]] || die "WAIT_SECONDS must be a positive integer, got '$WAIT_SECONDS'"
 [[ $WORKERS =~ ^(0|[1-9][0-9]*)$ ]] || die "E2E_KIND_WORKERS must be a number of nodes, got '$WORKERS'"
-for image in ${OPERATOR_IMAGE:-} ${REDUCER_IMAGE:-} ${OOM_IMAGE:-}; do
+for image in ${OPERATOR_IMAGE:-} ${REDUCER_IMAGE:-} ${OOM_IMAGE:-} ${CUSTOM_IMAGE:-}; do
   [[ ${image##*/} == *:* ]] || die "the image '$image' has no tag: use REPOSITORY:TAG"
 done
 for step in "$@"; do

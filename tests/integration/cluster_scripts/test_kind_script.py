@@ -27,7 +27,13 @@ SOURCES = (
 def checkout(tmp_path):
     """A small copy of the repository that tests may edit."""
     root = tmp_path / "a checkout"
-    for folder in ("tests/e2e/kind", "tests/e2e/ballast", "crds/samples/federation"):
+    for folder in (
+        "tests/e2e/kind",
+        "tests/e2e/ballast",
+        "tests/e2e/custom_method",
+        "examples/custom_methods",
+        "crds/samples/federation",
+    ):
         shutil.copytree(ROOT / folder, root / folder)
     for name in SOURCES:
         (root / name).parent.mkdir(parents=True, exist_ok=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 BALLAST = ROOT / "tests/e2e/ballast"
+CUSTOM_METHOD = ROOT / "tests/e2e/custom_method"
 HATCHLING = Path(sys.executable).parent / "hatchling"
 REDUCER = ("--module", "gradsharding_reducer.entrypoints.http_server")
 OPERATOR = ("--entrypoint", "python3 -m gradsharding")
@@ -33,9 +34,13 @@ def build_images(tool, tag):
         product = wheel(ROOT, scratch / "product")
         with_extras = f"{product}[operator,lambda]"
         ballast = wheel(BALLAST, scratch / "ballast")
+        method = wheel(CUSTOM_METHOD, scratch / "method")
+        # An unused method file changes nothing, so one build serves as two images.
+        reducer = build("reducer", "reducer", REDUCER, product, method)
         return {
             "E2E_OPERATOR_IMAGE": build("operator", "operator", OPERATOR, with_extras),
-            "E2E_REDUCER_IMAGE": build("reducer", "reducer", REDUCER, product),
+            "E2E_REDUCER_IMAGE": reducer,
+            "E2E_CUSTOM_IMAGE": reducer,
             "E2E_OOM_IMAGE": build("reducer-oom", "reducer", REDUCER, product, ballast),
         }
 
