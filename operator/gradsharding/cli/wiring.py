@@ -17,7 +17,7 @@ from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
     from gradsharding.platforms.aws_lambda.package import Package, Target
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from gradsharding.verification.verify import Verified
 
     Verify = Callable[..., Verified]
-    Build = Callable[[Path, Target], Package]
+    Build = Callable[[Path, Target, Mapping[str, bytes]], Package]
 
 
 def _verify(*arguments: Any, **options: Any) -> Verified:
@@ -34,10 +34,10 @@ def _verify(*arguments: Any, **options: Any) -> Verified:
     return verify(*arguments, **options)
 
 
-def _build(directory: Path, target: Target) -> Package:
+def _build(directory: Path, target: Target, methods: Mapping[str, bytes]) -> Package:
     from gradsharding.platforms.aws_lambda.package import build
 
-    return build(directory, target)
+    return build(directory, target, methods)
 
 
 @contextmanager

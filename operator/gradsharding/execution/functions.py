@@ -4,10 +4,28 @@ import asyncio
 from contextlib import suppress
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.platforms.base import ChecksEarly, FunctionSpec, InvocationError, Platform
+from gradsharding.errors import RoundFailed
+from gradsharding.planning.sizing.refusal import more_memory
+from gradsharding.platforms.base import (
+    ChecksEarly,
+    ChecksMethod,
+    FunctionSpec,
+    InvocationError,
+    OutOfMemory,
+    Platform,
+    Throttled,
+    Unreachable,
+    one_line,
+)
+from gradsharding.reason import Reason
 from gradsharding.store import Bucket
 
 CHECK_SECONDS = 15.0
+
+METHOD_CHECK_SECONDS = 60.0
+"""The limit on checking a custom method, which includes a reducer's cold start."""
+
+_RETRY_SECONDS = 2.0
 
 
 def seen_by_functions(bucket: Bucket, spec: RoundSpec, platform: Platform) -> Bucket:
@@ -35,20 +53,64 @@ def function_spec(
 
 
 async def check_usable(
-    platform: Platform, spec: RoundSpec, updates: Bucket, output: Bucket
+    platform: Platform,
+    spec: RoundSpec,
+    updates: Bucket,
+    output: Bucket,
+    *,
+    is_method_checked: bool = False,
 ) -> None:
     """Raise RoundFailed if the platform certainly cannot run the round. Do not reuse ``platform``.
 
+    Unless ``is_method_checked``, a reducer must also confirm that it can run a custom method.
     Raises StoreRefused for an invalid public endpoint.
     """
     if not isinstance(platform, ChecksEarly):
         return
     updates = seen_by_functions(updates, spec, platform)
     output = seen_by_functions(output, spec, platform)
+    function = function_spec(spec, updates, output, None, shards=1)
     try:
         # A temporary failure may be over by the time that the sites have trained.
         with suppress(InvocationError, TimeoutError):
             async with asyncio.timeout(CHECK_SECONDS):
-                await platform.check_usable(function_spec(spec, updates, output, None, shards=1))
+                await platform.check_usable(function)
+        if function.custom is not None and not is_method_checked:
+            await _check_method(platform, function)
     finally:
         await platform.release()
+
+
+async def _check_method(platform: Platform, function: FunctionSpec) -> None:
+    """Raise RoundFailed even if the check is inconclusive.
+
+    A series repeats a failed check until the file is there, so one lost response must not start it.
+    """
+    custom = function.custom
+    if custom is None or not isinstance(platform, ChecksMethod):
+        return None
+    cause = f"no reducer responded within {METHOD_CHECK_SECONDS:.0f} s"
+    try:
+        async with asyncio.timeout(METHOD_CHECK_SECONDS):
+            while True:
+                try:
+                    await platform.prepare(function)
+                    async with platform.turn(f"check of {custom}"):
+                        return await platform.check_method(custom)
+                except (Throttled, Unreachable) as error:
+                    cause = error.detail
+                await asyncio.sleep(_RETRY_SECONDS)
+    except OutOfMemory:
+        raise RoundFailed(
+            Reason.CUSTOM_METHOD_FAILED,
+            f"{custom} ran out of memory on made-up data: allocate less, or "
+            f"{more_memory(function.memory_mib)}",
+        ) from None
+    except InvocationError as error:
+        cause = error.detail
+    except TimeoutError:
+        pass
+    reason, cause = platform.trouble or (Reason.REDUCING, cause)
+    if reason is Reason.REDUCING:  # the platform knows of nothing that the user must fix
+        reason = Reason.FUNCTIONS_NOT_STARTING
+    raise RoundFailed(reason, f"cannot check {custom} on a reducer: {one_line(cause)}")

@@ -221,6 +221,23 @@ class ChecksEarly(Protocol):
 
 
 @runtime_checkable
+class ChecksMethod(Protocol):
+    """A platform whose reducers are deployed with the files of custom methods."""
+
+    async def check_method(self, custom: CustomFunction) -> None:
+        """Have one reducer load and try the function. It is called like ``invoke``.
+
+        Args:
+            custom: The user's function.
+
+        Raises:
+            RoundFailed: The reducer is outdated, lacks the file, or has found a mistake in it.
+            InvocationError: The check was inconclusive.
+        """
+        ...
+
+
+@runtime_checkable
 class ReportsCapacity(Protocol):
     """A platform on which a slow shard may get a second invocation."""
 

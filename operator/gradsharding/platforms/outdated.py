@@ -44,6 +44,10 @@ class ReleaseCheck:
             return
         raise self._failure(f"it does not support this round ({detail:.160})")
 
+    def rejected_check(self) -> RoundFailed:
+        """Return the error for a reducer that took the check of a method for an invalid task."""
+        return self._failure("it does not support this custom method")
+
     def returned(self, result: ReduceResult) -> None:
         """Check a result for a defect of an earlier reducer.
 

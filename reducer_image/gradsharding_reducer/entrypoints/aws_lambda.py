@@ -12,7 +12,9 @@ from typing import Any
 
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # must be set before the reducer imports numpy
 
+from gradsharding_reducer.document import canonical_json
 from gradsharding_reducer.entrypoints.incoming import check_kernels_setting, describe, read_task
+from gradsharding_reducer.entrypoints.method_check import check_method
 from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.failures import ReducerFailure
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
@@ -34,11 +36,12 @@ def handler(event: dict[str, Any], context: Any) -> dict[str, Any]:
     Lambda reports the class name of a raised exception as ``errorType``.
 
     Args:
-        event: The task, or ``{"gzip": "<base64 of the gzipped task>"}``.
+        event: The task, ``{"gzip": "<base64 of the gzipped task>"}``, or the request to check a
+            custom method.
         context: Lambda's context object. Its remaining time limits the task's time budget.
 
     Returns:
-        The ``ReduceResult`` as a JSON object.
+        The ``ReduceResult`` or ``CheckResult`` as a JSON object.
 
     Raises:
         ContractError: The event is not a valid task.
@@ -47,6 +50,9 @@ def handler(event: dict[str, Any], context: Any) -> dict[str, Any]:
     """
     peak_rss.reset()
     check_kernels_setting()
+    if isinstance(event, dict) and "check" in event:
+        checked: dict[str, Any] = json.loads(check_method(canonical_json(event)).to_json())
+        return checked
     packed = event["gzip"] if isinstance(event, dict) and set(event) == {"gzip"} else None
     if packed is None:
         task = read_task(json.dumps(event).encode())

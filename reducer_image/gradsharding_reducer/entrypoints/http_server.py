@@ -1,7 +1,7 @@
 """The HTTP entry point for Knative: ``python -m gradsharding_reducer.entrypoints.http_server``.
 
-``POST /`` runs a task, and ``GET /healthz`` returns ``ok``. The ``X-Reducer`` header of a result
-names the pod.
+``POST /`` runs a task or checks a custom method, and ``GET /healthz`` returns ``ok``. The
+``X-Reducer`` header of a result names the pod.
 
 Shards run in this process (PID 1 of the container), so an out-of-memory kill ends the container
 and is visible. One shard runs at a time; other requests get 503. Logs never contain URLs.
@@ -23,6 +23,7 @@ from typing import Any
 
 os.environ["OPENBLAS_NUM_THREADS"] = "1"  # must be set before the reducer imports numpy
 
+from gradsharding_reducer.custom.check_documents import is_check_request
 from gradsharding_reducer.entrypoints.incoming import (
     TaskTooLargeError,
     check_kernels_setting,
@@ -31,6 +32,7 @@ from gradsharding_reducer.entrypoints.incoming import (
     on_sigterm,
     read_task,
 )
+from gradsharding_reducer.entrypoints.method_check import check_method
 from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
@@ -117,6 +119,8 @@ class _Handler(BaseHTTPRequestHandler):
         if len(body) < int(length):
             self.close_connection = True
             return None
+        if is_check_request(body):
+            return self._check_method(body)
         try:
             task = read_task(body, self.headers.get("Content-Encoding", "").lower() == "gzip")
         except TaskTooLargeError as error:
@@ -137,6 +141,13 @@ class _Handler(BaseHTTPRequestHandler):
         return self._respond(
             200, result.to_json(), "application/json", {"X-Reducer": os.environ.get("HOSTNAME", "")}
         )
+
+    def _check_method(self, request: bytes) -> None:
+        try:
+            result = check_method(request)
+        except Exception as error:  # noqa: BLE001 - every failure becomes an error response
+            return self._error(400 if isinstance(error, ContractError) else 500, describe(error))
+        return self._respond(200, result.to_json(), "application/json")
 
     def _error(
         self, status: int, message: str, close: bool = False, headers: dict[str, str] | None = None

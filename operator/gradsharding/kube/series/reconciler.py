@@ -144,6 +144,8 @@ class SeriesReconciler:
         self._renewal_error: Reason | None = None
         """Why the last renewal for a finished series failed."""
         self._store = _store_of(body)
+        self._method_checked_for: object = None
+        """What the last passed check of the platform depended on."""
         self._first_round: RoundSpec | None = None
         """Names the Secrets that the buckets were opened with."""
         self._poll_delay = math.inf
@@ -391,21 +393,26 @@ class SeriesReconciler:
             # No watch reports that the model was restored.
             return replace(decision, delay=self._backoff.after(position.message))
         if isinstance(decision.command, StartRound):
-            blocked = await self._check_platform(stepper.session, decision.command)
+            blocked = await self._check_platform(body, stepper.session, decision.command)
             if blocked is not None:
                 delay = self._backoff.after(blocked.message)
                 return replace(decision, position=blocked, delay=delay, command=None)
         return decision
 
     async def _check_platform(
-        self, session: SeriesSession, start: StartRound
+        self, body: Json, session: SeriesSession, start: StartRound
     ) -> SeriesPosition | None:
         """Return the position of a series whose platform is unusable, so that no site trains."""
         assert self._updates is not None
+        conditions = _method_check_conditions(session, start)
+        is_checked = conditions == self._method_checked_for
+        owner = {key: body[key] for key in ("apiVersion", "kind")}
+        owner |= {"name": self.name, "uid": self.uid}
         try:
-            # The check creates nothing, so it needs no owner.
-            platform = self._factory.platform(start.spec, self.namespace, {})
-            await check_usable(platform, start.spec, self._updates, session.output)
+            platform = self._factory.platform(start.spec, self.namespace, owner)
+            await check_usable(
+                platform, start.spec, self._updates, session.output, is_method_checked=is_checked
+            )
         except RoundFailed as error:
             return SeriesPosition(
                 Reason(error.reason),
@@ -416,6 +423,7 @@ class SeriesReconciler:
                 restart=session.series.restarts.latest,
                 event="Warning",
             )
+        self._method_checked_for = conditions
         return None
 
     async def _create_round(self, body: Json, start: StartRound) -> None:
@@ -543,6 +551,19 @@ class SeriesReconciler:
             self._metrics.series_rounds.labels(outcome).inc(count)
         for event in self._events.after_write(old, new, position):
             self._post(body, bounded(event))
+
+
+def _method_check_conditions(session: SeriesSession, start: StartRound) -> object:
+    """Return the values whose change calls for checking a custom method again.
+
+    The check starts a reducer, so only an edit or a failed round repeats it. The image is not among
+    them, because changing it restarts the operator.
+    """
+    custom = start.spec.aggregation.custom
+    if custom is None:
+        return None
+    failures = (session.progress.skipped, start.round.tries)
+    return (replace(custom, round=None), start.spec.function, failures)
 
 
 def _store_of(body: Json) -> str:

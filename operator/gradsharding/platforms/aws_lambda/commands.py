@@ -37,6 +37,15 @@ class UpdateCommands:
             f" && {self._aws('wait function-updated')}{self._publish()}"
         )
 
+    def add_method(self, file: str) -> str:
+        """Return the instruction for installing the file of a custom method."""
+        if self.is_image:
+            return "In the function's image, the file belongs in /var/task/custom_methods/"
+        command = self.deploy(f"--method {shlex.quote(file)}")
+        return (
+            f"To add it, run this with a --method for each file that the function needs: {command}"
+        )
+
     def _publish(self) -> str:
         """Return the steps that make a version or alias use the update, which changes $LATEST."""
         if self.qualifier in ("", "$LATEST"):

@@ -29,6 +29,7 @@ from packaging.requirements import Requirement
 from gradsharding.errors import DeployFailed
 from gradsharding.reason import Reason
 from gradsharding_reducer import kernels
+from gradsharding_reducer.custom.declaration import FOLDER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -122,6 +123,7 @@ class Package:
 def build(
     directory: Path,
     target: Target,
+    methods: Mapping[str, bytes] | None = None,
     *,
     limit: int = LIMIT,
     fetch: Fetch | None = None,
@@ -132,6 +134,7 @@ def build(
     Args:
         directory: The output directory, which is created if necessary.
         target: The function's Python version and architecture.
+        methods: The files of custom methods, by name.
         limit: The zip must be smaller than this many bytes.
         fetch: Places the pinned wheels in a directory. Defaults to ``download``, which fetches
             about 21 MB unless pip has them cached.
@@ -147,6 +150,8 @@ def build(
         entries = dict(wheel_files(sorted(Path(wheels).glob("*.whl"))))
     entries |= reducer_files(target.arch, kernel_directory)
     bytecode = compile_entries(entries, target.python)
+    # These get no bytecode, because a reducer compiles the very bytes whose digest it has checked.
+    entries |= {f"{FOLDER}/{name}": source for name, source in (methods or {}).items()}
     try:
         directory.mkdir(parents=True, exist_ok=True)
         write_zip(path, entries | bytecode)

@@ -28,11 +28,15 @@ from gradsharding.platforms.aws_lambda.response import (
     InvokeResponse,
     parse_response,
     read_tail,
+    successful_payload,
     task_rejection,
 )
 from gradsharding.platforms.base import FunctionSpec, Unreachable, WaitReason, not_starting
+from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.reason import Reason
+from gradsharding_reducer.custom.check_documents import check_request
+from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ReduceResult, ReduceTask
 
 T = TypeVar("T")
@@ -94,6 +98,7 @@ class LambdaPlatform:
         self._memory_mb = 0
         self._read_seconds = 0.0
         self._release: ReleaseCheck | None = None
+        self._commands: UpdateCommands | None = None
         self.trouble: WaitReason | None = None
 
     async def prepare(self, function: FunctionSpec) -> None:
@@ -135,6 +140,7 @@ class LambdaPlatform:
             is_image=configuration.get("PackageType") == "Image",
         )
         check(configuration, function, self._function, commands)
+        self._commands = commands
         self._release = ReleaseCheck(
             f"the Lambda function {self._function}", commands.replace_code()
         )
@@ -143,6 +149,16 @@ class LambdaPlatform:
     async def check_usable(self, function: FunctionSpec) -> None:
         """Make the checks of ``prepare``, which only reads the function's configuration."""
         await self.prepare(function)
+
+    async def check_method(self, custom: CustomFunction) -> None:
+        """Invoke the function once, to load and try a user's function."""
+        assert self._release is not None, "prepare() must succeed first"
+        assert self._commands is not None
+        invoked = await self._in_thread(lambda: self._send(check_request(custom)))
+        if task_rejection(invoked):
+            raise self._release.rejected_check()
+        payload = successful_payload(invoked, self._memory_mb)
+        require_passed(payload, self._commands.add_method(custom.file))
 
     def turn(self, round_: str) -> AbstractAsyncContextManager[None]:
         """Admit the invocation immediately or, after throttling, when another one ends."""
@@ -210,11 +226,19 @@ class LambdaPlatform:
             return found
 
     def _invoke(self, task: ReduceTask) -> ReduceResult:
-        client = self._client
         release = self._release
         payload = pack(task)
-        assert client is not None, "prepare() must be called first"
         assert release is not None, "prepare() must succeed first"
+        invoked = self._send(payload)
+        if rejection := task_rejection(invoked):
+            release.rejected(task, rejection)
+        result = parse_response(invoked, self._memory_mb)
+        release.returned(result)
+        return result
+
+    def _send(self, payload: bytes) -> InvokeResponse:
+        client = self._client
+        assert client is not None, "prepare() must be called first"
         with self._errors("lambda:InvokeFunction"):
             response = client.invoke(
                 FunctionName=self._function,
@@ -222,17 +246,12 @@ class LambdaPlatform:
                 LogType="Tail",
                 Payload=payload,
             )
-            invoked = InvokeResponse(
+            return InvokeResponse(
                 payload=response["Payload"].read(),
                 function_error=response.get("FunctionError"),
                 tail=read_tail(response.get("LogResult")),
                 request_id=str(response["ResponseMetadata"].get("RequestId", "")),
             )
-        if rejection := task_rejection(invoked):
-            release.rejected(task, rejection)
-        result = parse_response(invoked, self._memory_mb)
-        release.returned(result)
-        return result
 
     @contextlib.contextmanager
     def _errors(self, permission: str) -> Any:

@@ -94,6 +94,13 @@ def parse_response(response: InvokeResponse, memory_mb: int) -> ReduceResult:
     )
 
 
+def successful_payload(response: InvokeResponse, memory_mb: int) -> bytes:
+    """Return the handler's unparsed result. Raises OutOfMemory, TimedOut or FunctionFailed."""
+    if response.function_error:
+        raise _failed(response, read_report(response.tail), memory_mb)
+    return response.payload
+
+
 def task_rejection(response: InvokeResponse) -> str:
     """Return the reducer's message if it rejected the task as invalid, or an empty string."""
     kind, message = _error(response.payload) if response.function_error else ("", "")

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from math import inf
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import urljoin
 
 import aiohttp
@@ -37,9 +37,12 @@ from gradsharding.platforms.knative.functions import KnativeFunctions
 from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait
 from gradsharding.platforms.knative.preparation import PullSecretMissing, SharedService
 from gradsharding.platforms.knative.service import service_name
+from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.platforms.slots import Slots
 from gradsharding.reason import Reason
+from gradsharding_reducer.custom.check_documents import check_request
+from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
 
 MAX_RESPONSE_BYTES = 32 << 20
@@ -125,6 +128,24 @@ class KnativePlatform:
                 raise refused(error) from None
         except API_ERRORS as error:
             raise Unreachable(type(error).__name__) from None
+
+    async def check_method(self, custom: CustomFunction) -> None:
+        """Ask a pod of the prepared Service to load and try a user's function."""
+        function = self._function
+        assert function is not None, "prepare comes first"
+        headers = {"Content-Type": "application/json"}
+        started = time.monotonic()
+        async with self._watched(), self._until_aborted(started):
+            status, text, pod = await self._post(check_request(custom), headers, function)
+        if status == 400 and _detail(text).startswith("task"):
+            raise self._release_check().rejected_check()
+        if status != 200:
+            await self._raise_failure(status, text, pod, function, started)
+        require_passed(
+            text,
+            f"The image is {self._functions.pods.image}: set the Helm value functions.image to one "
+            "that has the file, under a new tag or digest",
+        )
 
     async def create_idle(self, function: FunctionSpec) -> None:
         """Create the Service, unless the cluster would start a pod for it."""
@@ -212,16 +233,19 @@ class KnativePlatform:
         started = time.monotonic()
         async with self._watched(), self._until_aborted(started):
             status, text, pod = await self._post(body, headers, function)
-        release = ReleaseCheck(
-            f"the reducer image {self._functions.pods.image}",
-            "Set the Helm value functions.image to the image of the operator's release. If you "
-            f"reused its tag, run: kubectl delete ksvc {self._service} -n {self._namespace}",
-        )
+        release = self._release_check()
         if status == 400 and (detail := _detail(text)).startswith("task"):
             await asyncio.to_thread(release.rejected, task, detail)
         result = await self._classify(status, text, pod, function, started)
         release.returned(result)
         return result
+
+    def _release_check(self) -> ReleaseCheck:
+        return ReleaseCheck(
+            f"the reducer image {self._functions.pods.image}",
+            "Set the Helm value functions.image to the image of the operator's release. If you "
+            f"reused its tag, run: kubectl delete ksvc {self._service} -n {self._namespace}",
+        )
 
     @asynccontextmanager
     async def _until_aborted(self, started: float) -> AsyncIterator[None]:
@@ -272,16 +296,20 @@ class KnativePlatform:
         self, status: int, text: str, pod: str, function: FunctionSpec, started: float
     ) -> ReduceResult:
         """Classify the response to a request sent at monotonic time ``started``."""
-        if status == 200:
-            try:
-                result = ReduceResult.from_json(text)
-            except ContractError as error:
-                raise FunctionFailed(
-                    f"the function returned an invalid result: {error}", pod
-                ) from None
-            self._wait = self._new_wait()
-            self._report(None)
-            return replace(result, runtime=Runtime(self.name, pod, "kubernetes"))
+        if status != 200:
+            await self._raise_failure(status, text, pod, function, started)
+        try:
+            result = ReduceResult.from_json(text)
+        except ContractError as error:
+            raise FunctionFailed(f"the function returned an invalid result: {error}", pod) from None
+        self._wait = self._new_wait()
+        self._report(None)
+        return replace(result, runtime=Runtime(self.name, pod, "kubernetes"))
+
+    async def _raise_failure(
+        self, status: int, text: str, pod: str, function: FunctionSpec, started: float
+    ) -> NoReturn:
+        """Raise the InvocationError for a status other than 200."""
         if status == 502:
             if "refused" in text:  # never ran; the container's own invocation claims the kill
                 raise Unreachable("the function's container is restarting")

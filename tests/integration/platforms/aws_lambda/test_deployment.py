@@ -321,7 +321,7 @@ def test_remove_is_idempotent(functions, deployed):
 
 
 def test_commands_report_changes(aws, role, tmp_path, capsys):
-    wiring = Wiring(build=lambda directory, target: package(tmp_path, target=target))
+    wiring = Wiring(build=lambda directory, target, methods: package(tmp_path, target=target))
 
     def run(*arguments):
         status = main(["lambda", *arguments, "--function", NAME, "--json"], wiring)

@@ -123,7 +123,7 @@ def delete_stack(aws):
     aws("cloudformation", "delete_stack", StackName=option(command, "--stack-name"))
 
 
-def build_stub(directory, target):
+def build_stub(directory, target, methods):
     """Spare the download of the real package, which moto would not run."""
     path = directory / "stub.zip"
     with zipfile.ZipFile(path, "w") as archive:

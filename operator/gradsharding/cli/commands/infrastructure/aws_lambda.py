@@ -66,6 +66,15 @@ Profile = Annotated[
     typer.Option(metavar="NAME", help="AWS profile to use. Default: boto3's credential chain."),
 ]
 PythonOption = Annotated[Python, typer.Option(help="Python version of the Lambda runtime.")]
+MethodFiles = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--method",
+        metavar="FILE.py",
+        help="The file of a custom method to include, which also runs once on this machine. "
+        "May be repeated. The function has only the files that you name.",
+    ),
+]
 
 
 def _warn_without_kernels(built: "Package") -> None:
@@ -93,14 +102,16 @@ def package(
     ],
     arch: Annotated[Arch, typer.Option(help="CPU architecture of the function.")] = "x86_64",
     python: PythonOption = "3.14",
+    method: MethodFiles = None,
     as_json: Json = False,
 ) -> int:
     """Build the deployment zip containing the reducer and its libraries."""
     with handle_interrupts():
+        from gradsharding.custom_methods.deploying import read_method_files
         from gradsharding.platforms.aws_lambda.package import Target
 
         wiring: Wiring = context.obj
-        built = wiring.build(out, Target(python, arch))
+        built = wiring.build(out, Target(python, arch), read_method_files(method or ()))
         _warn_without_kernels(built)
     if as_json:
         print_json(
@@ -177,15 +188,17 @@ def deploy(
         Python | None,
         typer.Option(help="Python version of the runtime. Default for a new function: 3.14."),
     ] = None,
+    method: MethodFiles = None,
     region: Region = None,
     profile: Profile = None,
     as_json: Json = False,
 ) -> int:
     """Create or update the function, wait until it is active, and print the changes.
 
-    Settings that you omit keep their current values.
+    Settings that you omit keep their current values, except for --method.
     """
     with handle_interrupts(_RETRY_ADVICE):
+        from gradsharding.custom_methods.deploying import read_method_files
         from gradsharding.platforms.aws_lambda.deployment import (
             FunctionConfig,
             LambdaFunctions,
@@ -199,6 +212,7 @@ def deploy(
                 raise typer.BadParameter(
                     f"--allow-origin {url} is not of the form https://host or http://host:port"
                 )
+        methods = read_method_files(method or ())
         wiring: Wiring = context.obj
         config = FunctionConfig(
             function, memory, timeout, role, tuple(allow_origin or ()), reserved_concurrency
@@ -209,7 +223,7 @@ def deploy(
         settings(config, target, current)  # Validate before downloading NumPy.
         print_message(f"building the package for {target.runtime} on {target.arch}")
         with tempfile.TemporaryDirectory(prefix="gradsharding-lambda-") as directory:
-            built = wiring.build(Path(directory), target)
+            built = wiring.build(Path(directory), target, methods)
             _warn_without_kernels(built)
             print_message(f"kernels: {built.kernels}; bytecode: {_describe_bytecode(built)}")
             print_message(f"{'updating' if current else 'creating'} {function}")
