@@ -12,6 +12,7 @@ from typing import cast
 from gradsharding_reducer.decoding import row_of
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods.base import (
+    AggregationMethod,
     MeasuringFold,
     ServerFold,
     Shape,
@@ -38,6 +39,7 @@ def reduce_in_process(
     task: ReduceTask,
     read: Callable[[str, int, memoryview], None],
     write: Callable[[int, memoryview], None],
+    method: AggregationMethod | None = None,
 ) -> ReduceResult:
     """Run a task on the calling thread. Writes no header, no record and no patch.
 
@@ -47,13 +49,14 @@ def reduce_in_process(
         task: The task. The URLs of its sources are only passed to ``read``.
         read: Fills a buffer, given a source object's URL and an offset in that object.
         write: Receives a canonical offset and the output's bytes there. A measurement has none.
+        method: Replaces the task's, such as with a custom method that knows where its file is.
 
     Returns:
         A Done or BadValues result. Exceptions of ``read`` and ``write`` propagate.
     """
     step = task.server
     assert step is None or not (step.vectors or step.patch or task.measure)
-    method = task.work
+    method = method or task.work
     count = len(task.sources)
     range_bytes = task.tuning.range_bytes
     elements = method.most_elements(range_bytes)

@@ -102,6 +102,11 @@ class Inputs:
         """The local files that are read, including those that were converted."""
         return self._sources | self.bucket.paths
 
+    @property
+    def names(self) -> Sequence[str]:
+        """The inputs as the user gave them, in summation order."""
+        return self._names
+
     def named(self, message: str) -> str:
         """Replace the keys in a round's message with the names of the inputs."""
 

@@ -84,6 +84,10 @@ class Job:
                 self._warnings.append(_NO_CONFIG)
         except RoundFailed as error:
             raise UpdateError(self._reworded(str(error))) from None
+        if spec.aggregation.custom is not None:
+            named = zip(self.plan.participants, inputs.names, strict=True)
+            participants = tuple(replace(participant, site=name) for participant, name in named)
+            self.plan = replace(self.plan, participants=participants)
 
     @property
     def files(self) -> list[str]:
@@ -108,12 +112,21 @@ class Job:
         is_weights = "/" not in name and (has_library_name(name) or is_library_piece(name))
         return is_weights or name in self.files
 
-    def write(self, folder: Path, report: Callable[[int, int], object]) -> None:
+    def write(
+        self, folder: Path, report: Callable[[int, int], object], method_file: Path | None = None
+    ) -> None:
         """Create ``files`` in an empty folder. Raises UpdateError, StoreError and OSError."""
         bucket = self._inputs.bucket
         try:
             self.plan = aggregate(
-                self.plan, self._spec, self._tuning, bucket, self._base_objects, folder, report
+                self.plan,
+                self._spec,
+                self._tuning,
+                bucket,
+                self._base_objects,
+                folder,
+                report,
+                method_file,
             )
         except (UpdateError, RoundFailed) as error:
             raise UpdateError(self._reworded(str(error))) from None

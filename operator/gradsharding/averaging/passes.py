@@ -22,6 +22,7 @@ from gradsharding.rounds.state.measured import Measured
 from gradsharding.rounds.state.progress import bad_updates, fault_message, progress
 from gradsharding_reducer.in_process import reduce_in_process
 from gradsharding_reducer.methods.base import Shape
+from gradsharding_reducer.methods.custom import Custom
 from gradsharding_reducer.task import (
     BASE,
     UPDATE,
@@ -53,11 +54,12 @@ def aggregate(
     base: Sequence[UpdateObject],
     folder: Path,
     report: Callable[[int, int], object],
+    method_file: Path | None = None,
 ) -> Plan:
     """Measure what the method needs, write the weights into ``folder``, and return the last plan.
 
     ``base`` has the files of the plan's base model. ``report`` receives the bytes read and the total
-    of the current pass, on the calling thread.
+    of the current pass, on the calling thread. ``method_file`` is that of a custom method.
     Raises UpdateError for invalid values, RoundFailed, StoreError and OSError.
     """
     while plan.measuring is not None:
@@ -74,7 +76,7 @@ def aggregate(
             number, shift = _placement(plan, shard)
             parts = plan.shard_parts(shard)
             _reserve(descriptors[number], parts[0].start + shift, parts[-1].end - parts[0].start)
-        _Pass(plan, inputs, base, descriptors, lambda result: result).run(report)
+        _Pass(plan, inputs, base, descriptors, lambda result: result, method_file).run(report)
         for descriptor in descriptors:
             os.fsync(descriptor)
     return plan
@@ -90,11 +92,15 @@ class _Pass:
         base: Sequence[UpdateObject],
         descriptors: list[int],
         keep: Callable[[ReduceResult], ReduceResult],
+        method_file: Path | None = None,
     ) -> None:
         self._plan = plan
         self._inputs = inputs
         self._descriptors = descriptors
         self._keep = keep
+        self._custom = None
+        if method_file is not None:
+            self._custom = Custom(plan.method.custom, plan.sites, method_file)
         self._threads, self._range_bytes = _sizing(plan, inputs.is_remote)
         self._sources = tuple(
             Source(
@@ -134,7 +140,7 @@ class _Pass:
         if bad := bad_updates(plan, state.bad):
             raise UpdateError(f"{bad[0].key} {bad[0].reason}")
         if state.faults:
-            raise UpdateError(fault_message(plan, state.faults)[1])
+            raise UpdateError(fault_message(plan, state.faults, self._results)[1])
         assert state.complete
 
     def _reduce(self, shard: int) -> None:
@@ -154,7 +160,7 @@ class _Pass:
             def write(offset: int, data: memoryview) -> None:
                 _write_all(self._descriptors[number], data, offset + shift)
 
-            result = reduce_in_process(task, read, write)
+            result = reduce_in_process(task, read, write, self._custom)
         if self._descriptors:
             start = task.parts[0].start
             end = task.parts[-1].end
@@ -182,6 +188,7 @@ class _Pass:
             budget_seconds=0.0,
             tuning=Tuning(self._range_bytes, 1),
             server=self._server_step,
+            sites=plan.sites,
             encodings=plan.encodings.tables,
             measure=plan.measuring.name if plan.measuring else None,
             treatments=plan.treated.treatments

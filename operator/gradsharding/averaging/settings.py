@@ -10,7 +10,8 @@ from gradsharding.api.spec import API_VERSION, KIND, RoundSpec, parse_round
 from gradsharding.averaging.inputs import CONFIG_FROM, UPDATES
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.custom.declaration import CustomFunction
+from gradsharding_reducer.methods import METHODS, built_in, method_of
 from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
 
 SHARDS = 64
@@ -20,22 +21,32 @@ _ROUNDED_WEIGHT = 2**40
 
 
 def round_of(
-    count: int, method: str, parameters: Mapping[str, object], *, has_base: bool = False
+    count: int,
+    method: str,
+    parameters: Mapping[str, object],
+    *,
+    has_base: bool = False,
+    function: CustomFunction | None = None,
 ) -> RoundSpec:
     """Describe a round over ``count`` inputs with uniform weights. Raises ResourceError.
 
-    With a base, the inputs are deltas.
+    With a base, the inputs are deltas. A ``function`` has its own parameters.
     """
     usable = sorted(
-        name for name, candidate in METHODS.items() if has_base or not candidate.needs_base
+        name for name, candidate in built_in().items() if has_base or not candidate.needs_base
     )
-    if method not in usable:
-        if isinstance(method, str) and method in METHODS:
+    if function is not None:
+        if not has_base:
+            raise ResourceError(
+                f"{function} needs a base model: specify one with deltas as the inputs"
+            )
+    elif method not in usable:
+        if isinstance(method, str) and method in built_in():
             raise ResourceError(
                 f"{method} needs a base model: specify one with deltas as the inputs, or use "
                 f"{', '.join(usable)}"
             )
-        raise ResourceError(not_among("method", method, usable))
+        raise ResourceError(not_among("method", method, [*usable, "your own FILE.py"]))
     known = [parameter.name for parameter in METHODS[method].parameters]
     for name in parameters:
         if name not in known:
@@ -60,7 +71,9 @@ def round_of(
     if has_base:
         spec["updates"]["content"] = DELTAS
         spec["aggregation"]["base"] = {"key": "base.safetensors"}
-    if METHODS[method].vectors:  # required by the parser, but nothing is written there
+    if function is not None:
+        spec["aggregation"]["custom"] = function.to_document()
+    if method_of(method, function).vectors:  # required by the parser, but nothing is written there
         spec["output"]["statePrefix"] = "state/"
     try:
         return parse_round(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import shlex
 import shutil
 import sys
@@ -46,6 +47,12 @@ def warn_if_uncapped() -> None:
     """Warn if local reducers run without a memory cap on this system."""
     if sys.platform == "darwin":
         print_error("warning", UNCAPPED_WARNING)
+
+
+def use_one_blas_thread() -> None:
+    """Make a custom method's ``@`` round as in a reducer. NumPy reads this when it is imported."""
+    if "numpy" not in sys.modules:
+        os.environ["OPENBLAS_NUM_THREADS"] = "1"
 
 
 def split_command(text: str) -> list[str]:

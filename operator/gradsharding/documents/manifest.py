@@ -296,7 +296,9 @@ class Manifest:
 
     @property
     def parameters(self) -> dict[str, Any]:
-        """The hyperparameters of the method, named as in the spec."""
+        """The hyperparameters of the method, named as in the spec. Custom has only ``custom``."""
+        if self.custom is not None:
+            return {"custom": self.custom}
         return dict(self._nested("method", "parameters") or {})
 
     @property

@@ -7,17 +7,20 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
+from typing import cast
 
 from gradsharding.api import validation
 from gradsharding.api.fields import shown
 from gradsharding.averaging.inputs import S3, Inputs
 from gradsharding.averaging.job import Job
 from gradsharding.averaging.settings import integer_weights, round_of
+from gradsharding.custom_methods.method_file import Reference, declare, is_reference
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.sdk.destination import LocalDestination
 from gradsharding.sdk.session.arguments import UsageError, check_callback, check_text, require_posix
 from gradsharding.sdk.session.store_options import StoreOptions
 from gradsharding.store import Bucket
+from gradsharding_reducer.methods.custom import Custom
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,7 @@ class AverageRequest:
 
     inputs: list[str]
     weights: list[object] | None = None
-    method: str = "FedAvg"
+    method: Reference = "FedAvg"
     parameters: Mapping[str, object] = field(default_factory=dict)
     base: str | None = None
 
@@ -64,7 +67,7 @@ def average(
     *,
     weights: Iterable[float | str] | None = None,
     base: str | os.PathLike[str] | None = None,
-    method: str = "FedAvg",
+    method: Reference = "FedAvg",
     parameters: Mapping[str, int | float | str] | None = None,
     overwrite: bool = False,
     endpoint: str | None = None,
@@ -85,8 +88,9 @@ def average(
         weights: One positive number per input. Only their ratio matters. Defaults to uniform.
         base: A model in any form that an input may have. The inputs are then deltas, and the output
             is the base plus their aggregate, in the base's dtypes and with its config files.
-        method: Any aggregation method. A server optimizer needs `base`, and takes one step from
-            zero state.
+        method: Any aggregation method, or your own function as `FILE.py` or `FILE.py:FUNCTION`,
+            which runs in this process. Such a function or a server optimizer needs `base`, and
+            takes one step from zero state.
         parameters: The method's parameters, such as `{"beta": 0.1}`.
         overwrite: Replace an existing output. A folder with unrelated files is never replaced.
         endpoint: The store's URL for `s3://` inputs. Defaults to the AWS configuration.
@@ -101,7 +105,7 @@ def average(
     Raises:
         UsageError: An argument is invalid, or the output exists or overlaps an input.
         UpdateError: An input is missing, invalid or incompatible, as one with another tokenizer is.
-            The message names it.
+            The message names it. A custom method's failure raises this too.
         StoreError: An `s3://` input cannot be read.
         OSError: The output cannot be written, for example because the disk is full.
     """
@@ -131,14 +135,22 @@ def execute_average(
     started = time.monotonic()
     names = request.inputs
     base = request.base
-    method = request.method
     if not isinstance(request.parameters, Mapping):
         raise UsageError(f"parameters must be a mapping, not {shown(request.parameters)}.")
     paths = names if base is None else [*names, base]
     if "" in paths:
         raise UsageError("an input is an empty string. Specify a path or an s3:// URL.")
+    method = cast("str", request.method)
+    parameters = request.parameters
+    method_file = None
+    function = None
     try:
-        spec = round_of(len(names), method, request.parameters, has_base=base is not None)
+        if is_reference(method):
+            method_file, function = declare(method, parameters)
+            method = Custom.name
+            parameters = {}
+        has_base = base is not None
+        spec = round_of(len(names), method, parameters, has_base=has_base, function=function)
         integers = integer_weights(request.weights, len(names), method)
     except ResourceError as error:
         raise UsageError(f"{error}.".replace("?.", "?")) from None
@@ -148,7 +160,7 @@ def execute_average(
         destination.check_apart(inputs.paths)  # shards, and the targets of links
         job = Job(inputs, spec, integers, is_folder=destination.is_folder)
         with destination.staging(job.files[0], job.supersedes) as folder:
-            job.write(folder, progress)
+            job.write(folder, progress, method_file)
     return AverageResult(
         output=destination.path,
         method=method,

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from gradsharding.verification.custom import CustomStep
     from gradsharding.verification.patch import Patch
     from gradsharding_reducer.methods.base import AggregationMethod
     from gradsharding_reducer.task import Run
@@ -52,6 +53,7 @@ class Expected:
         factors: The clipping factors times the discounts, or None without either.
         noise: The noise on the mean, if any.
         patch: The round's patch, if any.
+        custom: The user's function, if that is the method.
     """
 
     method: AggregationMethod
@@ -61,6 +63,7 @@ class Expected:
     factors: Sequence[float] | None
     noise: reference.Noise | None
     patch: Patch | None
+    custom: CustomStep | None = None
 
     def combined(self, block: Run, clients: Iterable[Values], before: Sequence[bytes]) -> Block:
         """Compute a block of weights. ``before`` has the base and the previous state, if any."""
@@ -75,6 +78,8 @@ class Expected:
             return Block(self._aggregate(dtype, clients, base, noise))
         state = [widen(STATE_DTYPE, body) for body in before[1:]]
         state += [np.zeros(1)] * (len(self.method.vectors) + 1 - len(state))
+        if self.custom is not None:
+            return self._stepped(self.custom, block, clients, widen(dtype, base), state)
         if self.method.needs_base and self.patch is None:
             model, vectors = reference.server_step(
                 dtype, clients, self.weights, base, state, self.deltas, self._optimizer,
@@ -125,6 +130,31 @@ class Expected:
         )
         compute = fresh.statistic if reference.is_float(block.dtype) else fresh.combined
         return compute(block, compress(clients, is_fresh), before)
+
+    def _stepped(
+        self,
+        custom: CustomStep,
+        block: Run,
+        clients: Iterable[Values],
+        base: Doubles,
+        state: Sequence[Doubles],
+    ) -> Block:
+        """Apply a user's function. The last row of ``state`` is the residual."""
+        dtype = block.dtype
+        updates = np.stack([widen(dtype, values) for values in clients])
+        # Where an infinity is preserved, the function gets zeros and its results are ignored.
+        shared = np.where(np.isinf(updates[0]), updates[0], 0.0)
+        is_infinite = np.isinf(shared) | np.isinf(base)
+        start = np.where(is_infinite, 0.0, base)
+        updates[:, is_infinite] = 0.0
+        with np.errstate(all="ignore"):
+            results = custom(updates if self.deltas else updates - start, start, state[:-1])
+            step, *new = np.where(is_infinite, 0.0, results)
+            vectors = [narrow(STATE_DTYPE, vector) for vector in new]
+        if self.patch is None:
+            return Block(_added(dtype, base, np.where(is_infinite, shared, step)), vectors)
+        done = _patched(dtype, self.patch.encoding(block), base, shared, step, state[-1])
+        return done._replace(state=[*vectors, *done.state])
 
     @property
     def _optimizer(self) -> reference.Optimizer:

@@ -17,8 +17,11 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.results import damaged_manifest
 from gradsharding.store import Bucket, ObjectInfo
 from gradsharding.verification import reference
+from gradsharding_reducer.custom.declaration import CustomFunction, read_function
+from gradsharding_reducer.document import ContractError, Reader
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.custom import Custom
 from gradsharding_reducer.task import DELTAS, MAX_WEIGHT, WEIGHTS
 
 
@@ -66,8 +69,9 @@ class CommittedRound:
         self.require(self.participants)
         self.weights = [participant.weight for participant in self.participants]
         self._check_shares()
-        self.method = self._method()
-        self.parameters = self.manifest.parameters
+        self.custom = self._custom()
+        self.method = self._method() if self.custom is None else Custom(self.custom)
+        self.parameters = self.manifest.parameters if self.custom is None else {}
         self.require(self.method.refusal(self.parameters) is None)
         self.require(self.method.takes_weights or set(self.weights) == {1})
         if any(participant.staleness for participant in self.participants):
@@ -144,6 +148,17 @@ class CommittedRound:
         own = [participant.own_weight or participant.weight for participant in self.participants]
         if self.weights != (own if share is None else reference.capped(own, share)):
             raise self.modified("its weights do not match own_weight and max_weight_share")
+
+    def _custom(self) -> CustomFunction | None:
+        document = self.manifest.custom
+        self.require((document is not None) == (self.manifest.method == Custom.name))
+        if document is None:
+            return None
+        self.require(len(self.participants) <= Custom.most_updates)
+        try:
+            return read_function(Reader(document, "method.custom"))
+        except ContractError as error:
+            raise self.modified(str(error)) from None
 
     def _method(self) -> AggregationMethod:
         name = self.manifest.method

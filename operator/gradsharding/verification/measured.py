@@ -1,9 +1,10 @@
-"""Repeat what a round derives before it aggregates: its selection, clipping factors and noise."""
+"""Repeat what a round derives before it aggregates: its selection, factors, gram and noise."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from itertools import combinations
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.inputs.layout import TensorLayout
@@ -85,6 +86,31 @@ def measured_factors(
                 f"the norm or factor of {row['key']} differs from the recomputed value"
             )
     return factors
+
+
+def measured_gram(
+    readers: Sequence[Callable[[Run], Values]],
+    base: Read | None,
+    layout: TensorLayout,
+    elements: int,
+) -> list[list[float]]:
+    """Derive the deltas' inner products from norms and distances, which round as the round's did."""
+    pairs = list(combinations(range(len(readers)), 2))
+    norm_terms: list[list[float]] = [[] for _ in readers]
+    distance_terms: list[list[float]] = [[] for _ in pairs]
+    for block in _tiles(layout, elements // len(readers)):
+        from_base = base(block) if base is not None else None
+        clients = [read(block) for read in readers]
+        for total, client in zip(norm_terms, clients, strict=True):
+            reference.extend_sum(total, reference.squared_norm(block.dtype, client, from_base))
+        found = reference.squared_distances(block.dtype, clients)
+        for total, more in zip(distance_terms, found, strict=True):
+            reference.extend_sum(total, more)
+    norms = [math.fsum(terms) for terms in norm_terms]
+    gram = [[norm] * len(norms) for norm in norms]  # only the diagonal stays
+    for (i, j), terms in zip(pairs, distance_terms, strict=True):
+        gram[i][j] = gram[j][i] = (norms[i] + norms[j] - math.fsum(terms)) / 2
+    return gram
 
 
 def _tiles(layout: TensorLayout, elements: int) -> Iterator[Run]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
 from gradsharding.formats import UpdateHeader, format_of, safetensors
-from gradsharding.formats.checkpoint import joined
+from gradsharding.formats.checkpoint import digest, joined, parse_index
 from gradsharding.formats.metadata.content import floating_only
 from gradsharding.formats.metadata.encoding import as_update
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, extents, locate, placed
@@ -157,6 +157,23 @@ def plain_reader(bucket: Bucket, pinned: UsedUpdate, layout: TensorLayout) -> Re
     with _reading(pinned):
         reader, header = _open(bucket, pinned)
         return _block_reader(reader, pinned, extents(layout, header))
+
+
+def update_metadata(updates: Bucket, participant: UsedUpdate) -> list[Mapping[str, str]]:
+    """Return the metadata of an update's index if it has one, of its headers and of its object."""
+    with _reading(participant):
+        _, header = _open(updates, participant)
+        info = updates.stat(participant.key, participant.version_id)
+        if info is None:
+            raise update_gone(participant, removed=True)
+        if not participant.files:
+            return [header.metadata, info.metadata]
+        etags = {file.key.rpartition("/")[2]: file.etag for file in participant.files}
+        if digest(info.etag, etags) != participant.etag:
+            raise update_gone(participant, removed=False)
+        reader = UpdateReader(updates, [UpdateObject(info.key, info.etag, participant.version_id)])
+        index = parse_index(reader.read([Extent(0, info.size, 0, 0)], 0, info.size))
+        return [index.metadata, header.metadata, info.metadata]
 
 
 def _open(bucket: Bucket, participant: UsedUpdate) -> tuple[UpdateReader, UpdateHeader]:

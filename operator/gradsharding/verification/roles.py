@@ -60,6 +60,8 @@ def roles_of(round_: CommittedRound, layout: TensorLayout) -> Roles:
             first = runs.pop()[0].start
         runs.append((Run(dtype, first, end), role))
     left_out = {name for name, role in roles.items() if role is not Role.STATISTIC}
+    if round_.method.needs_gram:
+        left_out |= statistics
     measured = TensorLayout(layout.tensors, layout.copied | left_out)
     return Roles(statistics, quantized, runs, measured)
 

@@ -15,13 +15,21 @@ from functools import partial
 from itertools import islice, pairwise
 from typing import TypeVar
 
+from gradsharding.custom_methods.method_file import Reference
 from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.reason import WarningCode
 from gradsharding.store import Bucket, ObjectInfo
 from gradsharding.verification import quantized, reference
+from gradsharding.verification.custom import custom_step, function_of
 from gradsharding.verification.expected import Block, Expected
 from gradsharding.verification.manifest import CommittedRound, UsedUpdate
-from gradsharding.verification.measured import check_choice, measured_factors, measured_of, noise_of
+from gradsharding.verification.measured import (
+    check_choice,
+    measured_factors,
+    measured_gram,
+    measured_of,
+    noise_of,
+)
 from gradsharding.verification.outputs import CheckedOutput, Compared
 from gradsharding.verification.outputs import FirstDifference as FirstDifference
 from gradsharding.verification.patch import patch_of
@@ -71,6 +79,8 @@ def verify(
     *,
     block_elements: int = 1 << 20,
     noise_secret: bytes | None = None,
+    method_file: Reference | None = None,
+    argument: str = "method",
 ) -> Verified:
     """Compare an output, its state and its patch with the reference, up to the first difference.
 
@@ -83,6 +93,8 @@ def verify(
             NumPy holds three copies. Methods that hold all updates at once get four times as many
             elements, divided among the updates, so that reads do not become too short.
         noise_secret: The secret of a round that added noise.
+        method_file: The file of a round's custom method. No other code is ever loaded.
+        argument: How messages name ``method_file``.
 
     Returns:
         The result, including the first difference if there is one.
@@ -91,12 +103,14 @@ def verify(
         RoundFailed: The output cannot be verified. The reason is NoManifest, ManifestUnreadable,
             MethodUnknown, NoOutput, ForeignOutput, OutputChanged, NoiseSecretNeeded, UpdateGone
             or UpdateUnreadable.
+        ResourceError: ``method_file`` is missing or not the round's, or its function fails.
         StoreError: A request to the store failed.
     """
     round_ = CommittedRound(output, key)
     manifest = round_.manifest
     participants = round_.participants
     method = round_.method
+    function = function_of(round_, method_file, argument)
     info = round_.stat(key, "although its manifest does: rerun the round")
     header, read_model = model_reader(round_, info)
     layout = TensorLayout.of((tensor.name, tensor.dtype, tensor.shape) for tensor in header.tensors)
@@ -134,9 +148,10 @@ def verify(
     if max_norm is not None:
         planned = replace(layout, statistics=roles.statistics, quantized=roles.quantized)
         noise = noise_of(round_, planned, max_norm, noise_secret)
-    center = None if deltas or max_norm is None else base
+    has_norms = max_norm is not None or method.needs_gram
+    center = base if has_norms and not deltas else None
     candidates = [*map(open_update, measured_of(round_))] if method.chooses else []
-    measured = [*candidates, *(clients if max_norm is not None else ())]
+    measured = [*candidates, *(clients if has_norms else ())]
     to_read = (
         sum(update.size(layout.runs) for update in clients)
         + sum(update.size(roles.measured.runs) for update in measured)
@@ -153,10 +168,14 @@ def verify(
     if method.chooses:
         readers = [counter.reader(update.read) for update in candidates]
         check_choice(round_, readers, roles.measured, 4 * block_elements)
+    readers = [counter.reader(update.read) for update in clients]
+    origin = None if center is None else counter.reader(center)
+    gram = []
+    if method.needs_gram:
+        gram = measured_gram(readers, origin, roles.measured, 4 * block_elements)
+    custom = None if function is None else custom_step(updates, round_, function, gram)
     factors = None
     if max_norm is not None:
-        readers = [counter.reader(update.read) for update in clients]
-        origin = None if center is None else counter.reader(center)
         factors = measured_factors(
             round_, max_norm, readers, origin, roles.measured, block_elements
         )
@@ -165,7 +184,7 @@ def verify(
     if has_stale:
         clipping = zip(factors or [1.0] * len(participants), participants, strict=True)
         factors = [factor * participant.discount for factor, participant in clipping]
-    expected = Expected(method, round_.parameters, weights, deltas, factors, noise, patch)
+    expected = Expected(method, round_.parameters, weights, deltas, factors, noise, patch, custom)
     before = [base, *state.before] if base else []
     written: list[Compared] = [model, *state.written, *([patch] if patch else [])]
     reads = [

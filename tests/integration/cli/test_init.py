@@ -14,7 +14,7 @@ from support.encoded_updates import encoded_update
 from gradsharding.api.series import load_series
 from gradsharding.client.secure.identity_file import create_identity
 from gradsharding.formats.metadata.content import CONTENT
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 TENSORS = {
     "a": np.arange(3, dtype="f2"),
@@ -117,7 +117,7 @@ def test_commented_settings_are_valid(init):
     assert series.retention is not None
 
 
-@pytest.mark.parametrize("method", sorted(METHODS.keys() - {"ModularSum"}))
+@pytest.mark.parametrize("method", sorted(built_in().keys() - {"ModularSum"}))
 def test_init_supports_method(init, method):
     status, out, err = init("first.safetensors", "--method", method)
     assert status == 0, err

@@ -14,7 +14,7 @@ from support.soak_cases import soak_except
 from gradsharding import sdk
 from gradsharding.cli import main
 from gradsharding.errors import UpdateError
-from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.methods import METHODS, built_in
 
 __all__ = ["bucket", "platform", "store"]
 
@@ -75,7 +75,7 @@ def test_encoded_deltas_average_to_a_delta():
 @pytest.mark.parametrize(
     "method",
     soak_except(
-        [name for name, one in METHODS.items() if one.takes("F32")], "FedAvg", "Krum", "FedAdam"
+        [name for name, one in built_in().items() if one.takes("F32")], "FedAvg", "Krum", "FedAdam"
     ),
 )
 def test_base_plus_deltas_is_bit_identical_to_round(bucket, platform, method):

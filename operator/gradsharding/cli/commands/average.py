@@ -1,5 +1,7 @@
 """``gradsharding average``: merge checkpoints into a local file or folder."""
 
+import sys
+from contextlib import redirect_stdout
 from typing import Annotated
 
 import typer
@@ -9,6 +11,7 @@ from gradsharding.cli.exits import DONE, usage_errors
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import Json, Profile, Region, StoreEndpoint
 from gradsharding.cli.results import print_result
+from gradsharding.cli.systems import use_one_blas_thread
 from gradsharding.cli.ui.terminal import format_bytes, format_count
 from gradsharding.cli.ui.transfer import transfer_bar
 from gradsharding.sdk.session.store_options import StoreOptions
@@ -22,6 +25,8 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding average runs/*/ -o merged/ --method FedTrimmedAvg --parameter beta=0.25
 
   gradsharding average deltas/*.safetensors --base model/ -o merged/
+
+  gradsharding average deltas/*.safetensors --base model/ -o merged/ --method geometric_median.py
 
 Local inputs need no store or resource file. The output appears only when it is complete.
 
@@ -60,8 +65,9 @@ def average(
     method: Annotated[
         str,
         typer.Option(
-            metavar="NAME",
-            help="Aggregation method, such as FedMedian, FedTrimmedAvg or Krum. Optimizers need --base.",
+            metavar="NAME|FILE.py",
+            help="Aggregation method, such as FedMedian, FedTrimmedAvg or Krum, or your own "
+            "function as FILE.py or FILE.py:FUNCTION. Optimizers and your own functions need --base.",
         ),
     ] = "FedAvg",
     parameter: Annotated[
@@ -77,6 +83,7 @@ def average(
     as_json: Json = False,
 ) -> int:
     """Average checkpoints into one file or model directory."""
+    use_one_blas_thread()
     with handle_interrupts("no partial output was left"), usage_errors():
         from gradsharding.sdk.averaging import AverageRequest, bucket_opener, execute_average
         from gradsharding.sdk.destination import LocalDestination
@@ -90,7 +97,8 @@ def average(
             base,
         )
         open_bucket = bucket_opener(StoreOptions(profile, endpoint, region))
-        with transfer_bar(output) as progress:
+        # A custom method may print, and stdout is for the result.
+        with transfer_bar(output) as progress, redirect_stdout(sys.stderr):
             result = execute_average(request, destination, open_bucket, progress)
         fields = {
             "output": str(result.output),

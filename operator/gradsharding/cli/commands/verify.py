@@ -5,7 +5,15 @@ from typing import Annotated
 import typer
 
 from gradsharding.cli.lifecycle import handle_interrupts
-from gradsharding.cli.options import Endpoint, FileOrTrial, Json, OutputKey, Profile
+from gradsharding.cli.options import (
+    CustomMethodFile,
+    Endpoint,
+    FileOrTrial,
+    Json,
+    OutputKey,
+    Profile,
+)
+from gradsharding.cli.systems import use_one_blas_thread
 from gradsharding.cli.wiring import Wiring
 
 EPILOG = """[bold]Examples[/bold]
@@ -17,6 +25,8 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding verify series.yaml --round 3
 
   gradsharding verify trial
+
+  gradsharding verify series.yaml --method fednova.py
 
 Reads every participating update again, in blocks. This needs little memory, but as much network traffic as \
 the round."""
@@ -37,11 +47,13 @@ def verify(
             help="Round of a series to verify. Default: the last successful one.",
         ),
     ] = None,
+    method: CustomMethodFile = None,
 ) -> int:
     """Recompute a finished round's output from the updates in its manifest, and compare it bit for
     bit."""
+    use_one_blas_thread()
     wiring: Wiring = context.obj
-    with handle_interrupts(), wiring.runtime(profile, endpoint) as runtime:
+    with handle_interrupts(), wiring.runtime(profile, endpoint, method=method) as runtime:
         from gradsharding.cli.exits import DONE, FAILED
         from gradsharding.cli.sources import opened_source
         from gradsharding.cli.ui.display import byte_bar

@@ -6,6 +6,7 @@ from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from gradsharding.cli.ui.series_table import method_words
 from gradsharding.cli.ui.summary import (
     client_rows,
     egress_rows,
@@ -101,8 +102,7 @@ def _overview(
         yield "trial", trial
     yield "round", str(manifest.round)
     if manifest.method is not None:
-        parameters = ", ".join(f"{name} {value}" for name, value in manifest.parameters.items())
-        yield "method", f"{manifest.method} {parameters}".strip()
+        yield "method", " ".join(method_words(manifest)).strip()
     counts = (f"{len(document.get(name, ()))} {label}" for name, label in _UPDATE_LISTS.items())
     yield "updates", ", ".join(counts)
     yield from member_rows(manifest)

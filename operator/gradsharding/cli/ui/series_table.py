@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from gradsharding.api.series import ALL_DISCARDED
@@ -86,9 +87,18 @@ def describe_state(report: SeriesReport) -> str:
 
 def describe_method(made: SeriesReport | Manifest) -> str:
     """Name the method with its hyperparameters, such as ``FedAvgM (serverMomentum 0.9)``."""
-    method = made.method or ""
-    parameters = ", ".join(f"{name} {value}" for name, value in made.parameters.items())
+    method, parameters = method_words(made)
     return f"{method} ({parameters})" if parameters else method
+
+
+def method_words(made: SeriesReport | Manifest) -> tuple[str, str]:
+    """Return the name of the method or of the user's function, and a list of its parameters."""
+    method = made.method or ""
+    parameters = made.parameters
+    if isinstance(custom := parameters.get("custom"), Mapping):
+        method = f"{custom.get('function')} in {custom.get('file')}"
+        parameters = custom.get("parameters", {})
+    return method, ", ".join(f"{name} {value}" for name, value in parameters.items())
 
 
 def sample_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:

@@ -280,7 +280,9 @@ class SeriesReader:
         """The model that the next round starts from, or None if that is unknown."""
         aggregation = any_round(series).aggregation
         self._method: str | None = aggregation.method
-        self._parameters = dict(aggregation.parameters)
+        self._parameters: dict[str, Any] = dict(aggregation.parameters)
+        if aggregation.custom is not None:
+            self._parameters = {"custom": aggregation.custom.to_document()}
         self._warnings: dict[str, str] = {}
         self._members = tuple(member.name for member in series.members or ())
         self._ranker = Ranker(series, self._output, self._pointer_bucket)

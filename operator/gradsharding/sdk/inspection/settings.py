@@ -21,6 +21,7 @@ from gradsharding.store import Bucket
 _THREADS = 8
 _LOCATIONS = (
     "aggregation.base.key",
+    "aggregation.custom.round",
     "aggregation.state.prefix",
     "aggregation.noise.secretName",
     "updates.bucket",

@@ -57,6 +57,7 @@ def round_shares(manifest: Manifest, prefix: str) -> dict[str, MemberShare]:
     total = sum(row.get("weight", 0) for row in rows)
     method = METHODS.get(manifest.method or "")
     has_shares = method is not None and method.takes_weights and total > 0
+    has_shares &= manifest.custom is None  # a function may do anything with its weights
     members = set(manifest.members)
     shares: dict[str, MemberShare] = {}
     for row in sorted(rows, key=lambda row: -row.get("weight", 0)):

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from gradsharding.api.spec import RoundSpec
+    from gradsharding.custom_methods.method_file import Reference
     from gradsharding.store import Bucket
     from gradsharding.verification.verify import FirstDifference, Verified
 
@@ -90,6 +91,7 @@ def verify_round(
     noise_secret: str | None = None,
     progress: Callable[[int, int], object] | None = None,
     round_number: int | None = None,
+    method: Reference | None = None,
 ) -> VerifyResult:
     """Recompute a round's output with NumPy and compare it bit for bit.
 
@@ -106,6 +108,8 @@ def verify_round(
             environment variable `GRADSHARDING_NOISE_SECRET`.
         progress: Callback receiving (bytes_done, total_bytes).
         round_number: The round of a series. Defaults to the last successful one.
+        method: The path of a custom method's file, which runs in this process if it has the digest
+            in the manifest.
 
     Returns:
         The comparison. A difference is reported here and does not raise.
@@ -113,14 +117,15 @@ def verify_round(
     Raises:
         RoundFailed: The manifest, the output or an update is missing, changed or unreadable.
             The reason is `Pruned` if the retention of a series deleted what is needed.
-        ResourceError: The resource is unreadable or invalid, or the noise secret is missing.
+        ResourceError: The resource is unreadable or invalid, or the noise secret or the custom
+            method's file is missing or wrong.
         StoreError: The store is unreachable or denies access.
         UsageError: An argument is invalid.
     """
     from gradsharding.verification.verify import verify  # imports NumPy
 
     check_callback("progress", progress)
-    runtime = Runtime(profile, endpoint)
+    runtime = Runtime(profile, endpoint, method=method)
     checked = checked_resource(read_resource(resource), runtime, round_number, output_key)
     watching = nullcontext(progress or (lambda _done, _total: None))
     return execute_verify(checked, runtime, verify, watching, noise_secret, round_number)
@@ -149,7 +154,15 @@ def execute_verify(
         bucket = spec.output.bucket
         key = spec.output.key
         with explain_pruning(output, key), watching as watch:
-            verified = verify(updates, output, key, watch, noise_secret=secret)
+            verified = verify(
+                updates,
+                output,
+                key,
+                watch,
+                noise_secret=secret,
+                method_file=runtime.method,
+                argument=runtime.argument("method"),
+            )
     difference = verified.difference
     if difference is None:
         count = verified.participants
