@@ -101,8 +101,8 @@ def _find_definition(function: FunctionType) -> tuple[list[str], ast.FunctionDef
     with suppress(SyntaxError):
         for node in ast.walk(ast.parse("".join(lines))):
             if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
-                first = min(part.lineno for part in (node, *node.decorator_list))
-                if first == code.co_firstlineno:
+                first = node.decorator_list[0] if node.decorator_list else node
+                if first.lineno == code.co_firstlineno:
                     return lines, node
     raise NotWritable("has no source code: define it with def in a file or a notebook's cell")
 

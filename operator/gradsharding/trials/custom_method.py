@@ -7,6 +7,7 @@ import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import FunctionType
 
 from gradsharding.api.series import SeriesSpec, load_series
 from gradsharding.custom_methods.function_source import source_of
@@ -29,6 +30,7 @@ def with_method(job: Job, method: object) -> Job:
     """Give a job its method: a built-in one's name, a file or a function. Raises ResourceError."""
     if callable(method):
         source = source_of(method, is_own)
+        assert isinstance(method, FunctionType)
         name = method.__code__.co_name
         with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
             path = Path(temporary, f"{name}.py")
