@@ -10,6 +10,7 @@ from gradsharding.cli.ui.series_table import (
     MAX_METRIC_COLUMNS,
     describe_state,
     incomplete_rows,
+    method_words,
     model_with_key,
     restart_rows,
     stop_rows,
@@ -35,7 +36,8 @@ def result_table(runs: Sequence[Run]) -> list[list[str]]:
         report = run.report
         planned = report.last_round - report.first_round + 1
         rounds = f"{len(_counted_rounds(report))}/{planned}"
-        row = [run.name, report.method or "-", describe_state(report), rounds]
+        method, _ = method_words(report)
+        row = [run.name, method or "-", describe_state(report), rounds]
         row += [_last_value(run, metric) for metric in metrics]
         if has_best:
             row.append(_best_value(report))
