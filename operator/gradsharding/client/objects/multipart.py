@@ -23,6 +23,7 @@ from gradsharding.client.connection.operations import NEEDS_NEW_UPLOAD, IgnoreDe
 from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.sources.digests import md5_batch_size
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
+from gradsharding.store.s3.multipart import joined_etag
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -177,7 +178,9 @@ class MultipartUpload:
                     operations.list_parts(self._store, self._key, upload)  # raises UploadLost then
                 raise
             if etag is not None:
-                return etag or self._to.matching_etag() or _joined_etag(etags)
+                # Ceph RGW omits the ETag, and an invited site cannot read its update. The site
+                # needs the ETag to recognize that update in receipts and manifests.
+                return etag or self._to.matching_etag() or joined_etag(etags)
             # An earlier request whose response was lost may have completed the upload.
             if (stored := self._to.matching_etag()) is not None:
                 self._abort(upload, self._journal(upload))
@@ -262,19 +265,6 @@ class PartJournal:
         if self._path is not None:
             with suppress(OSError):
                 self._path.unlink()
-
-
-def _joined_etag(etags: Mapping[int, str]) -> str:
-    """Derive an object's ETag from those of its parts. Empty if they are not MD5s.
-
-    Ceph RGW omits it from the response to Complete, and an invited site cannot read its update.
-    The site needs the ETag to recognize that update in receipts and manifests.
-    """
-    try:
-        digests = b"".join(bytes.fromhex(etags[number]) for number in sorted(etags))
-    except ValueError:
-        return ""
-    return f"{hashlib.md5(digests, usedforsecurity=False).hexdigest()}-{len(etags)}"
 
 
 def _directory() -> Path | None:

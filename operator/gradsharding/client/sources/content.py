@@ -21,6 +21,7 @@ from gradsharding.formats.metadata.num_examples import (
     read_num_examples,
 )
 from gradsharding.formats.names import incomplete_reason
+from gradsharding.store.s3.multipart import joined_etag
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
@@ -93,12 +94,11 @@ class Content(ABC):
 
     def etag(self, part_bytes: int) -> str:
         """Compute the ETag that this content gets when uploaded in parts of this size."""
-        spans = self.parts(part_bytes).values()
-        hashes = [self.md5(*span) for span in spans]
-        if len(hashes) == 1:
-            return str(hashes[0].hexdigest())
-        joined = b"".join(part_hash.digest() for part_hash in hashes)
-        return f"{hashlib.md5(joined, usedforsecurity=False).hexdigest()}-{len(hashes)}"
+        spans = self.parts(part_bytes)
+        etags: dict[int, str] = {
+            number: self.md5(*span).hexdigest() for number, span in spans.items()
+        }
+        return etags[1] if len(etags) == 1 else joined_etag(etags)
 
 
 class FileContent(Content):

@@ -1,6 +1,5 @@
 """Identify the plan that produced an output. The plan tag in its header determines ownership."""
 
-import hashlib
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from gradsharding.formats import FRONT_BYTES
 from gradsharding.planning.outputs.output_header import PLAN_TAG
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.store import Bucket, ObjectInfo
+from gradsharding.store.s3.multipart import joined_etag
 
 MAX_HEADER = 64 << 20
 """An output with a larger header has another writer. A round's output header holds at most an
@@ -37,12 +37,8 @@ def expect_output(
     part_etags: Mapping[int, str], plan: tuple[str, int, str]
 ) -> ExpectedOutput | None:
     """Derive the ETag that S3 gives to these parts, or return None if theirs are not MD5s."""
-    try:
-        digests = b"".join(bytes.fromhex(part_etags[number]) for number in sorted(part_etags))
-    except ValueError:
-        return None
-    md5 = hashlib.md5(digests, usedforsecurity=False).hexdigest()
-    return ExpectedOutput(f"{md5}-{len(part_etags)}", plan)
+    etag = joined_etag(part_etags)
+    return ExpectedOutput(etag, plan) if etag else None
 
 
 def read_output(bucket: Bucket, key: str) -> Output | None:

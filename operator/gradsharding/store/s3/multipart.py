@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding.store.wire import xml as s3_xml
@@ -26,6 +27,16 @@ class EndlessListing(Exception):
 def upload_query(upload: str, part: int | None = None) -> dict[str, str]:
     """Build the query that addresses an upload, or one of its parts."""
     return {"uploadId": upload} | ({} if part is None else {"partNumber": str(part)})
+
+
+def joined_etag(etags: Mapping[int, str]) -> str:
+    """Derive an object's ETag from those of its parts, by number. Empty if they are not MD5s."""
+    try:
+        digests = b"".join(bytes.fromhex(etags[number]) for number in sorted(etags))
+    except ValueError:
+        return ""
+    md5 = hashlib.md5(digests, usedforsecurity=False).hexdigest()
+    return f"{md5}-{len(etags)}"
 
 
 def list_entries(
