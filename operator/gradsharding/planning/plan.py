@@ -324,6 +324,9 @@ class Plan(StoredPlan):
         if not self.measuring:
             output_keys.append(self.files[0].key if self.files else self.output_key)
             output_keys.extend(companion.key for companion in self.companions)
+        file_sizes = (
+            file_layout(self.layout, self.files, index).size for index in range(len(self.files))
+        )
         return Tasks(
             keys=[
                 *(stored.key for participant in self.sources for stored in participant.objects),
@@ -343,6 +346,7 @@ class Plan(StoredPlan):
             patch=self._patch_parts(),
             masked=self.masked,
             streams=len(self.secure.streams) if self.secure else 0,
+            largest_file=max(file_sizes, default=None),
         )
 
     def _patch_parts(self) -> PatchParts | None:

@@ -19,6 +19,7 @@ class SizingRequest(memory.Footprint):
         min_part: The store's minimum part size.
         density: The updates' mean stored size per canonical byte, if some are encoded.
         patched_part: The part size of a round with a patch, which is not open to choice.
+        largest_file: The data size of the largest file, if the output is split into files.
     """
 
     size: int
@@ -29,6 +30,7 @@ class SizingRequest(memory.Footprint):
     min_part: int = memory.MIN_PART
     density: float | None = None
     patched_part: int | None = None
+    largest_file: int | None = None
 
     @cached_property
     def least_part(self) -> int:

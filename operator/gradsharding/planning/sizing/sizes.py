@@ -83,8 +83,12 @@ def _with_portable_parts(request: SizingRequest, sizing: Sizing) -> Sizing | Non
     if request.patched_part or not request.bodies:  # the parts are given, or are not uploaded
         return None
     total = request.size + request.header_bytes
-    allowed = PORTABLE_PARTS // request.shards
-    if total <= PORTABLE_PARTS * sizing.part_bytes or not allowed:
+    # The limit applies to each upload, and each file of a split output has its own.
+    upload = (request.largest_file or request.size) + request.header_bytes
+    if upload <= PORTABLE_PARTS * sizing.part_bytes:
+        return None
+    allowed = PORTABLE_PARTS * total // upload // request.shards  # parts per shard
+    if not allowed:
         return None
     # Merging whole parts keeps the ranges about as long as they were.
     count = ceil(request.shard_bytes / sizing.part_bytes)

@@ -129,6 +129,8 @@ class Tasks:
     patch: PatchParts | None = None
     masked: Sequence[MaskedRange] = ()
     streams: int = 0
+    largest_file: int | None = None
+    """The data size of the largest file, if the output is split into files."""
 
     def at_most(self, shards: int, tuning: Tuning = DEFAULT) -> Load:
         """Bound the load of any task, for any part size. More shards never increase it."""
@@ -208,6 +210,7 @@ class Tasks:
             min_part=self.min_part(tuning),
             density=self._density(patched_part or self.min_part(tuning)),
             patched_part=patched_part,
+            largest_file=self.largest_file,
         )
         if load.json_bytes > MAX_TASK_BYTES:
             raise self._too_large(load, request, tuning)
