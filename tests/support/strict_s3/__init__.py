@@ -14,7 +14,7 @@ Only path-style addressing over HTTP is supported.
 from support.strict_s3.faults import Fault, Injection
 from support.strict_s3.front import StrictS3
 from support.strict_s3.messages import Request
-from support.strict_s3.profiles import AWS, AWS_KMS, CEPH, LENIENT, PROFILES, R2, Profile
+from support.strict_s3.profiles import AWS, AWS_KMS, CEPH, LENIENT, PROFILES, R2, SCALEWAY, Profile
 from support.strict_s3.store import StrictStore
 
 __all__ = [
@@ -24,6 +24,7 @@ __all__ = [
     "LENIENT",
     "PROFILES",
     "R2",
+    "SCALEWAY",
     "Fault",
     "Injection",
     "Profile",

@@ -44,6 +44,22 @@ class Limits:
         return forward(request)
 
 
+@dataclass(frozen=True)
+class PartLimit:
+    """Reject a part whose number exceeds ``parts``.
+
+    Source: tus/tus-node-server#711 (Scaleway).
+    """
+
+    parts: int
+
+    def __call__(self, request, forward):
+        if int(request.query.get("partNumber", 1)) > self.parts:
+            message = f"Part number must be an integer between 1 and {self.parts}, inclusive"
+            return error(400, "InvalidArgument", message)
+        return forward(request)
+
+
 def require_signed_headers(request, forward):
     """Reject Content-MD5 and x-amz-* headers that the signature does not cover.
 
@@ -308,6 +324,7 @@ R2 = Profile(
         WriteRateLimit(),
     ],
 )
+SCALEWAY = Profile("scaleway", lambda: [PartLimit(1000)])
 
 PROFILES = (AWS, AWS_KMS, CEPH, R2)
-"""Every provider. Parametrize with ``ids=str``."""
+"""The providers whose rules affect small objects too. Parametrize with ``ids=str``."""

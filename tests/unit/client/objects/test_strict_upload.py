@@ -20,7 +20,7 @@ from support.strict_s3 import AWS, AWS_KMS, CEPH, LENIENT, PROFILES, R2, Fault, 
 from support.strict_s3.kms import OpaqueETags
 from support.strict_s3.memory import StrictMemoryS3
 from support.strict_s3.messages import error, with_header
-from support.strict_s3.profiles import WriteRateLimit
+from support.strict_s3.profiles import PartLimit, WriteRateLimit
 from support.sweeps import soak
 from support.upload_client import (
     Client,
@@ -517,4 +517,15 @@ def test_restarted_federation_replaces_only_a_damaged_update(connect, left):
         federation.upload(client.file)
     with pytest.raises(TimeoutError):
         federation.wait(timeout_seconds=0)
+    assert client.is_intact()
+
+
+def test_upload_with_too_many_parts_names_the_cause_and_succeeds_with_larger_ones(connect):
+    client = connect(with_rule(LENIENT, PartLimit(2)), PART + TWO_PARTS, urls=False)
+    with pytest.raises(StoreRefused, match="more parts than the store allows") as refused:
+        client.upload()
+    assert refused.value.code == "InvalidArgument"
+
+    client.part_bytes = 2 * PART
+    client.upload()
     assert client.is_intact()
