@@ -1,7 +1,8 @@
 """The store behavior that the protocol relies on, tested on every store.
 
-SeaweedFS runs behind the rules of AWS S3, and the memory store must behave the same. The checks are
-those of ``gradsharding doctor``; ``tests/unit/store/checks/test_checks.py`` shows that each can fail.
+SeaweedFS runs behind the rules of AWS S3 and of Ceph, and the memory store must behave like AWS S3.
+The checks are those of ``gradsharding doctor``; ``tests/unit/store/checks/test_checks.py`` shows that
+each can fail.
 
 To test another store too, set S3_CONTRACT_ENDPOINT, AWS credentials and, optionally,
 S3_CONTRACT_BUCKET (default: contract).
@@ -20,7 +21,7 @@ import urllib3
 from minio import Minio
 from minio.versioningconfig import ENABLED, VersioningConfig
 from support.memory_store import MemoryStore
-from support.strict_s3 import AWS, StrictStore
+from support.strict_s3 import AWS, CEPH, StrictStore
 
 from gradsharding.client import Store as ClientStore
 from gradsharding.errors import StoreRefused, StoreUnreachable
@@ -88,19 +89,27 @@ def s3_store(kind, endpoint, credentials, name):
     return Store(kind, connect, name, minio, client)
 
 
-KINDS = ["memory", "memory, SeaweedFS's dialect", "seaweedfs"]
+IMITATIONS = {"seaweedfs": AWS, "ceph": CEPH}
+"""The kinds of store that are SeaweedFS behind a provider's rules."""
+
+KINDS = [
+    "memory",
+    "memory, SeaweedFS's dialect",
+    "seaweedfs",
+    pytest.param("ceph", marks=pytest.mark.server),
+]
 if ENDPOINT:
     KINDS.append("external")
 
 
 @pytest.fixture(scope="module", params=KINDS)
 def store(request):
-    if request.param == "seaweedfs":
+    if request.param in IMITATIONS:
         server = request.getfixturevalue("seaweedfs")
         server.create_bucket("contract")
-        with StrictStore(server, AWS) as front:
+        with StrictStore(server, IMITATIONS[request.param]) as front:
             credentials = static(server.access_key, server.secret_key)
-            yield s3_store("seaweedfs", front.endpoint, credentials, "contract")
+            yield s3_store(request.param, front.endpoint, credentials, "contract")
     elif request.param == "external":
         external = s3_store(
             "external", ENDPOINT, ambient(), os.environ.get("S3_CONTRACT_BUCKET", "contract")
@@ -147,9 +156,10 @@ def test_all_checks_pass_and_clean_up(store, bench):
     findings = examine(bench, reported.append)
     assert [one.fact for one in findings] == [*FACTS]
     broken = [(one.fact.name, one.saw) for one in findings if one.result is not Result.HOLDS]
-    assert broken == [] or (
-        store.kind == "external" and not any(one.prevents for one in findings)
-    ), broken
+    assert not any(one.prevents for one in findings), broken
+    if store.kind != "external":
+        limitations = ["complete-once"] if store.kind == "ceph" else []
+        assert [name for name, _ in broken] == limitations, broken
     assert reported == findings
     assert bench.keys() == []
 
@@ -182,7 +192,7 @@ OPERATIONS = {
 
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_missing_bucket_is_rejected(store, operation):
-    if store.kind == "seaweedfs" and operation in ("read", "read_first", "put_over"):
+    if store.kind in IMITATIONS and operation in ("read", "read_first", "put_over"):
         pytest.skip("with If-Match, SeaweedFS does not report a missing bucket")
     with pytest.raises(StoreRefused, match="no-such-bucket") as refused:
         OPERATIONS[operation](store.bucket("no-such-bucket"))
@@ -211,7 +221,7 @@ def test_listing_of_a_models_key_shows_all_objects_of_its_round(store, has_model
 
 def test_response_with_too_many_headers_is_rejected(store, request):
     """Any writer can give an object this much metadata."""
-    if store.kind == "seaweedfs":  # the front has the same limit of 100 headers as the product
+    if store.kind in IMITATIONS:  # the front has the same limit of 100 headers as the product
         server = request.getfixturevalue("seaweedfs")
         credentials = static(server.access_key, server.secret_key)
         store = s3_store(store.kind, server.endpoint, credentials, store.name)
