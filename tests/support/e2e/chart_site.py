@@ -48,7 +48,7 @@ class ChartSite:
         self._data = folder / f"{name}-data"
         self._volumes = []
 
-    def install(self, **values):
+    def install(self, chart=CHART, **values):
         self._create_volume(self.state)
         self._create_volume(self._data)
         claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
@@ -64,7 +64,7 @@ class ChartSite:
             "podSecurityContext": {"runAsUser": 1_000_660_000},
             "backoffLimit": 0,  # so the Job fails if anything counts as a crash
         }
-        self._helm("install", CHART, *flags(merged(defaults, values)))
+        self._helm("install", chart, *flags(merged(defaults, values)))
 
     def upgrade(self, **values):
         self._helm("upgrade", CHART, "--reuse-values", *flags(values))
