@@ -1,16 +1,20 @@
 """Spell one function, import or constant of a running program as source code."""
 
 import ast
+import dis
 import linecache
 import math
 import sys
 import textwrap
 from collections.abc import Iterator
 from contextlib import suppress
-from numbers import Integral, Real
 from types import CodeType, FunctionType, ModuleType
 
+import numpy as np
+
 from gradsharding_reducer.custom.loading import is_available
+
+_DECORATED = "has a decorator: remove it"
 
 
 class NotWritable(Exception):
@@ -21,10 +25,12 @@ def spell_function(name: str, function: FunctionType) -> str:
     """Return the ``def`` statement of a function under this name. Raises NotWritable."""
     if function.__code__.co_name == "<lambda>":
         raise NotWritable("is a lambda: define it with def")
+    if hasattr(function, "__wrapped__"):
+        raise NotWritable(_DECORATED)
     lines, node = _find_definition(function)
-    if node.decorator_list or hasattr(function, "__wrapped__"):
-        raise NotWritable("has a decorator: remove it")
-    if any(isinstance(child, ast.Global | ast.Nonlocal) for child in ast.walk(node)):
+    if node.decorator_list:
+        raise NotWritable(_DECORATED)
+    if _assigns_outside(function.__code__):
         raise NotWritable("uses global or nonlocal: keep values between rounds in state")
     node.name = name
     _freeze_defaults(node, function)
@@ -55,14 +61,13 @@ def spell_import(name: str, value: object) -> str | None:
 
 def spell_constant(value: object) -> str:
     """Return an expression for a number, a string or a container of those. Raises NotWritable."""
+    if isinstance(value, np.generic):
+        value = value.item()
     kind = type(value)
-    if value is None or kind in (bool, str, bytes):
+    if value is None or kind in (bool, int, str, bytes):
         return repr(value)
-    if kind.__module__ in ("builtins", "numpy"):
-        if isinstance(value, Integral):
-            return repr(int(value))
-        if isinstance(value, Real):
-            return repr(float(value)) if math.isfinite(value) else f'float("{value}")'
+    if type(value) is float:
+        return repr(value) if math.isfinite(value) else f'float("{value}")'
     if type(value) is dict:
         pairs = (f"{spell_constant(key)}: {spell_constant(item)}" for key, item in value.items())
         return f"{{{', '.join(pairs)}}}"
@@ -74,9 +79,12 @@ def spell_constant(value: object) -> str:
     if type(value) is set or type(value) is frozenset:
         # Sorted, because the order of a set differs between processes.
         return f"{kind.__name__}([{', '.join(sorted(map(spell_constant, value)))}])"
+    if hasattr(value, "__wrapped__"):
+        raise NotWritable(_DECORATED)
+    found = "a class" if isinstance(value, type) else f"an object of type {kind.__name__}"
     raise NotWritable(
-        f"holds an object of type {kind.__name__}, but only functions, numbers, strings and "
-        "containers of numbers and strings can be written: create it inside the function"
+        f"holds {found}, but only numbers, strings and containers of those can be copied: "
+        "create it inside the function"
     )
 
 
@@ -115,14 +123,30 @@ def _compiles_to(lines: list[str], code: CodeType) -> bool:
     return code in code_objects(compiled)
 
 
+def _assigns_outside(code: CodeType) -> bool:
+    """Check for ``global``, and for a ``nonlocal`` whose variable outlives a call."""
+    for inner in code_objects(code):
+        for instruction in dis.get_instructions(inner):
+            if instruction.opname == "STORE_GLOBAL":
+                return True
+            if instruction.opname == "STORE_DEREF" and instruction.argval in code.co_freevars:
+                return True
+    return False
+
+
 def _freeze_defaults(node: ast.FunctionDef, function: FunctionType) -> None:
     """Write defaults as their values, since a variable may have changed after the ``def`` ran."""
     arguments = node.args
     for index, value in enumerate(function.__defaults__ or ()):
-        with suppress(NotWritable):
-            arguments.defaults[index] = ast.parse(spell_constant(value), mode="eval").body
-    names = [argument.arg for argument in arguments.kwonlyargs]
-    for name, value in (function.__kwdefaults__ or {}).items():
-        with suppress(NotWritable):
-            expression = ast.parse(spell_constant(value), mode="eval").body
-            arguments.kw_defaults[names.index(name)] = expression
+        arguments.defaults[index] = _default(arguments.defaults[index], value)
+    for index, argument in enumerate(arguments.kwonlyargs):
+        if written := arguments.kw_defaults[index]:
+            values = function.__kwdefaults__ or {}
+            arguments.kw_defaults[index] = _default(written, values[argument.arg])
+
+
+def _default(written: ast.expr, value: object) -> ast.expr:
+    try:
+        return ast.parse(spell_constant(value), mode="eval").body
+    except NotWritable as error:
+        raise NotWritable(f"has the default {ast.unparse(written):.80}, which {error}") from None

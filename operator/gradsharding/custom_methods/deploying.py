@@ -1,12 +1,15 @@
 """Read the files of custom methods that are to be deployed with a reducer."""
 
-import re
 from collections.abc import Iterable
 
-from gradsharding.custom_methods.method_file import Reference, running_user_code, split_reference
+from gradsharding.custom_methods.method_file import (
+    Reference,
+    check_file_name,
+    running_user_code,
+    split_reference,
+)
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.custom import loading
-from gradsharding_reducer.custom.declaration import FILE_NAME
 
 
 def read_method_files(references: Iterable[Reference]) -> dict[str, bytes]:
@@ -17,11 +20,7 @@ def read_method_files(references: Iterable[Reference]) -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     for reference in references:
         path, function = split_reference(reference)
-        if re.fullmatch(FILE_NAME, path.name) is None:
-            raise ResourceError(
-                f"{path.name!r:.120} cannot be a method's file: its name must end in .py, and have "
-                "up to 100 other letters, digits, dots, hyphens and underscores"
-            )
+        check_file_name(path)
         with running_user_code():
             source = loading.read_source(path)
             module = loading.run_source(source, path.name)

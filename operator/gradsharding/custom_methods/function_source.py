@@ -34,12 +34,11 @@ def source_of(function: object, is_own: IsOwn) -> str:
             "method must be a plain function that is defined with def, not an object of type "
             f"{type(function).__name__}. Pass its values as parameters"
         )
-    name = function.__code__.co_name
     collector = _Collector(is_own)
     try:
-        collector.add_function(name, function)
+        collector.add_function(function.__code__.co_name, function)
     except NotWritable as error:
-        raise ResourceError(f"the method {name} {error}") from None
+        raise ResourceError(f"the method {function.__name__} {error}") from None
     sections = [
         _HEADER,
         "\n".join(sorted(collector.statements(_IMPORT))),
@@ -100,13 +99,13 @@ class _Collector:
 
 
 def _outer_names(definition: str) -> list[str]:
-    """List the variables that a ``def`` statement reads from outside, also for its defaults."""
+    """List the variables that a ``def`` statement reads from outside."""
     module = compile(f"{_HEADER}\n{definition}", "<method>", "exec")
     names = {
         instruction.argval
         for code in code_objects(module)
         for instruction in dis.get_instructions(code)
-        if instruction.opname == ("LOAD_NAME" if code is module else "LOAD_GLOBAL")
+        if instruction.opname == "LOAD_GLOBAL"
     }
     return sorted(names)
 

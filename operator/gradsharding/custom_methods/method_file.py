@@ -3,6 +3,7 @@
 import hashlib
 import inspect
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
@@ -14,7 +15,7 @@ from gradsharding.api.custom import FIELD, read_custom
 from gradsharding.api.fields import Fields
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.custom import loading
-from gradsharding_reducer.custom.declaration import CustomFunction, MethodError
+from gradsharding_reducer.custom.declaration import FILE_NAME, CustomFunction, MethodError
 from gradsharding_reducer.methods.custom import Custom
 
 Reference = str | os.PathLike[str]
@@ -45,11 +46,26 @@ def split_reference(reference: Reference) -> tuple[Path, str | None]:
     return Path(os.path.expanduser(file)).absolute(), name or None  # noqa: PTH111
 
 
+def check_file_name(path: Path) -> None:
+    """Raise ResourceError unless a resource can name this file."""
+    if re.fullmatch(FILE_NAME, path.name) is None:
+        raise ResourceError(
+            f"{path.name!r:.120} cannot be a method's file: rename it. Its name must end in .py, "
+            "and have up to 100 other ASCII letters, digits, dots, hyphens and underscores"
+        )
+
+
 def declare(reference: Reference, parameters: Mapping[str, object]) -> MethodFile:
     """Run a file, check its function for mistakes, and describe it. Raises ResourceError."""
     from gradsharding_reducer.custom.mixing import check_before_training  # loads numpy
 
     path, name = split_reference(reference)
+    check_file_name(path)
+    for parameter, value in parameters.items():
+        if value is None:  # A resource would drop it, and the function would get its default.
+            raise ResourceError(
+                f"the parameter {parameter!r:.80} cannot be None: omit it to use its default"
+            )
     with running_user_code():
         source = loading.read_source(path)
         module = loading.run_source(source, path.name)

@@ -159,6 +159,12 @@ def _keywords(function: Function, declared: CustomFunction) -> dict[str, Any]:
         # kubectl sends 1.0 as 1, so only the signature can tell which of them is meant.
         argument = arguments[name]
         is_float = isinstance(argument.default, float) or argument.annotation in (float, "float")
+        # "no" would count as true, and "0,5" would fail only after the sites have trained.
+        if isinstance(value, str) and (is_float or isinstance(argument.default, int)):
+            expected = "true or false" if isinstance(argument.default, bool) else "a number"
+            raise MethodError(
+                f"{declared} needs {expected} as its parameter {name!r:.80}, not {value!r:.80}"
+            )
         keywords[name] = float(value) if is_float and type(value) is int else value
     for name in known:
         if name not in keywords and arguments[name].default is inspect.Parameter.empty:

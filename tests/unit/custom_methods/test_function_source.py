@@ -63,14 +63,25 @@ def test_file_has_only_what_the_function_uses_in_its_latest_version():
         "import pytest\ndef method(d: pytest.Item) -> pytest.Item:\n return d[0]",
         (
             "import numpy as np\nfrom numpy import inf, sign\nK = np.linspace(1, 2, 2)[1]\n"
-            "def method(d, *, pick=np.median):\n return K * pick(sign(d).clip(-inf, 0), axis=0)"
+            "def method(d, *, on=np.True_):\n return K * on * sign(d[0]).clip(-inf, 0)"
         ),
         (
             "C = {'a': [(2,)], 'b': {'y', 'x'}, 'c': None}\n"
             "def method(d):\n return [x * C['a'][0][0] * len(C['b']) for x in d[0]]"
         ),
+        "def method(d):\n s = 0\n def add(r):\n  nonlocal s\n  s = s + r\n add(d[0])\n return s",
     ],
-    ids=["closure", "default", "string", "alias", "recursion", "annotation", "numpy", "containers"],
+    ids=[
+        "closure",
+        "default",
+        "string",
+        "alias",
+        "recursion",
+        "annotation",
+        "numpy",
+        "containers",
+        "nonlocal",
+    ],
 )
 def test_written_function_computes_the_same(cell):
     written(run_cells(cell))
@@ -88,7 +99,7 @@ def test_sets_are_sorted():
         ("f = lambda d: d[0]\ndef method(d):\n return f(d)", "uses f, which is a lambda"),
         ("import functools\nmethod = functools.partial(max, 1)", "partial"),
         ("class M:\n def __call__(self, d): pass\nmethod = M()", "type M"),
-        ("class M: pass\ndef method(d):\n return M()", "uses M"),
+        ("class M: pass\ndef method(d):\n return M()", "uses M, which holds a class"),
         (
             "import numpy\nW = [numpy.ones(2)]\ndef f():\n return W\ndef method(d):\n return f()",
             "method uses f, which uses W, .* ndarray",
@@ -98,6 +109,16 @@ def test_sets_are_sorted():
         ("def method(d):\n return absent", "absent, which is not defined"),
         ("def method(d):\n global n\n n = 1", "global"),
         ("def same(f):\n return f\n@same\ndef method(d): pass", "decorator"),
+        (
+            "def make(n):\n def f(d):\n  nonlocal n\n  n += 1\n return f\nmethod = make(0)",
+            "nonlocal",
+        ),
+        ("import numpy\n@numpy.errstate()\ndef method(d): pass", "method method has a decorator"),
+        (
+            "from functools import cache\n@cache\ndef f(): pass\ndef method(d):\n return f()",
+            "uses f, which has a decorator",
+        ),
+        ("pick = min\ndef method(d, *, f=pick):\n return f(d)\npick = max", "default pick"),
         ("exec('def method(d): pass')", "no source"),
         (
             (

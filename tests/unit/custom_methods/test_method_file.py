@@ -90,10 +90,24 @@ def test_rejects_file(tmp_path, source, expected):
         declare(write_method(tmp_path, source), {})
 
 
-@pytest.mark.parametrize("parameters", [{"rtae": 1}, {"rate": [1]}, {"rate": float("nan")}])
+@pytest.mark.parametrize(
+    "parameters",
+    [{"rtae": 1}, {"rate": [1]}, {"rate": float("nan")}, {"rate": None}, {"rate": "0,5"}],
+)
 def test_rejects_parameter(parameters):
     with pytest.raises(ResourceError, match=next(iter(parameters))):
         declare(FEDNOVA, parameters)
+
+
+def test_rejects_text_for_a_switch(tmp_path):
+    path = write_method(tmp_path, "def method(deltas, *, nesterov=False): ...")
+    with pytest.raises(ResourceError, match=r"true or false .* 'nesterov', not 'no'"):
+        declare(path, {"nesterov": "no"})
+
+
+def test_rejects_file_name_that_a_resource_cannot_hold(tmp_path):
+    with pytest.raises(ResourceError, match=r"'my method\.py' .* rename"):
+        declare(tmp_path / "my method.py", {})
 
 
 def test_accepts_ordinary_habits(tmp_path, capsys):
