@@ -3,6 +3,7 @@
 The fixtures in ``tests/compatibility`` are not among them: they record what a release did.
 """
 
+import argparse
 import subprocess
 import sys
 from pathlib import Path
@@ -34,6 +35,7 @@ COMMANDS = (
 
 def main() -> None:
     """Run the generators, quickest first, and stop at the first that fails."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     for generator in GENERATORS:
         generator.write()
     for arguments in COMMANDS:
