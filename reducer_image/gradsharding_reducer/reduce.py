@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer import __version__, kernels
-from gradsharding_reducer.findings import Findings
+from gradsharding_reducer.findings import FaultKind, Findings
 from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import Refused
@@ -91,6 +91,7 @@ def reduce(
     """Run one task and return its result.
 
     As the last step, a Done, Partial or BadValues result is also written to the task's record URL.
+    A reducer that lacks a custom method's file writes none, so that another can take over.
 
     Args:
         task: The task to run.
@@ -169,9 +170,9 @@ class _Invocation:
             outcome = self._fold_parts()
             self._settle()
             result = self._result(outcome)
-            self._channel.put(
-                self._task.record_url, UrlKind.RECORD, with_checksum(result.to_json())
-            )
+            if not self._lacks_method:
+                record = with_checksum(result.to_json())
+                self._channel.put(self._task.record_url, UrlKind.RECORD, record)
         except Refused as refused:
             return replace(self._result(refused.outcome), refusal=refused.refusal)
         finally:
@@ -181,6 +182,10 @@ class _Invocation:
             self._sources.close()
             self._watchdog.close()
         return result
+
+    @property
+    def _lacks_method(self) -> bool:
+        return FaultKind.METHOD_UNAVAILABLE in self._findings.faults
 
     def _check_origins(self) -> None:
         """Validate all URLs up front, so that a disallowed origin does not fail hours later."""
@@ -233,6 +238,8 @@ class _Invocation:
         self._fold = self._method.fold(
             weights, task.method.parameters, self._buffers.fold, self._findings
         )
+        if self._lacks_method:
+            return Outcome.BAD_VALUES
         if task.server is not None and task.server.patch is not None:
             self._patch = PatchWriter(task.server.patch, cast("PatchingFold", self._fold))
         if task.treatments:

@@ -9,6 +9,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.reason import Reason
 from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.state.custom_faults import missing_file
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Calls, GivenUp, Intent, RoundPhase
 from gradsharding.series.progress import RoundEnd
@@ -80,13 +81,16 @@ class SimulatedDriver:
     def _invoke(self, step, shard, parts):
         """Return the fields of ``Calls`` that describe a failure."""
         world = self._world
+        missing = (parts[0].number, parts[-1].number)
         if world.scheduler.now < world.platform_returns:
             failure = RoundFailed(Reason.RUNTIME_UNAVAILABLE, "the platform is unavailable")
-            return {"given_up": {shard: GivenUp((parts[0].number, parts[-1].number), failure)}}
+            return {"given_up": {shard: GivenUp(missing, failure)}}
         world.scheduler.before_request("invoke", is_write=True)
         build = TaskBuilder(self.round.context.keys, world.bucket, world.bucket, 60, 5.0)
         task = build(step.plan, shard, parts, step.sizing)
         result = reduce(task, AllowedOrigins((world.store.origin,)), Cancellation(), RetryPolicy())
+        if failure := missing_file(result):
+            return {"given_up": {shard: GivenUp(missing, failure)}}
         if result.outcome is Outcome.DONE:
             world.attendance.record_fold(self.owned.uid)
             return {}

@@ -54,8 +54,32 @@ def test_going_back_continues_with_the_earlier_state(start, deploy):
     assert world.ledger.counted == [1, 4]
 
 
-def test_fixed_function_aggregates_the_kept_updates(start, deploy):
-    world = start(rounds=2, aggregation=deploy(fails_in=2))
+def test_missing_file_holds_the_round_and_its_updates(start, deploy, tmp_path):
+    world = start(aggregation=deploy(), onRoundFailure="Skip")
+    world.reach(2)
+    (tmp_path / "method.py").unlink()
+    world.scheduler.run(90)
+    assert (world.status.number, world.status.reason) == (2, Reason.CUSTOM_METHOD_UNAVAILABLE)
+
+    deploy()
+
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 2, 3]
+    assert world.sites["a"].downloads == [0, 1, 2, 3]
+
+
+def test_round_of_a_failed_function_can_be_discarded(start, deploy):
+    world = start(aggregation=deploy(fails_in=2), onRoundFailure="Skip")
+    assert world.settle() is Reason.ROUND_FAILED
+    world.discard(2)
+    world.start_sites()
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [1, 3]
+
+
+@pytest.mark.parametrize("policy", ["Stop", "Skip"])
+def test_fixed_function_aggregates_the_kept_updates(start, deploy, policy):
+    world = start(rounds=2, aggregation=deploy(fails_in=2), onRoundFailure=policy)
     assert world.settle() is Reason.ROUND_FAILED
     world.stop_sites()
 

@@ -197,8 +197,6 @@ class SeriesTemplate:
     evaluators: tuple[str, ...] = ()
     evaluation_seconds: int | None = None
     custom: CustomFunction | None = None
-    skips_failed_rounds: bool = True
-    """Applies only with ``members``. A series without them always stops."""
 
     @property
     def initial_folder(self) -> str:
@@ -238,8 +236,7 @@ class SeriesTemplate:
         max_count = _MAX_COUNT.format(self.clients)
         selection = _SELECTION
         if self.members is not None:
-            policy = _SKIP if self.skips_failed_rounds else _STOP
-            policy += _MEMBERS
+            policy = _SKIP + _MEMBERS
             for index, name in enumerate(self.members):
                 policy += f"    - name: {_quoted(name)}\n"
                 policy += _KEY.format(_quoted(self.public_keys[index])) if self.public_keys else ""

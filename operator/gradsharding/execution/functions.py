@@ -75,7 +75,7 @@ async def check_usable(
         with suppress(InvocationError, TimeoutError):
             async with asyncio.timeout(CHECK_SECONDS):
                 await platform.check_usable(function)
-        if function.custom is not None and not is_method_checked:
+        if not is_method_checked:
             await _check_method(platform, function)
     finally:
         await platform.release()

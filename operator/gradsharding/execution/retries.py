@@ -16,6 +16,7 @@ from gradsharding.platforms.base import (
     Unreachable,
 )
 from gradsharding.reason import Reason
+from gradsharding.rounds.state.custom_faults import missing_file
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import Outcome, ReduceResult, UrlKind
 
@@ -114,6 +115,8 @@ def after(
         return now + limits.pauses.before(number, jitter)
 
     match end:
+        case ReduceResult() if unavailable := missing_file(end):
+            return replace(state, failure=unavailable)
         case ReduceResult(outcome=Outcome.DONE | Outcome.PARTIAL | Outcome.BAD_VALUES):
             # Count it as an attempt until its record is seen, so that a response without a record
             # cannot loop forever.

@@ -253,10 +253,12 @@ class Reason(StrEnum):
         "Lower `serverLearningRate`, clip the updates, or store the base in a wider dtype.")
     CUSTOM_METHOD_FAILED = "CustomMethodFailed", failure(
         "Your [own function](custom-methods.md#mistakes) raised an exception, returned a wrong "
-        "shape or NaN, mixed columns, or ran out of memory. The updates are kept.",
-        "Fix the function, update `custom.sha256`, and run the round again.")
+        "shape or NaN, mixed columns, or ran out of memory. The updates are kept, and a series "
+        "does not skip the round.",
+        "[Fix the function](custom-methods.md#after-a-failure), and run the round again.")
     CUSTOM_METHOD_UNAVAILABLE = "CustomMethodUnavailable", failure(
-        "The reducer lacks the file that `aggregation.custom` names, or its digest differs.",
+        "The reducer lacks the file that `aggregation.custom` names, or its digest differs. A "
+        "series waits for the file.",
         "[Add the file](custom-methods.md#where-the-code-runs) to the reducer, or update "
         "`custom.sha256`.")
     METHOD_REFUSES_DTYPE = "MethodRefusesDtype", failure(

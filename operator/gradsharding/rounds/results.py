@@ -77,6 +77,9 @@ def has_closed(output: Bucket, keys: Keys) -> bool:
 
 
 _BASE_INPUT_FAILURES = frozenset({Reason.BASE_UNUSABLE, Reason.STATE_UNUSABLE})
+_INTERRUPTIONS = frozenset(
+    {Reason.DELETED, Reason.CUSTOM_METHOD_FAILED, Reason.CUSTOM_METHOD_UNAVAILABLE}
+)
 
 
 def failed_digests(output: Bucket, key: str) -> set[str]:
@@ -89,9 +92,10 @@ def is_final(failure: Manifest) -> bool:
     """Return whether a Failed outcome ends its round, rather than interrupting it.
 
     A run does not count if it was deleted, or if its base or state kept it from starting. That round
-    must run again, because the next one would start from the same inputs.
+    must run again, because the next one would start from the same inputs. So must a round whose
+    custom method has failed, because the next one would call the same function.
     """
-    return failure.reason != Reason.DELETED and not _could_not_start(failure)
+    return failure.reason not in _INTERRUPTIONS and not _could_not_start(failure)
 
 
 def _could_not_start(outcome: Manifest) -> bool:

@@ -139,6 +139,7 @@ async def run_on_platform(
     members: CurrentMembers | None = None,
     opened: float | None = None,
     leaves_cleanup: bool = False,
+    is_method_replaced: bool = False,
 ) -> Finished:
     """Start or resume a round on open buckets. Cancellation leaves it resumable.
 
@@ -162,6 +163,8 @@ async def run_on_platform(
             waits for an unusable platform instead of failing.
         leaves_cleanup: Whether the caller removes the working objects of a round that ends as
             `Succeeded`, as a series does once it has announced the next round.
+        is_method_replaced: Whether the series has moved on to another file of its custom method.
+            The round then does not wait for its own, which may never return.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -177,7 +180,7 @@ async def run_on_platform(
         started=time.time() if opened is None else opened,
         keeps_deadline=opened is not None,
         keeps_result=opened is not None,
-        awaits_platform=opened is not None,
+        awaits_platform=opened is not None and not is_method_replaced,
         leaves_cleanup=leaves_cleanup,
         wait=wait,
         rerun=True,

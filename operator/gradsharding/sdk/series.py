@@ -22,7 +22,11 @@ from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding.sdk.session.arguments import check_callback, require_posix
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
-from gradsharding.sdk.session.custom_method import check_method_file, with_method_file
+from gradsharding.sdk.session.custom_method import (
+    check_method_file,
+    is_method_replaced,
+    with_method_file,
+)
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver, RoundProgress
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.results import RoundResult, SeriesResult
@@ -151,6 +155,7 @@ def execute_series(
                 members=lambda: members_of(series_run.series, spec),
                 opened=series_run.opened,
                 leaves_cleanup=True,
+                is_method_replaced=is_method_replaced(spec, series_run.series),
             )
 
     pointer = pointer_bucket(series, first, runtime, updates, output)

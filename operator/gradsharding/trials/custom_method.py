@@ -7,7 +7,7 @@ import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import FunctionType
+from typing import TYPE_CHECKING, cast
 
 from gradsharding.api.series import SeriesSpec, load_series
 from gradsharding.custom_methods.function_source import source_of
@@ -25,13 +25,15 @@ from gradsharding.trials.job import Job
 from gradsharding.trials.user_code.ownership import is_own
 from gradsharding_reducer.custom.declaration import CustomFunction
 
+if TYPE_CHECKING:
+    from types import FunctionType
+
 
 def with_method(job: Job, method: object) -> Job:
     """Give a job its method: a built-in one's name, a file or a function. Raises ResourceError."""
     if callable(method):
         source = source_of(method, is_own)
-        assert isinstance(method, FunctionType)
-        name = method.__code__.co_name
+        name = cast("FunctionType", method).__code__.co_name
         with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
             path = Path(temporary, f"{name}.py")
             path.write_bytes(source.encode())
@@ -44,8 +46,6 @@ def with_method(job: Job, method: object) -> Job:
         job.series,
         method=f"{function.file}:{function.function}",
         custom=function,
-        # Skipping the round would waste its updates, and the next one would fail in the same way.
-        skips_failed_rounds=False,
     )
     return replace(job, series=series, method_source=path.read_bytes())
 

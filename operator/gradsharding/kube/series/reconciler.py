@@ -404,7 +404,7 @@ class SeriesReconciler:
     ) -> SeriesPosition | None:
         """Return the position of a series whose platform is unusable, so that no site trains."""
         assert self._updates is not None
-        conditions = _method_check_conditions(session, start)
+        conditions = _method_check_conditions(start.spec)
         is_checked = conditions == self._method_checked_for
         owner = {key: body[key] for key in ("apiVersion", "kind")}
         owner |= {"name": self.name, "uid": self.uid}
@@ -553,17 +553,16 @@ class SeriesReconciler:
             self._post(body, bounded(event))
 
 
-def _method_check_conditions(session: SeriesSession, start: StartRound) -> object:
+def _method_check_conditions(spec: RoundSpec) -> object:
     """Return the values whose change calls for checking a custom method again.
 
-    The check starts a reducer, so only an edit or a failed round repeats it. The image is not among
-    them, because changing it restarts the operator.
+    The check starts a reducer, so only an edit repeats it. The image is not among them, because
+    changing it restarts the operator.
     """
-    custom = start.spec.aggregation.custom
+    custom = spec.aggregation.custom
     if custom is None:
         return None
-    failures = (session.progress.skipped, start.round.tries)
-    return (replace(custom, round=None), start.spec.function, failures)
+    return (replace(custom, round=None), spec.function)
 
 
 def _store_of(body: Json) -> str:

@@ -19,6 +19,7 @@ UNUSABLE_PLATFORM = {
     Reason.FUNCTIONS_NOT_STARTING,
     Reason.PULL_SECRET_MISSING,
     Reason.FUNCTION_OUTDATED,
+    Reason.CUSTOM_METHOD_UNAVAILABLE,
     Reason.NO_PROGRESS,
     *(reason for reason in Reason if reason.group in _DECLARED_GROUPS),
 }

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterable
 
+from gradsharding.errors import RoundFailed
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.declaration import CustomFunction
-from gradsharding_reducer.task import FaultKind, ReduceResult
+from gradsharding_reducer.task import Fault, FaultKind, ReduceResult
 
 KINDS = (
     FaultKind.METHOD_UNAVAILABLE,
@@ -31,9 +32,21 @@ def describe(
             "since all deltas of a weight can be zero"
         )
     faults = [fault for record in records for fault in record.faults if fault.kind is kind]
-    detail = min(faults, key=lambda fault: fault.offset).detail[:_MAX_DETAIL]
-    # The text of the user's exception reaches terminals and the status.
-    message = "".join(character if character.isprintable() else " " for character in detail)
+    message = _printable(min(faults, key=lambda fault: fault.offset))
     if kind is FaultKind.METHOD_UNAVAILABLE:
         return Reason.CUSTOM_METHOD_UNAVAILABLE, message
     return Reason.CUSTOM_METHOD_FAILED, message
+
+
+def missing_file(result: ReduceResult) -> RoundFailed | None:
+    """Return the failure of a reducer that lacks the function's file, and so wrote no record."""
+    for fault in result.faults:
+        if fault.kind is FaultKind.METHOD_UNAVAILABLE:
+            return RoundFailed(Reason.CUSTOM_METHOD_UNAVAILABLE, _printable(fault))
+    return None
+
+
+def _printable(fault: Fault) -> str:
+    """The text of the user's exception reaches terminals and the status."""
+    detail = fault.detail[:_MAX_DETAIL]
+    return "".join(character if character.isprintable() else " " for character in detail)

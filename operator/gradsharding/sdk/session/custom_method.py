@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.custom_methods.method_file import file_for, running_user_code
 from gradsharding.errors import RoundFailed
@@ -34,6 +35,15 @@ def check_method_file(spec: RoundSpec, runtime: Runtime) -> None:
             raise RoundFailed(Reason.CUSTOM_METHOD_UNAVAILABLE, str(error)) from None
         except MethodError as error:
             raise RoundFailed(Reason.CUSTOM_METHOD_FAILED, str(error)) from None
+
+
+def is_method_replaced(spec: RoundSpec, series: SeriesSpec) -> bool:
+    """Return whether a round was planned with another file than its series now names."""
+    planned = spec.aggregation.custom
+    current = series.round(series.first_round, None).aggregation.custom
+    if planned is None or current is None:
+        return False
+    return (planned.file, planned.sha256) != (current.file, current.sha256)
 
 
 def _path(spec: RoundSpec, runtime: Runtime) -> Path | None:
