@@ -21,6 +21,7 @@ from gradsharding.api.constraints import (
 )
 from gradsharding.api.custom import SET_BY_SERIES, template_needs
 from gradsharding.api.fields import Fields
+from gradsharding.api.files.resource_file import resource_in_yaml
 from gradsharding.api.late_updates import LateUpdates, check_policy, read_policy
 from gradsharding.api.members import (
     MAX_SAMPLE,
@@ -31,7 +32,6 @@ from gradsharding.api.members import (
     read_sampling,
 )
 from gradsharding.api.pointer import check_room
-from gradsharding.api.resource_file import resource_in_yaml
 from gradsharding.api.restarts import NO_RESTARTS, Restarts
 from gradsharding.api.secrets import NO_SECRETS, FileSecrets
 from gradsharding.api.sections import COMPRESSIONS

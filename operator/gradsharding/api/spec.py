@@ -186,7 +186,7 @@ def load_round(text: str, where: str) -> RoundSpec:
         ResourceError: The YAML or the resource is invalid.
     """
     # Imported here, because only YAML text needs PyYAML.
-    from gradsharding.api.resource_file import resource_in_yaml
+    from gradsharding.api.files.resource_file import resource_in_yaml
 
     document, secrets = resource_in_yaml(text, where)
     try:

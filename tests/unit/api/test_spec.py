@@ -33,8 +33,8 @@ from hypothesis import strategies as st
 from gradsharding.api import validation as names
 from gradsharding.api.custom import MAX_PARAMETERS, MAX_TEXT
 from gradsharding.api.fields import join_or
-from gradsharding.api.resource_file import resource_in_yaml
-from gradsharding.api.resource_yaml import MAX_CHARACTERS
+from gradsharding.api.files.resource_file import resource_in_yaml
+from gradsharding.api.files.resource_yaml import MAX_CHARACTERS
 from gradsharding.api.spec import RoundSpec, cli_uid, load_round, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding_reducer import methods as registry

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from gradsharding.api.fields import shown
-from gradsharding.api.resource_file import resource_in_mapping, resource_in_yaml
-from gradsharding.api.resource_yaml import MAX_CHARACTERS, MAX_DEPTH
+from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
+from gradsharding.api.files.resource_yaml import MAX_CHARACTERS, MAX_DEPTH
 from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import SeriesSpec, parse_series
 from gradsharding.api.spec import RoundSpec, parse_round

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from gradsharding.api.fields import shown
+from gradsharding.api.files.resource_yaml import YamlFile, field_names, field_of, position_of
 from gradsharding.api.members import normalize_members
-from gradsharding.api.resource_yaml import YamlFile, field_names, field_of, position_of
 from gradsharding.api.secrets import FileSecrets, SecretValue
 from gradsharding.errors import ResourceError
 

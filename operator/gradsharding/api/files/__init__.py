@@ -1,0 +1,1 @@
+"""Read the resource files that users write. Start at ``resource_file.py``."""
