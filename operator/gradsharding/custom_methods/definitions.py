@@ -112,7 +112,9 @@ def _find_definition(function: FunctionType) -> tuple[list[str], ast.FunctionDef
                 first = node.decorator_list[0] if node.decorator_list else node
                 if first.lineno == code.co_firstlineno:
                     return lines, node
-    raise NotWritable("has no source code: define it with def in a file or a notebook's cell")
+    raise NotWritable(
+        "has no source code: define it with def in a file, or in a cell without a magic like %%time"
+    )
 
 
 def _compiles_to(lines: list[str], code: CodeType) -> bool:
