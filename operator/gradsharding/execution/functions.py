@@ -25,7 +25,7 @@ CHECK_SECONDS = 15.0
 METHOD_CHECK_SECONDS = 60.0
 """The limit on checking a custom method, which includes a reducer's cold start."""
 
-_RETRY_SECONDS = 2.0
+_MOST_METHOD_CHECKS = 30
 
 
 def seen_by_functions(bucket: Bucket, spec: RoundSpec, platform: Platform) -> Bucket:
@@ -59,6 +59,7 @@ async def check_usable(
     output: Bucket,
     *,
     is_method_checked: bool = False,
+    method_seconds: float = METHOD_CHECK_SECONDS,
 ) -> None:
     """Raise RoundFailed if the platform certainly cannot run the round. Do not reuse ``platform``.
 
@@ -76,12 +77,12 @@ async def check_usable(
             async with asyncio.timeout(CHECK_SECONDS):
                 await platform.check_usable(function)
         if not is_method_checked:
-            await _check_method(platform, function)
+            await _check_method(platform, function, method_seconds)
     finally:
         await platform.release()
 
 
-async def _check_method(platform: Platform, function: FunctionSpec) -> None:
+async def _check_method(platform: Platform, function: FunctionSpec, seconds: float) -> None:
     """Raise RoundFailed even if the check is inconclusive.
 
     A series repeats a failed check until the file is there, so one lost response must not start it.
@@ -89,9 +90,9 @@ async def _check_method(platform: Platform, function: FunctionSpec) -> None:
     custom = function.custom
     if custom is None or not isinstance(platform, ChecksMethod):
         return None
-    cause = f"no reducer responded within {METHOD_CHECK_SECONDS:.0f} s"
+    cause = f"no reducer responded within {seconds:.0f} s"
     try:
-        async with asyncio.timeout(METHOD_CHECK_SECONDS):
+        async with asyncio.timeout(seconds):
             while True:
                 try:
                     await platform.prepare(function)
@@ -99,7 +100,7 @@ async def _check_method(platform: Platform, function: FunctionSpec) -> None:
                         return await platform.check_method(custom)
                 except (Throttled, Unreachable) as error:
                     cause = error.detail
-                await asyncio.sleep(_RETRY_SECONDS)
+                await asyncio.sleep(seconds / _MOST_METHOD_CHECKS)
     except OutOfMemory:
         raise RoundFailed(
             Reason.CUSTOM_METHOD_FAILED,

@@ -15,7 +15,7 @@ from support.service_models import service_models_loaded_once
 
 from gradsharding.custom_methods.method_file import declare
 from gradsharding.errors import RoundFailed
-from gradsharding.execution import functions
+from gradsharding.execution.functions import check_usable
 from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding.platforms.knative.service import PodSettings, service_name
 from gradsharding.reason import Reason
@@ -38,8 +38,7 @@ PASSED = (200, CheckResult().to_json())
 
 
 @pytest.fixture
-def method(tmp_path, monkeypatch):
-    monkeypatch.setattr(functions, "_RETRY_SECONDS", 0.01)
+def method(tmp_path):
     return declare(write_method(tmp_path, SOURCE), {})
 
 
@@ -54,16 +53,16 @@ def reducer():
         thread.join()
 
 
-async def check(platform, function):
+async def check(platform, function, seconds=15):
     """Return the check's failure, or None."""
     try:
-        await functions.check_usable(platform, custom_spec(function), BUCKET, BUCKET)
+        await check_usable(platform, custom_spec(function), BUCKET, BUCKET, method_seconds=seconds)
     except RoundFailed as error:
         return error
     return None
 
 
-def on_knative(function, *responses, url=None):
+def on_knative(function, *responses, url=None, seconds=15):
     """Check at ``url``, or against these responses, of which the last one repeats."""
     pending = list(responses)
 
@@ -74,7 +73,7 @@ def on_knative(function, *responses, url=None):
     async def run():
         async with world(respond, ready=False) as here:
             here.api.url = url or here.api.url
-            return await check(await here.make(), function)
+            return await check(await here.make(), function, seconds)
 
     return asyncio.run(run())
 
@@ -120,10 +119,9 @@ def test_check_outlasts_cold_start(method):
         ((200, b"<html>"), Reason.FUNCTIONS_NOT_STARTING, "invalid result"),
     ],
 )
-def test_only_a_confirmation_passes(method, monkeypatch, response, reason, text):
-    if response[0] == 503:
-        monkeypatch.setattr(functions, "METHOD_CHECK_SECONDS", 0.1)
-    failed = on_knative(method.function, response)
+def test_only_a_confirmation_passes(method, response, reason, text):
+    seconds = 0.1 if response[0] == 503 else 15
+    failed = on_knative(method.function, response, seconds=seconds)
     assert failed.reason is reason
     assert text in failed.message
 

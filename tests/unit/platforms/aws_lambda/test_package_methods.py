@@ -16,9 +16,8 @@ QFEDAVG = EXAMPLES / "qfedavg.py"
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch, capsys):
-    """Package these files without NumPy and bytecode; return the exit code and the result."""
-    monkeypatch.setattr(package, "find_interpreter", lambda python: None)
+def run(tmp_path, capsys):
+    """Package these files without NumPy; return the exit code and the result."""
     wiring = Wiring(build=partial(package.build, fetch=lambda *_: None))
 
     def run_with(*files):
