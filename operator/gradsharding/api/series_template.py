@@ -131,7 +131,7 @@ _OPTIONS = {
     "spec.sampling.count must be at least t": "--sample or --min-clients",
     "invalid: spec.sampling": "--sample",
     "spec.trainerSettings": "--setting",
-    "invalid character": "--setting",
+    "invalid character": "--setting or --parameter",
     "levels deep": "--setting",
     "spec.best.patience": "--patience",
     "metadata.name": "--name",
