@@ -326,7 +326,7 @@ def test_plan_and_task_reject_invalid_method(bucket, with_scaled, monkeypatch):
         (b'"by":2', b'"by":3', "Scaled.*2 or 4.*3"),
         (b'"by":2', b'"by":2,"x":1', "Scaled.*'x'"),
         (b'"weight":1', b'"weight":2', "Scaled.*weight"),
-        (b'"Scaled"', b'"Scalad"', "'Scalad'.*Bulyan, FedAdagrad"),
+        (b'"Scaled"', b'"Scalad"', "'Scalad'.*Bulyan, Custom, FedAdagrad"),
     ):
         assert old in body
         with pytest.raises(ContractError, match=pattern):
