@@ -37,8 +37,9 @@ NOISE_ELEMENTS = 32 * 1024
 NOISE_BYTES = 3 << 20
 """The peak memory for generating a block's noise."""
 
-UNMASKING_BYTES = 12 << 20
-"""Memory for removing masks: 8 MiB for importing ``cryptography``, tiles and a huge page's rest."""
+UNMASKING_BYTES = 14 << 20
+"""Memory for removing masks: 8 MiB for importing ``cryptography``, tiles, a huge page's rest, and
+2 MiB by which the peak varies between runs."""
 
 STREAM_BYTES = 2 << 10
 """Memory for the cipher of one mask."""
