@@ -1,4 +1,4 @@
-"""What resources, plans, tasks and manifests say about a user's function. Never its code."""
+"""Describe a user's function in resources, plans, tasks and manifests, without its code."""
 
 from __future__ import annotations
 

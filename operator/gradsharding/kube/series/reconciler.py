@@ -145,7 +145,7 @@ class SeriesReconciler:
         """Why the last renewal for a finished series failed."""
         self._store = _store_of(body)
         self._method_checked_for: object = None
-        """What the last passed check of the platform depended on."""
+        """The settings with which the platform last passed its check."""
         self._first_round: RoundSpec | None = None
         """Names the Secrets that the buckets were opened with."""
         self._poll_delay = math.inf
