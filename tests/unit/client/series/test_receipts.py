@@ -159,5 +159,5 @@ def test_ended_upload_is_repeated_once_the_runner_reissues_it(series):
 def test_ended_upload_is_never_reported_without_confirmation(series, receipts):
     series.receipts = receipts
     ended = EndedUploads(series)
-    with pytest.raises(TooLate):
+    with pytest.raises(TooLate, match="may have counted"):
         ended.upload(lambda: series.publish(SeriesState.AGGREGATING))

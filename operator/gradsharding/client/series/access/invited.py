@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client.errors import TooLate
 from gradsharding.client.series.access.base import SeriesAccess
+from gradsharding.client.series.access.lost_completion import PresumedComplete
 from gradsharding.client.series.access.origins import delivered_origin
 from gradsharding.client.series.access.renewal import InvitationRenewal, MemberBucket
 from gradsharding.documents.evaluation import evaluation_key
@@ -130,15 +131,25 @@ class InvitedAccess(SeriesAccess):
         """Run ``send``, and again whenever the runner issues another upload or other parts."""
         if self._is_confirmed(pointer, replaces=replaces):
             self._renewal.refresh(force=True)  # the update may have been deleted since
+        completed: str | None = None
         while not self._is_confirmed(pointer, replaces=replaces):
             upload = self._upload_id(pointer)
             parts = self._part_count(pointer)
             started = time.monotonic()
             try:
                 return super().store_update(pointer, send, replaces=replaces)
+            except PresumedComplete:
+                completed = upload
+                self._renewal.refresh(force=True)
+                current = self._upload_id(pointer)
+                # A replacement tries one PUT: only its ETag tells it from the rejected update.
+                if current is None or (current == completed and not replaces):
+                    return None
             except StoreRefused as error:
                 if upload is None or error.code == "KeyExists":
                     raise
+                if error.code == "NoSuchUpload" and upload == completed:
+                    return None
                 self.estimate.record_unfinished_upload(started)
                 self._reread(pointer)
                 if error.code == "NoSuchUpload":
@@ -169,7 +180,13 @@ class InvitedAccess(SeriesAccess):
                     "that the series is running, then upload again."
                 )
             time.sleep(self._last_wait.poll_seconds)
-            self._reread(pointer)
+            try:
+                self._reread(pointer)
+            except TooLate:
+                raise TooLate(
+                    f"round {pointer.round} has closed without confirming this site's update, "
+                    "which may have counted: wait for the next round"
+                ) from None
 
     def _reread(self, pointer: Pointer) -> None:
         self._renewal.refresh(force=True)

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from gradsharding.client.connection.url_access import (
     url_sender,
 )
 from gradsharding.client.series.access.invitation_file import InvitationFile
+from gradsharding.client.series.access.lost_completion import LostCompletion
 from gradsharding.client.series.access.origins import OriginPolicy, delivered_origin
 from gradsharding.client.series.access.pin_record import PinRecord
 from gradsharding.documents.invitation import (
@@ -429,11 +431,20 @@ class MemberBucket(UrlAccess):
         self._renewal = renewal
         self._sender = renewal.sender  # it knows that the store has responded
         self.plain_refusal = renewal.pin.refusal
+        self._completion = LostCompletion(time.time)
 
     def _index(self) -> UrlIndex:
         return self._renewal.index
 
     def _send(
+        self, request: Request, key: str, query: Mapping[str, str], signed: Mapping[str, str]
+    ) -> Response:
+        send = partial(self._send_renewing, request, key, query, signed)
+        if "uploadId" in query:
+            return self._completion.send(request.method, query["uploadId"], send)
+        return send()
+
+    def _send_renewing(
         self, request: Request, key: str, query: Mapping[str, str], signed: Mapping[str, str]
     ) -> Response:
         renewal = self._renewal
