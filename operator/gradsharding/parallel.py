@@ -76,6 +76,8 @@ def parallel_map(
     helpers: list[_Helper] = []
     try:
         for _ in range(wanted):
+            if not pending:  # quick calls end sooner than threads start
+                break
             helper = _Helper(drain, name, budget)
             helpers.append(helper)  # before it starts, because an interrupt may come in between
             if not helper.try_start():

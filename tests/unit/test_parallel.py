@@ -26,6 +26,18 @@ def test_calls_overlap_in_threads_that_end_with_the_map():
     assert not any(worker.is_alive() for worker in workers)
 
 
+def test_no_thread_starts_once_every_item_is_taken(monkeypatch):
+    started = []
+
+    def run_at_once(thread):
+        started.append(thread)
+        thread.run()
+
+    monkeypatch.setattr(threading.Thread, "start", run_at_once)
+    assert parallel_map(abs, range(10), 10, name="test") == list(range(10))
+    assert len(started) == 1
+
+
 def test_interrupt_stops_the_map_and_waits_for_the_running_call():
     stop = threading.Event()
     finished = []

@@ -24,7 +24,7 @@ _RUNNING_SECONDS = (0.5, 1.5)
 
 _DISABLE_WATCHDOG = (
     "import gradsharding_reducer.network.watchdog as w; "
-    "w.Attempt.watch = w.Watchdog._ensure_thread = lambda *_: None\n"
+    "w.Attempt.watch = w.Sampler._ensure_thread = lambda *_: None\n"
 )
 _CHECK_DISABLED = """
 import threading

@@ -6,6 +6,7 @@ the same with TLS, proxies and batched reads. Only Linux has them: elsewhere not
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 import struct
@@ -14,6 +15,7 @@ import threading
 import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import cache
 from typing import TYPE_CHECKING
 
 from gradsharding_reducer.network.lag import SAMPLE_SECONDS, LagRule
@@ -59,32 +61,67 @@ def discard_on_close(sock: socket.socket) -> None:
 
 
 class Watchdog:
-    """Watches the requests to one store. Its thread runs only while there are any.
+    """Watches the requests to one store, and judges them by each other.
 
-    ``start`` starts that thread.
+    Without a shared ``sampler`` it has its own, whose thread ``start`` starts.
     """
 
-    def __init__(self, start: Callable[[threading.Thread], None] | None = None) -> None:
+    def __init__(
+        self,
+        start: Callable[[threading.Thread], None] | None = None,
+        *,
+        sampler: Sampler | None = None,
+    ) -> None:
         self.rule = LagRule()
-        self.lock = threading.Lock()
-        """Guards the rule and the attempts."""
-        self._start = start
-        self._attempts: set[Attempt] = set()
-        self._thread: threading.Thread | None = None
-        self._closed = threading.Event()
+        self._sampler = sampler or Sampler(start)
+        self.lock = self._sampler.lock
 
     def begin(self, size: int, *, is_upload: bool, repeats: int) -> Attempt:
         """Register an attempt, which the caller must end. The arguments are those of the rule."""
         with self.lock:
             attempt = Attempt(self, size, is_upload, repeats)
-            self._attempts.add(attempt)
-            self._ensure_thread()
+            self._sampler.add(attempt)
         return attempt
 
     def end(self, attempt: Attempt, *, is_complete: bool) -> None:
         with self.lock:
-            self._attempts.remove(attempt)
+            self._sampler.remove(attempt)
             self.rule.end(attempt.transfer, is_complete=is_complete and not attempt.was_cut)
+
+    def close(self) -> None:
+        """Close the sampler, which must not be shared."""
+        self._sampler.close()
+
+
+def shared_sampler() -> Sampler:
+    """Return this process's sampler. A forked one must not use its parent's lock and sockets."""
+    return _sampler_of(os.getpid())
+
+
+@cache
+def _sampler_of(_process: int) -> Sampler:
+    return Sampler()
+
+
+class Sampler:
+    """Samples attempts and cuts the lagging ones, in a thread that runs only while there are any."""
+
+    def __init__(self, start: Callable[[threading.Thread], None] | None = None) -> None:
+        self.lock = threading.Lock()
+        """Guards the attempts and their rules."""
+        self._start = start
+        self._attempts: set[Attempt] = set()
+        self._thread: threading.Thread | None = None
+        self._closed = threading.Event()
+
+    def add(self, attempt: Attempt) -> None:
+        """Start sampling an attempt. The caller holds the lock."""
+        self._attempts.add(attempt)
+        self._ensure_thread()
+
+    def remove(self, attempt: Attempt) -> None:
+        """Stop sampling an attempt. The caller holds the lock."""
+        self._attempts.remove(attempt)
 
     def close(self) -> None:
         """Stop watching for good, and wait for the thread."""

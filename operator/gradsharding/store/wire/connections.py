@@ -98,12 +98,13 @@ class Connections:
 
         The arguments after ``url`` are those of ``Watchdog.begin``.
         """
-        from gradsharding_reducer.network.watchdog import Watchdog
+        from gradsharding_reducer.network.watchdog import Watchdog, shared_sampler
 
         origin = origin_of(url)
         with self._lock:
             if origin not in self._watchdogs:
-                self._watchdogs[origin] = Watchdog()
+                # An operator has hundreds of buckets, and would start a thread for every poll.
+                self._watchdogs[origin] = Watchdog(sampler=shared_sampler())
             watchdog = self._watchdogs[origin]
         attempt = watchdog.begin(size, is_upload=is_upload, repeats=repeats)
         is_complete = False
