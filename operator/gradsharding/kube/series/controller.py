@@ -7,6 +7,7 @@ with it, and they clean up after themselves.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 from collections.abc import Callable, Mapping
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_UNREAD_METADATA = ("resourceVersion", "managedFields", "finalizers")
+"""The fields of a round on which no decision of its series depends."""
+
 
 @dataclass(slots=True)
 class _Worker:
@@ -41,6 +45,8 @@ class _Worker:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
     is_over: bool = False
+    rounds: dict[str, int] = field(default_factory=dict)
+    """The fingerprint of each round at its last watch event, by name."""
 
 
 class SeriesController:
@@ -83,6 +89,19 @@ class SeriesController:
             worker.generation = generation
             worker.changed.set()
         worker.is_over = is_over(body)
+
+    def note_round(self, event: str | None, round_: Mapping[str, Any]) -> None:
+        """Wake a round's series, unless only its finalizer changed: each step costs many requests."""
+        owner = owner_of(round_)
+        worker = self._workers.get(owner or "")
+        if worker is None:
+            return
+        name = round_["metadata"]["name"]
+        before = worker.rounds.pop(name, None)
+        if event != "DELETED":
+            worker.rounds[name] = _fingerprint(round_)
+        if event != "MODIFIED" or worker.rounds[name] != before:
+            self.wake(owner, is_listing=event is None)
 
     def wake(self, uid: str | None, *, is_listing: bool = False) -> None:
         """Reconcile a series because one of its rounds changed, or was listed by a new watch."""
@@ -174,9 +193,14 @@ async def on_owned_round_event(
 ) -> None:
     """Wake the series that owns a changed or deleted round."""
     controller: SeriesController = memo.operator.series
-    controller.wake(owner_of(body), is_listing=type is None)
+    controller.note_round(type, body)
     if type == "DELETED":
         controller.wake_successor(body)
+
+
+def _fingerprint(round_: Mapping[str, Any]) -> int:
+    meta = {key: value for key, value in round_["metadata"].items() if key not in _UNREAD_METADATA}
+    return hash(json.dumps({**round_, "metadata": meta}, sort_keys=True))
 
 
 async def _until_urgent(worker: _Worker) -> None:

@@ -88,6 +88,7 @@ class SharedService:
         self._requests: list[_Request] = []
         self._owners: list[Owner] = []
         self._next_write = -inf
+        self._next_idle_check = -inf
         self._latest: Json = {}
         self._given_up: Json | None = None
 
@@ -98,11 +99,14 @@ class SharedService:
         make every round with work pause for a batch.
         """
         async with self._creating:
+            if not may_start_pod and time.monotonic() < self._next_idle_check:
+                return
             current = await self._read()
             if current is None:
                 await self.join(owner, may_start_pod=may_start_pod)
             else:
                 self._latest = current
+            self._next_idle_check = time.monotonic() + self._timing.idle_check
 
     async def join(self, owner: Owner, *, may_start_pod: bool = True) -> None:
         """Ensure that the Service exists, is up to date and has this owner.

@@ -40,6 +40,9 @@ class KnativeTiming:
     wake: float = 10.0
     """Time for which the request that wakes a function waits for a pod."""
 
+    idle_check: float = 15.0
+    """Interval at which opening rounds check that their Service exists. Waking always checks."""
+
     startup: float = KNATIVE.capabilities.startup_seconds
     """Time that an invocation may wait for its pod, in addition to the function's timeout."""
 

@@ -60,9 +60,10 @@ class Operator:
         meta = {"namespace": "default", "name": name, "uid": name, "generation": generation}
         self.series.note({"metadata": meta, "spec": {}, "status": {"observedGeneration": 1}})
 
-    async def round_event(self, name, kind):
+    async def round_event(self, name, kind, status=None, **metadata):
         owner = {"kind": "AggregationSeries", "uid": name, "controller": True}
-        body = {"metadata": {"ownerReferences": [owner]}}
+        metadata |= {"name": f"{name}-1", "ownerReferences": [owner]}
+        body = {"metadata": metadata, "status": status or {}}
         await on_owned_round_event(type=kind, body=body, memo=SimpleNamespace(operator=self))
 
     async def queue_round(self, ready_in=0.0):
@@ -150,3 +151,25 @@ def test_housekeeping_waits_behind_a_round_unless_its_series_has_news(news):
         assert await operator.first(2) == (["old", "round"] if news else ["round", "old"])
 
     run(test, pieces=1000)
+
+
+@pytest.mark.parametrize(
+    ("kind", "changes", "steps"),
+    [
+        ("MODIFIED", {"finalizers": ["cleanup"], "managedFields": [{}]}, 0),
+        ("MODIFIED", {"status": {"output": {}}}, 1),
+        ("MODIFIED", {"deletionTimestamp": "2026-01-01T00:00:00Z"}, 1),
+        ("DELETED", {}, 1),
+        (None, {}, 1),
+    ],
+)
+def test_every_round_event_but_that_of_a_finalizer_costs_a_step(kind, changes, steps):
+    async def test(operator):
+        operator.note("old")
+        await operator.round_event("old", "ADDED", resourceVersion="1")
+        await operator.first(2)
+        operator.order.clear()
+        await operator.round_event("old", kind, resourceVersion="2", **changes)
+        assert await operator.first(2) == ["old"] * steps
+
+    run(test)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 from kubernetes.aio.client import ApiException
-from support.knative_platform import FUNCTION, refusal, world
+from support.knative_platform import FUNCTION, QUICK, refusal, world
 
 from gradsharding.platforms.knative.waking import (
     MAX_PODS,
@@ -22,7 +22,7 @@ OTHER = ("ns", "other")
 
 
 @asynccontextmanager
-async def cluster():
+async def cluster(timing=QUICK):
     """Yield a world whose ``requests`` lists what the function has received."""
     requests = []
 
@@ -30,7 +30,7 @@ async def cluster():
         requests.append((request.method, request.path))
         return web.Response(text="ok")
 
-    async with world(respond, ready=False) as here:
+    async with world(respond, ready=False, timing=timing) as here:
         here.requests = requests
         yield here
 
@@ -66,6 +66,33 @@ def test_waiting_rounds_share_one_request_and_do_not_become_owners():
     here = asyncio.run(scenario())
     assert len(here.requests) == 1
     assert owners(here.api) == ["uid-0"]
+
+
+@pytest.mark.parametrize(("idle_check", "reads"), [(3600, 0), (0, SERIES)])
+def test_opening_rounds_share_a_recent_check_of_their_service(idle_check, reads):
+    async def scenario():
+        async with cluster(replace(QUICK, idle_check=idle_check)) as here:
+            first = await here.make()
+            await first.create_idle(FUNCTION)
+            here.api.calls.clear()
+            for number in range(SERIES):
+                platform = await here.make(f"uid-{number}")
+                await platform.create_idle(FUNCTION)
+            return here.api.calls
+
+    assert asyncio.run(scenario()) == ["get"] * reads
+
+
+def test_wake_replaces_a_service_that_was_just_deleted():
+    async def scenario():
+        async with cluster() as here:
+            platform = await here.make()
+            await platform.create_idle(FUNCTION)
+            here.api.services.clear()
+            await platform.wake(FUNCTION)
+            return len(here.api.services), len(here.requests)
+
+    assert asyncio.run(scenario()) == (1, 1)
 
 
 def test_series_with_functions_of_their_own_wake_few_pods():
