@@ -101,7 +101,7 @@ def _measure(release: Release, store: Store, options: Namespace) -> int:
         "beside-most": (options.most, rounds),
     }
     surroundings = {
-        "command": f"python benchmarks/{_NAME}.py",  # the arguments name private hosts
+        "command": f"python -m benchmarks {_NAME}",  # the arguments name private hosts
         "kubernetes": release.kubernetes_version(),
     }
     runs: list[dict[str, Any]] = []
