@@ -46,7 +46,7 @@ class LossyGateway(Gateway):
         self.on_completion()
         return None
 
-    def offer_fallback(self, document_key, key):
+    def offer_fallback(self, document_key, key, prefers_one_put=True):
         """Route a member's update through this gateway, with a new upload to fall back to."""
         bucket = self.bucket
         store = Store(self.endpoint, bucket.name, "access", "secret")
@@ -56,7 +56,9 @@ class LossyGateway(Gateway):
 
         location = ObjectLocation(bucket.name, key)
         upload = begin_upload(store, key, {})
-        offered = update_urls(sign, 1, location, 40 * MIB, upload, prefers_one_put=True)
+        offered = update_urls(
+            sign, 1, location, 40 * MIB, upload, 5 * MIB, prefers_one_put=prefers_one_put
+        )
         document = parse_access(bucket.get(document_key), document_key)
         others = [urls for urls in document.urls.updates if urls.key != key]
         urls = replace(document.urls, updates=(*others, offered))
@@ -109,6 +111,14 @@ def test_reissued_upload_is_sent_again(gateway, series):
     gateway.on_completion = reissue
     deliver(series)
     assert gateway.lost == 2
+
+
+def test_site_that_has_met_no_limit_presumes_nothing(gateway, series):
+    gateway.limit(lambda _request: False, None)
+    gateway.offer_fallback(series.document_key, KEY, prefers_one_put=False)
+    gateway.on_completion = lambda: series.bucket.delete([KEY])
+    deliver(series)
+    assert gateway.lost == 1
 
 
 def test_upload_that_is_aborted_before_its_completion_is_too_late(series):

@@ -51,6 +51,7 @@ from gradsharding.errors import (
     StoreUnreachable,
 )
 from gradsharding.store.wire.error_mapping import FORWARD_HOST
+from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.web_pages import is_web_page
@@ -440,7 +441,9 @@ class MemberBucket(UrlAccess):
         self, request: Request, key: str, query: Mapping[str, str], signed: Mapping[str, str]
     ) -> Response:
         send = partial(self._send_renewing, request, key, query, signed)
-        if "uploadId" in query:
+        # Any other site repeats its update in one PUT or waits for a receipt, which is certain.
+        has_met_limit = self.upload_limits != UploadLimits()
+        if has_met_limit and "uploadId" in query:
             return self._completion.send(request.method, query["uploadId"], send)
         return send()
 
