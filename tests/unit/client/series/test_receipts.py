@@ -161,3 +161,12 @@ def test_ended_upload_is_never_reported_without_confirmation(series, receipts):
     ended = EndedUploads(series)
     with pytest.raises(TooLate, match="may have counted"):
         ended.upload(lambda: series.publish(SeriesState.AGGREGATING))
+
+
+@needs_sparse_files
+def test_confirmed_upload_is_delivered_although_its_round_has_closed(series):
+    def confirm_and_close():
+        series.receipts = (Receipt(1, "etag"),)
+        series.publish(SeriesState.AGGREGATING)
+
+    assert EndedUploads(series).upload(confirm_and_close).bytes_sent == 0

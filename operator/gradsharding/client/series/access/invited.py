@@ -151,10 +151,11 @@ class InvitedAccess(SeriesAccess):
                 if error.code == "NoSuchUpload" and upload == completed:
                     return None
                 self.estimate.record_unfinished_upload(started)
-                self._reread(pointer)
                 if error.code == "NoSuchUpload":
                     self._await_runner(pointer, upload, replaces=replaces)
-                elif (self._upload_id(pointer), self._part_count(pointer)) == (upload, parts):
+                    continue
+                self._reread(pointer)
+                if (self._upload_id(pointer), self._part_count(pointer)) == (upload, parts):
                     raise
         return None
 
@@ -170,9 +171,7 @@ class InvitedAccess(SeriesAccess):
         """
         log.info("round %d: the multipart upload has ended; waiting for the runner", pointer.round)
         until = time.monotonic() + _CONFIRMATION_SECONDS
-        while self._upload_id(pointer) == ended:
-            if self._is_confirmed(pointer, replaces=replaces):
-                return
+        while not self._has_runner_responded(pointer, ended, replaces=replaces):
             if time.monotonic() >= until:
                 raise StoreUnreachable(
                     f"The multipart upload for round {pointer.round} has ended, and the "
@@ -180,13 +179,20 @@ class InvitedAccess(SeriesAccess):
                     "that the series is running, then upload again."
                 )
             time.sleep(self._last_wait.poll_seconds)
-            try:
-                self._reread(pointer)
-            except TooLate:
-                raise TooLate(
-                    f"round {pointer.round} has closed without confirming this site's update, "
-                    "which may have counted: wait for the next round"
-                ) from None
+
+    def _has_runner_responded(self, pointer: Pointer, ended: str, *, replaces: bool) -> bool:
+        self._renewal.refresh(force=True)
+        # The receipt comes first, because this very update may have closed the round.
+        if self._is_confirmed(pointer, replaces=replaces):
+            return True
+        try:
+            self.require_open(pointer)
+        except TooLate:
+            raise TooLate(
+                f"round {pointer.round} has closed without confirming this site's update, "
+                "which may have counted: wait for the next round"
+            ) from None
+        return self._upload_id(pointer) != ended
 
     def _reread(self, pointer: Pointer) -> None:
         self._renewal.refresh(force=True)
