@@ -84,7 +84,7 @@ class Connections:
         self._check_host = check_host
         self._environment = os.environ if proxies is None else proxies
         self._routes: dict[str, tuple[urllib3.PoolManager, Proxy | None]] = {}
-        self._watchdogs: dict[str, Watchdog] = {}
+        self._watchdogs: dict[tuple[int, str], Watchdog] = {}
         self._lock = threading.Lock()
         self.known_stores = KnownStores()
 
@@ -100,12 +100,12 @@ class Connections:
         """
         from gradsharding_reducer.network.watchdog import Watchdog, shared_sampler
 
-        origin = origin_of(url)
+        key = (os.getpid(), origin_of(url))  # a forked child must not cut its parent's connections
         with self._lock:
-            if origin not in self._watchdogs:
+            if key not in self._watchdogs:
                 # An operator has hundreds of buckets, and would start a thread for every poll.
-                self._watchdogs[origin] = Watchdog(sampler=shared_sampler())
-            watchdog = self._watchdogs[origin]
+                self._watchdogs[key] = Watchdog(sampler=shared_sampler())
+            watchdog = self._watchdogs[key]
         attempt = watchdog.begin(size, is_upload=is_upload, repeats=repeats)
         is_complete = False
         try:

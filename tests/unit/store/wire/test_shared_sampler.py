@@ -6,7 +6,7 @@ import threading
 from contextlib import ExitStack
 
 from gradsharding.store.wire.connections import Connections
-from gradsharding_reducer.network.watchdog import THREAD_NAME, shared_sampler
+from gradsharding_reducer.network.watchdog import THREAD_NAME
 
 
 def test_requests_of_many_buckets_start_at_most_one_thread():
@@ -22,7 +22,11 @@ def test_requests_of_many_buckets_start_at_most_one_thread():
 
 
 def test_forked_process_has_its_own_sampler(monkeypatch):
-    parents = shared_sampler()
-    child = os.getpid() + 1
-    monkeypatch.setattr(os, "getpid", lambda: child)
-    assert shared_sampler() is not parents
+    connections = Connections(ssl.create_default_context)
+    with connections.watched("http://store.test", 0, is_upload=False, repeats=0):
+        before = set(threading.enumerate())
+        child = os.getpid() + 1
+        monkeypatch.setattr(os, "getpid", lambda: child)
+        with connections.watched("http://store.test", 0, is_upload=False, repeats=0):
+            started = set(threading.enumerate()) - before
+    assert THREAD_NAME in {thread.name for thread in started}
