@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
 _CASES = ("small", "large", "limited")
 _SYSTEMS = ("ours", "nvflare", "flower")
+_ENCODINGS = ("F32", "float16", "Int8", "Int4", "Int1")
 _STORES = {"embedded": "embedded store", "minio": "MinIO"}
 
 
@@ -25,7 +26,8 @@ def cases(runs: Iterable[Run]) -> dict[str, list[dict[str, Any]]]:
         for run in runs
     ]
     rows = [row for row in rows if row["system"] in _SYSTEMS]
-    rows.sort(key=lambda row: (_SYSTEMS.index(row["system"]), row["store"], row["encoding"]))
+    rows.sort(key=lambda row: _ENCODINGS.index(row["encoding"]))
+    rows.sort(key=lambda row: (_SYSTEMS.index(row["system"]), row["store"]))
     tables = {}
     for case in _CASES:
         own = [row for row in rows if row["case"] == case]

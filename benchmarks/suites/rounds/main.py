@@ -1,14 +1,14 @@
 """Measure the seconds from one global model to the next, as three sites that do no training see them.
 
     python -m benchmarks whole_round --minio minio --revision 7756355
-    python -m benchmarks whole_round --only nvflare --case limited
+    python -m benchmarks whole_round --only nvflare --case small
     python -m benchmarks whole_round --only ours --case large --mib 64 --revision HEAD
     python -m benchmarks whole_round --repeats 3
     python -m benchmarks whole_round --repeats 3 --only ours --case small --case large --revision HEAD
-    python -m benchmarks whole_round --one-bit
+    python -m benchmarks whole_round --compression
 
-By default, all systems, and ours in F32 and Int8, run in the cases `small` (100 kB), `large` (256 MiB) and `limited` (256 MiB at
-100 Mbit/s per site). NVFlare and Flower need `make nvflare flower`. Each measurement replaces its own published
+By default, all systems, and ours in F32 and Int8, run in the cases `small` (100 kB) and `large` (256 MiB).
+NVFlare and Flower need `make nvflare flower`. Each measurement replaces its own published
 figures, and the same command resumes an interrupted run. With --mib or --output, nothing is published or resumed.
 
 --repeats starts the systems in turn, several times, and reports the range of their ratios. By default it compares ours
@@ -16,7 +16,8 @@ in F32 with NVFlare, in the cases `large` and `bare`. In `bare`, sites change on
 does not save the model. Such a run is never resumed. It has its own published table, which it replaces if it includes
 all of those defaults.
 
---one-bit compares ours in Int1 with NVFlare, with and without its float16 quantizer, in the cases `large` and `limited`.
+--compression compares ours in every encoding with NVFlare, with and without its float16 quantizer, in the cases `large` and
+`limited` (256 MiB at 100 Mbit/s per site).
 The quantizer also needs `make torch`. With --revision, that runs Int4. These cells have their own published table too.
 """
 
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 NAME = "whole_round"
 INTERLEAVED_FILE = "interleaved_rounds.json"
-ONE_BIT_FILE = "one_bit_rounds.json"
+COMPRESSED_FILE = "compressed_rounds.json"
 SMALL_BYTES, LARGE_MIB, MEGABITS = 100_000, 256, 100
 SYSTEMS, ENCODINGS = ("ours", "nvflare", "flower"), (UNCOMPRESSED, "Int8", "Int4", "Int1")
 STORES = ("embedded", "minio")
@@ -97,13 +98,13 @@ def select(options: Namespace) -> list[Cell]:
         systems = options.only or ("ours", "nvflare")
         cases = options.case or ("large", "bare")
         encodings = options.encoding or (UNCOMPRESSED,)
-    elif options.one_bit:
+    elif options.compression:
         systems = options.only or ("ours", "nvflare")
         cases = options.case or ("large", "limited")
-        encodings = options.encoding or ("Int1",)
+        encodings = options.encoding or ENCODINGS
     else:
         systems = options.only or SYSTEMS
-        cases = options.case or ("small", "large", "limited")
+        cases = options.case or ("small", "large")
         encodings = options.encoding or (UNCOMPRESSED, "Int8")
     if options.revision:
         systems = (*systems, "revision")
@@ -113,9 +114,9 @@ def select(options: Namespace) -> list[Cell]:
             continue
         if system in frameworks.START:
             cells.append(Cell(case, system))
-            if options.one_bit and system == "nvflare":
+            if options.compression and system == "nvflare":
                 cells.append(Cell(case, system, frameworks.QUANTIZER))
-        elif options.one_bit and system == "revision":
+        elif options.compression and system == "revision":
             cells.append(Cell(case, system, "Int4", stores[0]))
         else:
             is_one_store = system == "revision"  # the store matters little to a site's CPU time
@@ -234,7 +235,7 @@ def run_once(
 ) -> bool:
     """Measure each cell that no interrupted run has. Returns whether the run was published."""
     publishes = _may_publish(options)
-    begun = DIRECTORY / "begun" / (ONE_BIT_FILE if options.one_bit else f"{NAME}.json")
+    begun = DIRECTORY / "begun" / (COMPRESSED_FILE if options.compression else f"{NAME}.json")
     earlier = read_json(begun) if publishes and begun.exists() and not options.anew else []
     earlier = [run for run in earlier if run["surroundings"]["machine"] == machine()]
     runs = []
@@ -299,7 +300,7 @@ def _parse() -> tuple[Namespace, list[Cell]]:
         type=positive,
         help="start the systems in turn this many times, and compare them",
     )
-    add("--one-bit", action="store_true", help="compare Int1 with NVFlare and its quantizer")
+    add("--compression", action="store_true", help="compare our encodings with NVFlare's")
     add("--mib", type=positive, help=f"model size of `large` and `limited` (default: {LARGE_MIB})")
     add("--rounds", type=positive, help="timed rounds (default: 1 to 10, by case and system)")
     add("--anew", action="store_true", help="discard an interrupted run")
@@ -310,8 +311,8 @@ def _parse() -> tuple[Namespace, list[Cell]]:
         parser.error("--store minio needs --minio PROGRAM")
     if "bare" in (options.case or ()) and not options.repeats:
         parser.error("--case bare needs --repeats")
-    if options.one_bit and options.repeats:
-        parser.error("--one-bit cannot be combined with --repeats")
+    if options.compression and options.repeats:
+        parser.error("--compression cannot be combined with --repeats")
     cells = select(options)
     if not cells:
         parser.error("none of the systems of --only runs in the cases of --case")

@@ -160,22 +160,22 @@ def test_pages_show_wins_and_losses():
     assert "| 0.5 s | NVFlare 2.0 s in its simulator (one timed round) |" in readme
 
 
-def test_one_bit_table_has_both_ratios_and_cpu_times():
+def test_compression_table_has_both_ratios_and_cpu_times():
     ours = stored("limited", "ours", [10], "Int1")
     ours["results"]["cpu_seconds"]["reducers"] = [3]
     theirs = [stored("limited", "nvflare", [50]), stored("limited", "nvflare", [25], "float16")]
     values = pages.context()
-    values["micro"]["one_bit_rounds"] = [ours, *theirs]
+    values["micro"]["compressed_rounds"] = [ours, *theirs]
     page = pages.render("whole-round.md", **values)
     assert "Int1, embedded store | 1 | 10 | 0.20 | 0.40 | 1.00 | 3.00 |\n" in page
     assert "NVFlare 9.9, float16 | 1 | 25 |  |  |  |  |\n" in page
-    assert "`float16` 25 s" in pages.render("_readme.md", **values)
+    assert "50 s by default, and 25 s" in pages.render("_readme.md", **values)
 
 
 def run_in_turn(folder, seconds, **changes):
     """Interleave two repetitions whose rounds take the given times. Return the order of the cells."""
     names = "store", "minio", "only", "case", "encoding", "revision", "output", "mib", "rounds"
-    options = Namespace(**dict.fromkeys(names) | changes, repeats=2, one_bit=False)
+    options = Namespace(**dict.fromkeys(names) | changes, repeats=2, compression=False)
     order = []
 
     def measure_cell(cell):
