@@ -21,9 +21,10 @@ def _with_store_commands(text):
     return text.replace(_STORE_LINK, section)
 
 
-def run_page(page, folder):
-    """Run every block but the installation, and return the output."""
-    text = _with_store_commands((ROOT / page).read_text())
+def run_page(page, folder, start=""):
+    """Run every block from the heading ``start`` on but the installation, and return the output."""
+    text = (ROOT / page).read_text()
+    text = _with_store_commands(text[text.index(start) :])
     blocks = re.findall(r"(?<!<!-- install -->\n)^```sh\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
     with callers_proxy():  # some pages download a model or a data set
         environment = without_aws()

@@ -83,8 +83,9 @@ def test_updates_are_saved_from_a_gpu_and_loaded_into_it(tmp_path, encoding):
     [
         (False, {"aggregation": {"method": "FedAdam"}, "updates": LOCAL_NORM}),
         (True, {"compression": "Int8"}),
+        (True, {"compression": "Int1"}),
     ],
-    ids=["FedAdam", "overlap-Int8"],
+    ids=["FedAdam", "overlap-Int8", "overlap-Int1"],
 )
 def test_bf16_site_trains_on_a_gpu(start_series, overlap, changes):
     series = start_series(network(), ["north"], 2, **changes)

@@ -79,3 +79,9 @@ def test_release_rejects_compressed_pointer(rewritten):
     message = rewritten(body).decode()
     assert message.startswith("here ")
     assert "has version 2, and this release reads 1" in message
+
+
+def test_release_without_int1_asks_for_upgrade(tmp_path):
+    message = rewriter(tmp_path, "bfc6f79a")(published(compression="Int1")).decode()
+    assert "version 6" in message
+    assert "Upgrade gradsharding" in message

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import numpy as np
 import pytest
-from support.encoded_updates import BF16, blocks_of, encoded_update, packed
+from support.encoded_updates import BF16, encoded_update
 from support.memory_store import MemoryStore
 from support.patch_kit import BASE, patch_spec
 from support.round_kit import PREFIX, document, make_round, run, spec
@@ -21,6 +21,7 @@ from gradsharding.planning.sizing.task_size import Tasks
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding_reducer.methods import METHODS
+from gradsharding_reducer.quantization import quantize
 from gradsharding_reducer.task import (
     DTYPES,
     Extent,
@@ -201,18 +202,36 @@ def test_server_step_matches_predicted_memory(memory_mib, method, dtype, reads_s
 )
 def test_encoded_round_matches_predicted_memory(method, patch, dtype, sent):
     """Run a round of 26 Mi elements, 104 MiB in F32, with a previous state in 256 MiB."""
-    values = np.tile(np.linspace(-1, 1, 1024, dtype="f4"), 26 * 1024)
+    check_encoded_round(method, patch, dtype, sent, rows=26 * 1024, memory_mib=256)
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("method", "dtype", "memory_mib"),
+    [("FedAvg", "F32", 210), soak("FedAvg", "BF16", 290), soak("FedAdam", "F32", 528)],
+)
+def test_whole_part_of_int1_patch_fits_smallest_function(method, dtype, memory_mib):
+    check_encoded_round(method, "Int1", dtype, "int1", rows=38 * 1024, memory_mib=memory_mib)
+
+
+def check_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
+    values = np.tile(np.linspace(-1, 1, 1024, dtype="f4"), rows)
     base = values.astype(BF16) if dtype == "BF16" else values
     if sent == "F32":
         update = encoded_update({"w": values})
     else:
-        blocks = np.tile(packed(*blocks_of(values[:1024], sent), sent), 26 * 1024)
+        blocks = np.tile(quantize(sent, values[:1024].astype("f8")), rows)
         update = encoded_update({"w": base}, {"w": sent}, stored={"w": blocks})
     aggregation = {"weighting": "Uniform"} | ({"state": {"prefix": "before/"}} if patch else {})
     prefix = "state/" if patch else None
     wanted = patch_spec(
-        method, patch, aggregation, output_statePrefix=prefix, function_memoryMiB=256, function_shards=1
-    )  # fmt: skip
+        method,
+        patch,
+        aggregation,
+        output_statePrefix=prefix,
+        function_memoryMiB=memory_mib,
+        function_shards=1,
+    )
     plans = []
     with MemoryStore(min_part=memory.MIN_PART) as store:
         bucket = store.bucket("federation")
@@ -234,7 +253,7 @@ def test_encoded_round_matches_predicted_memory(method, patch, dtype, sent):
         method=plan.work,
         bodies=plan.tasks.bodies,
     ).predict_peak(plan.sizing, width=plan.tasks.width)
-    assert predicted <= memory.usable(256)
+    assert predicted <= memory.usable(memory_mib)
     assert peak == pytest.approx(predicted, rel=0.1), (
         f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {plan.sizing}"
     )

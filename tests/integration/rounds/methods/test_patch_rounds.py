@@ -7,7 +7,7 @@ import sys
 
 import numpy as np
 import pytest
-from support.earlier_release import export
+from support.earlier_release import RELEASE, export
 from support.encoded_updates import decoded, encoded_update
 from support.inline_platform import InlinePlatform
 from support.patch_kit import (
@@ -304,15 +304,21 @@ for line in sys.stdin:
 """
 
 
-def test_earlier_reducer_rejects_every_new_kind_of_task(bucket, tmp_path):
-    """It must not accept a clipped task with a base, to which it would not add the mean."""
-    rounds = [
-        (None, patch_spec("FedAdam", None)),
+UNKNOWN_ROUNDS = {
+    RELEASE: [
         ("int8", patch_spec("FedAdam", None)),
         (None, patch_spec("FedAdam")),
         (None, patch_spec(patch=None, output_statePrefix=None)),
         (None, patch_spec(patch=None, aggregation=CLIPPED, output_statePrefix=None)),
-    ]
+    ],
+    "bfc6f79a": [(None, patch_spec("FedAdam", "Int1"))],
+}
+
+
+@pytest.mark.parametrize("release", UNKNOWN_ROUNDS)
+def test_earlier_reducer_rejects_every_new_kind_of_task(bucket, tmp_path, release):
+    """It must not accept a clipped task with a base, to which it would not add the mean."""
+    rounds = [(None, patch_spec("FedAdam", None)), *UNKNOWN_ROUNDS[release]]
     tasks = []
     for encoding, wanted in rounds:
         bucket.delete([info.key for info in bucket.list("")])
@@ -320,7 +326,7 @@ def test_earlier_reducer_rejects_every_new_kind_of_task(bucket, tmp_path):
         platform = InlinePlatform(bucket.origin)
         assert run(make_round(bucket, wait=False, spec=wanted), platform).succeeded
         tasks.append(platform.tasks[-1])
-    root = export(tmp_path, "reducer_image/gradsharding_reducer") / "reducer_image"
+    root = export(tmp_path, "reducer_image/gradsharding_reducer", release=release) / "reducer_image"
     parsed = subprocess.run(
         [sys.executable, "-c", PARSE],
         input=b"\n".join(task.to_json() for task in tasks),
