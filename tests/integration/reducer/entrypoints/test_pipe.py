@@ -131,32 +131,24 @@ def test_sigterm_returns_cancelled(server, shard):
 
 
 START = """
-import time; begun = time.process_time()
-import http.client, json, ssl, numpy
-needed = time.process_time() - begun
+import http.client, json, ssl, sys, numpy
+needed = len(sys.modules)
 import gradsharding_reducer.reduce
-own = time.process_time() - begun - needed
-import sys
+added = len(sys.modules) - needed
 rss = next(line for line in open("/proc/self/status") if line.startswith("VmHWM")).split()[1]
-print(own / needed, int(rss) * 1024, " ".join(sys.modules))
+print(added, int(rss) * 1024, " ".join(sys.modules))
 """
 
 
 def test_startup_is_cheap():
-    """The reducer's modules add about a quarter to the import time of numpy, HTTP and TLS.
-
-    The best of three runs is used, since other work on the machine adds noise.
-    """
-    runs = []
-    for _ in range(3):
-        command = [sys.executable, "-c", START]
-        done = subprocess.run(
-            command, env=environment(OPENBLAS_NUM_THREADS="1"), capture_output=True, check=True
-        )
-        share, rss, *modules = done.stdout.decode().split()
-        runs.append((float(share), int(rss)))
-    assert min(runs)[0] < 0.5
-    assert min(rss for _, rss in runs) < 40e6
+    """Counts modules, because their import time varies with the machine's load."""
+    command = [sys.executable, "-c", START]
+    done = subprocess.run(
+        command, env=environment(OPENBLAS_NUM_THREADS="1"), capture_output=True, check=True
+    )
+    added, rss, *modules = done.stdout.decode().split()
+    assert int(added) < 100
+    assert int(rss) < 40e6
     foreign = {
         "gradsharding",
         "urllib3",
