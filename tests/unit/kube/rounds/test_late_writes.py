@@ -42,7 +42,7 @@ from gradsharding.rounds.state.step import Calls, RoundPhase
 START = 1_800_000_000.0
 SCRATCH = f"{OUTPUT}.round/uid-1/"
 HOUR = 3600.0
-TIMING = OperatorTiming(late_retry=300.0, late_timeout=0.1)
+TIMING = OperatorTiming(late_retry=300.0)
 
 
 @pytest.fixture
@@ -92,8 +92,8 @@ class World:
         self.now += seconds
         asyncio.run(self.late.clear())
 
-    def restarted(self):
-        self.late = LateWrites(self.reconciler, self.clock, TIMING)
+    def restarted(self, timing=TIMING):
+        self.late = LateWrites(self.reconciler, self.clock, timing)
 
 
 def url_put(url):
@@ -305,6 +305,7 @@ async def be_cancelled():
 def test_unfinished_cleanup_is_retried_without_blocking(bucket, poll):
     finished, urls = ended(bucket)
     world, cut_off = World(bucket), []
+    world.restarted(dataclasses.replace(TIMING, late_timeout=3.0))  # also for the real cleanup
 
     class Unfinished:
         async def remove_late(self, body, keep_outcomes):
