@@ -35,7 +35,7 @@ def test_bytes_exclude_the_first_download_and_the_reducers(tmp_path):
         assert blocks <= point.downloaded <= 1.5 * blocks
 
 
-@pytest.mark.parametrize(("setting", "saving"), [("Int8", 3.8), ("Int4", 7)])
+@pytest.mark.parametrize(("setting", "saving"), [("Int8", 3.8), ("Int4", 7), ("Int1", 26)])
 def test_published_run_supports_the_summary(setting, saving):
     runs = read_json(MICRO_RESULTS / "compressed_series.json")
     run = next(run for run in runs if setting in run["options"]["variants"])
@@ -60,4 +60,4 @@ def test_run_of_some_variants_is_published_beside_the_others(tmp_path):
     values = pages.context()
     values["micro"]["compressed_series"] = read_json(file)
     assert "| Int1 | 0.0 | 0.0 | 25.00" in pages.render("compression.md", **values)
-    assert "25 times fewer" in pages.render("_readme.md", **values)
+    assert "| 1.000 | 3.683 | 3.683 | 2.000 |" in pages.render("_readme.md", **values)
