@@ -39,6 +39,8 @@ class Row(NamedTuple):
     usd: float
     clients_usd: float
     idle_share: float
+    surroundings: Mapping[str, str] | None
+    """Set if the row comes from an earlier run than the model's other rows."""
 
     @property
     def total_usd(self) -> float:
@@ -118,4 +120,5 @@ def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
         usd=1000 * middle("usd"),
         clients_usd=1000 * clients_usd(model, system, functions),
         idle_share=middle("idle_share"),
+        surroundings=rounds[0].get("surroundings"),
     )

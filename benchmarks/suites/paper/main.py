@@ -2,6 +2,7 @@
 
 Each round is saved under benchmarks/results/begun/, so repeating the command resumes a run. At the end,
 the run replaces this model's results in benchmarks/results/table.json, and the pages are rendered.
+The main table keeps the baselines that the run left out, and names their processor.
 The large models need up to 22 GiB of memory and 16 GB in the temporary directory, or 40 GB for the trees.
 """
 
@@ -100,9 +101,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
             write_json(file, {"surroundings": surroundings, "plan": bench.plan()})
         run = measure_missing(bench, file, options)
     if not options.no_publish:
-        write_json(TABLE_RESULTS, {**read_json(TABLE_RESULTS), name: run})
+        published = read_json(TABLE_RESULTS)
+        if not options.variant:  # A variant's rows are only compared within one run.
+            run = with_earlier_rows(run, published.get(name, {}))
+        write_json(TABLE_RESULTS, {**published, name: run})
         write_pages()
     return 0
+
+
+def with_earlier_rows(run: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:
+    """Add the baselines that only an earlier run has measured, each with its own surroundings."""
+    kept = {}
+    for system, rounds in earlier.get("in_turns", {}).items():
+        if system.startswith("ours"):
+            continue  # The pages attribute our rows to the release of the run.
+        kept[system] = [{"surroundings": earlier["surroundings"], **result} for result in rounds]
+    return {**run, "in_turns": kept | run.get("in_turns", {})}
 
 
 def measure_missing(bench: Bench, file: Path, options: Namespace) -> dict[str, Any]:

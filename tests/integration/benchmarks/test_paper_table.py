@@ -22,7 +22,7 @@ from harness.functions import Functions
 from harness.machine import machine
 from harness.native import Native
 from harness.results import write_json
-from suites.paper.main import measure_missing, parse
+from suites.paper.main import measure_missing, parse, with_earlier_rows
 from suites.paper.measure import Bench, critical_path
 from suites.paper.store import parse_requests, running
 
@@ -137,6 +137,21 @@ def test_interrupted_run_resumes_with_the_missing_cell(tmp_path):
         measure_missing(bench, file, options)
     run = measure_missing(bench, file, options)
     assert run["in_turns"] == {"ours": [first], "paper": [second]}
+
+
+def test_partial_run_keeps_earlier_baselines_with_their_own_machine():
+    def run_on(name, *systems):
+        rounds = {system: [{"measured_on": name}] for system in systems}
+        return {"surroundings": {"machine": name}, "in_turns": rounds}
+
+    first = run_on("first", "ours", "ours-1-shard", "paper", "lifl")
+    second = with_earlier_rows(run_on("second", "ours", "lifl"), first)
+    third = with_earlier_rows(run_on("third", "ours"), second)
+    assert third["in_turns"] == {
+        "ours": [{"measured_on": "third"}],
+        "lifl": [{"measured_on": "second", "surroundings": {"machine": "second"}}],
+        "paper": [{"measured_on": "first", "surroundings": {"machine": "first"}}],
+    }
 
 
 @pytest.mark.skipif(not shutil.which("minio"), reason="needs the MinIO server on PATH")
