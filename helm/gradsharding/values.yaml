@@ -37,7 +37,7 @@ image:
   pullSecrets: []
 
 operator:
-  # Resources for the single operator pod, which uses 190 MiB when idle.
+  # Resources for the single operator pod. The defaults suffice for 300 series.
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 512Mi}}
   # PriorityClass for the operator pod.
   priorityClassName: ""
