@@ -102,11 +102,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         run = measure_missing(bench, file, options)
     if not options.no_publish:
         published = read_json(TABLE_RESULTS)
+        require_our_row(run, model_of(options.model, options.variant).systems)
         if not options.variant:  # A variant's rows are only compared within one run.
             run = with_earlier_rows(run, published.get(name, {}))
         write_json(TABLE_RESULTS, {**published, name: run})
         write_pages()
     return 0
+
+
+def require_our_row(run: dict[str, Any], systems: Sequence[str]) -> None:
+    """Refuse to replace the published results with a run that the pages cannot render."""
+    ours = next(system for system in systems if system.startswith("ours"))
+    if ours not in run.get("in_turns", {}):
+        raise SystemExit(
+            f"The rounds are saved but not published, because the table needs the row {ours}. "
+            f"Add it with --systems {ours}, without --anew or --concurrent."
+        )
 
 
 def with_earlier_rows(run: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:

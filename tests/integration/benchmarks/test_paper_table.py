@@ -22,7 +22,7 @@ from harness.functions import Functions
 from harness.machine import machine
 from harness.native import Native
 from harness.results import write_json
-from suites.paper.main import measure_missing, parse, with_earlier_rows
+from suites.paper.main import measure_missing, parse, require_our_row, with_earlier_rows
 from suites.paper.measure import Bench, critical_path
 from suites.paper.store import parse_requests, running
 
@@ -137,6 +137,16 @@ def test_interrupted_run_resumes_with_the_missing_cell(tmp_path):
         measure_missing(bench, file, options)
     run = measure_missing(bench, file, options)
     assert run["in_turns"] == {"ours": [first], "paper": [second]}
+
+
+@pytest.mark.parametrize(("flags", "ours"), [([], "ours"), (["--variant=wide"], "ours-wide")])
+def test_run_without_our_row_cannot_be_published(flags, ours):
+    systems = parse(["vgg16", *flags]).systems
+    rounds = {system: [{}] for system in systems}
+    require_our_row({"in_turns": rounds}, systems)
+    del rounds[ours]
+    with pytest.raises(SystemExit, match=f"--systems {ours},"):
+        require_our_row({"in_turns": rounds}, systems)
 
 
 def test_partial_run_keeps_earlier_baselines_with_their_own_machine():
