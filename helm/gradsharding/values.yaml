@@ -37,7 +37,7 @@ image:
   pullSecrets: []
 
 operator:
-  # Resources for the single operator pod. The defaults suffice for 300 series.
+  # Resources for the single operator pod. Raise them for hundreds of series.
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 512Mi}}
   # PriorityClass for the operator pod.
   priorityClassName: ""
