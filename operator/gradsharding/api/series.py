@@ -68,6 +68,7 @@ MAX = "Max"
 _MAX_ROUNDS = 1_000_000
 _ROUND_NUMBERS = range(2 * _MAX_ROUNDS)
 _MAX_DISCARDED = 100
+_MAX_CACHED_ROUNDS = 4
 STATE_SUFFIX = ".state/"
 """Appended to the output key, this is the default state prefix of a compressed series."""
 _SECONDS = range(1, 365 * 24 * 3600 + 1)
@@ -209,6 +210,10 @@ class SeriesSpec:
     """The largest request body that sites with presigned URLs send."""
     _settings_json: bytes = field(init=False, repr=False)
     """Stands for ``trainer_settings`` in comparisons, because Python takes 1 and True for equal."""
+    _cached_rounds: dict[tuple[int, int | None], RoundSpec] = field(
+        default_factory=dict, init=False, compare=False, repr=False
+    )
+    """Every step needs the same few rounds many times. A copy made by ``replace`` has none."""
 
     def __post_init__(self) -> None:
         settings = dict(self.trainer_settings or {})
@@ -380,7 +385,14 @@ class SeriesSpec:
 
     def round(self, number: int, before: int | None) -> RoundSpec:
         """Build and parse the resource for a round; see ``manifest``."""
-        return replace(parse_round(self.manifest(number, before)), secrets=self.secrets)
+        cached = self._cached_rounds
+        if (spec := cached.get((number, before))) is not None:
+            return spec
+        spec = replace(parse_round(self.manifest(number, before)), secrets=self.secrets)
+        if len(cached) >= _MAX_CACHED_ROUNDS:
+            cached.clear()  # unlike evicting the oldest, this needs no lock
+        cached[number, before] = spec
+        return spec
 
 
 def load_series(text: str, where: str) -> SeriesSpec:

@@ -1,6 +1,7 @@
 """Test the series parser and the pointer format."""
 
 import json
+from dataclasses import replace
 
 import fastjsonschema
 import pytest
@@ -266,3 +267,31 @@ def test_pointer_rejects_later_version():
 def test_pointer_error_names_missing_field():
     with pytest.raises(ResourceError, match=r"'model'.*missing"):
         Pointer.from_json(b'{"version": 1}', "here")
+
+
+def test_round_is_built_once_for_each_previous_round():
+    spec = parse_series(series(template=FEDAVG))
+    after_first = spec.round(3, 1)
+    assert spec.round(3, 2).updates.model.key == "2.safetensors"
+    assert spec.round(3, 1) is after_first
+
+
+def test_changed_copy_of_series_builds_its_own_rounds():
+    spec = parse_series(series())
+    spec.round(1, None)
+    assert replace(spec, name="other").round(1, None).name == "other-1"
+
+
+def test_cached_rounds_do_not_look_like_an_edit():
+    spec = parse_series(series())
+    spec.round(2, 1)
+    assert spec == parse_series(series())
+
+
+def test_long_series_does_not_keep_every_round():
+    spec = parse_series(series(rounds=20))
+    first = spec.round(1, None)
+    for number in range(2, 21):
+        spec.round(number, number - 1)
+    assert spec.round(1, None) is not first
+    assert spec.round(1, None) == first

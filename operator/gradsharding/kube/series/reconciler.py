@@ -146,6 +146,8 @@ class SeriesReconciler:
         self._store = _store_of(body)
         self._method_checked_for: object = None
         """The settings with which the platform last passed its check."""
+        self._parsed: dict[int, SeriesSpec] = {}
+        """The last valid spec, by its generation."""
         self._first_round: RoundSpec | None = None
         """Names the Secrets that the buckets were opened with."""
         self._poll_delay = math.inf
@@ -297,7 +299,7 @@ class SeriesReconciler:
         Raises Conflict.
         """
         try:
-            spec = parse_series({key: body[key] for key in RESOURCE_FIELDS})
+            spec = self._parse(body)
             stepper = await self._open(spec, body, {})
             decision = await self._calls.run(lambda: stepper.serve_finished(spec))
         except (ResourceError, SecretUnusable, StoreError) as error:
@@ -318,7 +320,7 @@ class SeriesReconciler:
     async def _decide(self, body: Json, owned: Owned) -> Decision:
         """Take a step, and turn an error that the user can fix into a position."""
         try:
-            spec = parse_series({key: body[key] for key in RESOURCE_FIELDS})
+            spec = self._parse(body)
         except ResourceError as error:
             position = SeriesPosition(Reason.INVALID_SPEC, str(error), ended=False, event="Warning")
             return Decision(position, IDLE_SECONDS)
@@ -339,6 +341,14 @@ class SeriesReconciler:
             delivered=delivered_to(owned, decision.position.number),
         )
         return replace(decision, position=position)
+
+    def _parse(self, body: Json) -> SeriesSpec:
+        """Return the spec, which changes only with the generation. Raises ResourceError."""
+        generation = body["metadata"]["generation"]
+        if generation not in self._parsed:
+            spec = parse_series({key: body[key] for key in RESOURCE_FIELDS})
+            self._parsed = {generation: spec}
+        return self._parsed[generation]
 
     async def _fill_secrets(self, spec: SeriesSpec) -> None:
         """Write the members' invitations to their Secrets, if due. Raises Conflict."""
