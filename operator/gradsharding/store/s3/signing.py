@@ -42,12 +42,13 @@ def presign(
     lifetime: timedelta,
 ) -> str:
     """Presign one request, valid for ``lifetime`` from ``now`` (UTC)."""
+    stamp = now.strftime(_STAMP)
     headers = _canonical_headers(request)
     query = {
         **request.query,
         "X-Amz-Algorithm": _ALGORITHM,
-        "X-Amz-Credential": f"{credentials.access_key}/{_scope(region, now)}",
-        "X-Amz-Date": now.strftime(_STAMP),
+        "X-Amz-Credential": f"{credentials.access_key}/{_scope(region, stamp)}",
+        "X-Amz-Date": stamp,
         "X-Amz-Expires": str(int(lifetime.total_seconds())),
         "X-Amz-SignedHeaders": ";".join(headers),
     }
@@ -56,7 +57,7 @@ def presign(
     path = quote(request.path, safe=_PATH_CHARACTERS)
     pairs = _canonical_query(query)
     canonical = _canonical_request(request.method, path, pairs, headers, _UNSIGNED_PAYLOAD)
-    signature = _signature(canonical, credentials, region, now)
+    signature = _signature(canonical, credentials, region, stamp)
     return f"{request.origin}{path}?{pairs}&X-Amz-Signature={signature}"
 
 
@@ -73,7 +74,7 @@ def is_signed_with(url: str, credentials: Credentials) -> bool:
     headers = {"host": parts.netloc}
     pairs = _canonical_query(query)
     canonical = _canonical_request("GET", parts.path, pairs, headers, _UNSIGNED_PAYLOAD)
-    expected = _signature(canonical, credentials, region, signed_at)
+    expected = _signature(canonical, credentials, region, signed_at.strftime(_STAMP))
     return (access_key, signature) == (credentials.access_key, expected)
 
 
@@ -84,9 +85,10 @@ def authorize(
 
     The names in ``request.headers`` must be in lower case.
     """
+    stamp = now.strftime(_STAMP)
     headers = {
         "x-amz-content-sha256": _UNSIGNED_PAYLOAD,
-        "x-amz-date": now.strftime(_STAMP),
+        "x-amz-date": stamp,
         **request.headers,
     }
     if credentials.session_token:
@@ -97,9 +99,9 @@ def authorize(
     payload = headers["x-amz-content-sha256"]
     canonical = _canonical_request(request.method, path, pairs, signed, payload)
     headers["authorization"] = (
-        f"{_ALGORITHM} Credential={credentials.access_key}/{_scope(region, now)}, "
+        f"{_ALGORITHM} Credential={credentials.access_key}/{_scope(region, stamp)}, "
         f"SignedHeaders={';'.join(signed)}, "
-        f"Signature={_signature(canonical, credentials, region, now)}"
+        f"Signature={_signature(canonical, credentials, region, stamp)}"
     )
     return f"{request.origin}{path}?{pairs}".removesuffix("?"), headers
 
@@ -123,15 +125,16 @@ def _canonical_request(
     return "\n".join((method, path, query, *lines, "", ";".join(headers), payload))
 
 
-def _scope(region: str, now: datetime) -> str:
-    return f"{now:%Y%m%d}/{region}/s3/aws4_request"
+def _scope(region: str, stamp: str) -> str:
+    day = stamp.partition("T")[0]
+    return f"{day}/{region}/s3/aws4_request"
 
 
-def _signature(canonical: str, credentials: Credentials, region: str, now: datetime) -> str:
-    scope = _scope(region, now)
+def _signature(canonical: str, credentials: Credentials, region: str, stamp: str) -> str:
+    scope = _scope(region, stamp)
     digest = hashlib.sha256(canonical.encode()).hexdigest()
     key = _signing_key(credentials.secret_key, scope)
-    return _hmac(key, f"{_ALGORITHM}\n{now.strftime(_STAMP)}\n{scope}\n{digest}").hex()
+    return _hmac(key, f"{_ALGORITHM}\n{stamp}\n{scope}\n{digest}").hex()
 
 
 @lru_cache(maxsize=64)

@@ -12,6 +12,7 @@ import re
 import threading
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -155,9 +156,10 @@ class Connections:
         route = _describe_route(proxy, origin)
         sent = datetime.now(UTC)
         try:
-            raw = pool.urlopen(
+            opener, target = _direct_request(pool, origin, url) if proxy is None else (pool, url)
+            raw = opener.urlopen(
                 method,
-                url,
+                target,
                 body=body,
                 headers=dict(headers),
                 redirect=False,
@@ -227,6 +229,20 @@ def origin_of(url: str) -> str:
     if not is_valid:
         raise _invalid_url()
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
+
+
+def _direct_request(
+    manager: urllib3.PoolManager, origin: str, url: str
+) -> tuple[urllib3.HTTPConnectionPool, str]:
+    """Return the pool of a URL's host, and the request target.
+
+    The pool checks the encoding of a signed query byte by byte. The manager would do so too.
+    """
+    parts = urlsplit(url)
+    target = parts.path or "/"
+    if parts.query:
+        target += f"?{parts.query}"
+    return manager.connection_from_url(origin), target
 
 
 def _invalid_url() -> StoreRefused:
@@ -347,10 +363,15 @@ def redact_signed_urls() -> None:
 
 def clock_offset(date: str, sent: datetime, received: datetime) -> timedelta:
     """Return the store's clock minus ours, from a Date header; zero if within a minute."""
-    from email.utils import parsedate_to_datetime  # slow to import
-
     try:
-        theirs = parsedate_to_datetime(date).astimezone(UTC)
+        theirs = _parse_date(date)
     except (ValueError, TypeError, OverflowError):
         return timedelta(0)
     return timedelta(0) if sent - SKEW <= theirs <= received + SKEW else theirs - received
+
+
+@lru_cache(maxsize=4)  # all responses of one second have the same date
+def _parse_date(date: str) -> datetime:
+    from email.utils import parsedate_to_datetime  # slow to import
+
+    return parsedate_to_datetime(date).astimezone(UTC)
