@@ -37,7 +37,7 @@ def deterministic(scheduler, network):
     parsed = {}
 
     def parse_once(resource):
-        """Save a tenth of the CPU time: every step parses the same few rounds."""
+        """Save CPU time: every restart and every edit parses the same few rounds again."""
         text = repr(resource)
         if text not in parsed:
             parsed[text] = parse_round(resource)

@@ -384,7 +384,7 @@ class SeriesSpec:
         }
 
     def round(self, number: int, before: int | None) -> RoundSpec:
-        """Build and parse the resource for a round; see ``manifest``."""
+        """Build and parse the resource for a round; see ``manifest``. Callers share the result."""
         cached = self._cached_rounds
         if (spec := cached.get((number, before))) is not None:
             return spec

@@ -156,7 +156,7 @@ class Connections:
         route = _describe_route(proxy, origin)
         sent = datetime.now(UTC)
         try:
-            opener, target = _direct_request(pool, origin, url) if proxy is None else (pool, url)
+            opener, target = _pool_and_target(pool, origin, url) if proxy is None else (pool, url)
             raw = opener.urlopen(
                 method,
                 target,
@@ -231,12 +231,12 @@ def origin_of(url: str) -> str:
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}"
 
 
-def _direct_request(
+def _pool_and_target(
     manager: urllib3.PoolManager, origin: str, url: str
 ) -> tuple[urllib3.HTTPConnectionPool, str]:
     """Return the pool of a URL's host, and the request target.
 
-    The pool checks the encoding of a signed query byte by byte. The manager would do so too.
+    ``PoolManager.urlopen`` would check the encoding of the long signed query a second time.
     """
     parts = urlsplit(url)
     target = parts.path or "/"

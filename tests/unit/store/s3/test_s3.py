@@ -367,12 +367,13 @@ def test_aws_endpoint_follows_bucket_region(monkeypatch):
     responses = [(301, elsewhere("eu-west-1"), b""), (200, {}, b"found")]
     hosts = []
 
-    def send(_pool, _method, url, **_):
-        hosts.append(urlsplit(url).netloc)
+    def send(pool, _method, _target, **_):
+        hosts.append(pool.host)
         status, headers, body = responses.pop(0)
         return urllib3.HTTPResponse(io.BytesIO(body), headers, status, preload_content=False)
 
-    monkeypatch.setattr(urllib3.PoolManager, "urlopen", send)
+    monkeypatch.setattr(urllib3.HTTPConnectionPool, "urlopen", send)
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_: pytest.fail("a request escaped the mock"))
     at, keys = "https://s3.us-east-1.amazonaws.com", static("KEY", "SECRET")
     bucket = S3Bucket.connect(at, "federation", "us-east-1", keys)
     assert bucket.get("x") == b"found"
