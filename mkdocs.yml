@@ -101,7 +101,6 @@ nav:
           - reference/series-behavior.md
           - reference/members.md
           - reference/slow-sites.md
-          - reference/evaluation.md
           - reference/compression.md
           - reference/custom-methods.md
           - reference/reports.md

@@ -11,20 +11,25 @@ from pathlib import Path
 from support.environment import callers_proxy, without_aws
 
 ROOT = Path(__file__).resolve().parents[2]
-_STORE_LINK = "[Start a local store](../quickstart.md#start-a-store)"
+_SHARED_STEPS = {
+    "[Start a local store](../quickstart.md#start-a-store)": ("quickstart.md", "Start a store"),
+    "[Save the toy model and trainer](join.md#a-toy-trainer)": ("guides/join.md", "A toy trainer"),
+}
 
 
-def _with_store_commands(text):
-    """Replace the link to the quickstart's store with that section, as a reader would follow it."""
-    quickstart = (ROOT / "docs/quickstart.md").read_text()
-    section = quickstart.split("## Start a store\n")[1].split("\n## ")[0]
-    return text.replace(_STORE_LINK, section)
+def _with_shared_steps(text):
+    """Replace each link to a shared step with its section, as a reader would follow it."""
+    for link, (page, heading) in _SHARED_STEPS.items():
+        source = (ROOT / "docs" / page).read_text()
+        section = source.split(f"# {heading}\n")[1].split("\n## ")[0]
+        text = text.replace(link, section)
+    return text
 
 
 def run_page(page, folder, start=""):
     """Run every block from the heading ``start`` on but the installation, and return the output."""
     text = (ROOT / page).read_text()
-    text = _with_store_commands(text[text.index(start) :])
+    text = _with_shared_steps(text[text.index(start) :])
     blocks = re.findall(r"(?<!<!-- install -->\n)^```sh\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
     with callers_proxy():  # some pages download a model or a data set
         environment = without_aws()
