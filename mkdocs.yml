@@ -100,10 +100,8 @@ nav:
       - Federation:
           - reference/series-behavior.md
           - reference/members.md
-          - reference/slow-sites.md
           - reference/compression.md
           - reference/custom-methods.md
-          - reference/reports.md
           - reference/trial-workers.md
           - reference/resuming-trials.md
           - reference/adapters.md
@@ -116,7 +114,6 @@ nav:
       - Files:
           - reference/formats.md
           - reference/manifest.md
-          - reference/average.md
       - Messages:
           - reference/errors.md
           - reference/conditions.md
