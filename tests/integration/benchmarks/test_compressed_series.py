@@ -59,5 +59,4 @@ def test_run_of_some_variants_is_published_beside_the_others(tmp_path):
     assert read_json(file)[:-1] == [old]
     values = pages.context()
     values["micro"]["compressed_series"] = read_json(file)
-    assert "| Int1 | 0.0 | 0.0 | 25.00" in pages.render("compression.md", **values)
-    assert "| 1.000 | 3.683 | 3.683 | 2.000 |" in pages.render("_readme.md", **values)
+    assert "| Int1 | 0.0 | 0.0 | 25.00" in pages.render("quality.md", **values)

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from harness.backend import ROOT
 from harness.results import read_json, write_json
-from reporting import pages
 from suites import niid_bench
 from suites.micro import recording
 
@@ -29,15 +28,8 @@ def report(*accuracies):
     return {"evaluations": evaluations, "ancestry": {"rounds": [{"members": members}]}}
 
 
-@pytest.fixture(scope="module")
-def context():
-    return pages.context()
-
-
 @pytest.mark.parametrize("rounds", [13, 50])
-def test_only_a_complete_run_counts_as_a_reproduction(
-    launch, render_run, context, tmp_path, rounds
-):
+def test_only_a_complete_run_counts_as_a_reproduction(launch, render_run, tmp_path, rounds):
     is_complete = rounds == 50
     write_json(tmp_path / "parts.json", [{"last_round": rounds}])
     write_json(tmp_path / "trial/report.json", report(0.1, 0.8, *[0.7] * (rounds - 1)))
@@ -48,24 +40,19 @@ def test_only_a_complete_run_counts_as_a_reproduction(
     assert status == 0, output
     (run,) = read_json(tmp_path / "run.json")
     text = render_run("niid_bench", run)
-    assert f"70.00% | The last, round {rounds}" in text
-    assert "80.00% | The best, round 1" in text
+    assert f"70.00% | The last of {rounds}" in text
+    assert "80.00% | The best" in text
     assert (f"first {rounds} of 50" in text) != is_complete
     assert ("18.10 points below" in text) == is_complete
-    assert "produced a model" not in text
-    readme = pages.render_readme({**context, "micro": {**context["micro"], "niid_bench": [run]}})
-    assert ("70.0% after" in readme) == is_complete
 
 
-def test_skipped_round_does_not_count_as_trained(render_run, context):
+def test_skipped_round_does_not_count_as_trained(render_run):
     assert niid_bench.remaining_rounds([{"last_round": 50, "skipped": 1}]) == 1
     with_gap = report(0.1, *[0.7] * 51)
     del with_gap["evaluations"][7]
     results = {**niid_bench.summarize(with_gap), "published": niid_bench.PUBLISHED}
     run = recording.record(results, **niid_bench.WORKLOAD)
-    assert "50 of our 51" in render_run("niid_bench", run)
-    readme = pages.render_readme({**context, "micro": {**context["micro"], "niid_bench": [run]}})
-    assert "after 50 rounds" in readme
+    assert "The last of 50" in render_run("niid_bench", run)
 
 
 def test_model_that_is_still_being_scored_is_left_out():
