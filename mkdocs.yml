@@ -123,24 +123,22 @@ nav:
       - reference/upgrade-steps.md
   - Benchmarks:
       - benchmarks/summary.md
-      - benchmarks/whole-round.md
-      - benchmarks/compression.md
-      - benchmarks/accuracy.md
+      - benchmarks/quality.md
       - benchmarks/cost.md
-      - benchmarks/paper.md
-      - benchmarks/aggregators.md
-      - benchmarks/scaling.md
-      - benchmarks/cold-starts.md
-      - benchmarks/operator.md
-      - benchmarks/bad-connections.md
-      - benchmarks/slow-sites.md
-      - benchmarks/secure-aggregation.md
-      - benchmarks/large-models.md
-      - benchmarks/training-loops.md
-      - benchmarks/trials.md
-      - benchmarks/reducer.md
       - benchmarks/reliability.md
       - benchmarks/methodology.md
+      - benchmarks/aggregators.md
+      - benchmarks/bad-connections.md
+      - benchmarks/cold-starts.md
+      - benchmarks/large-models.md
+      - benchmarks/operator.md
+      - benchmarks/paper.md
+      - benchmarks/reducer.md
+      - benchmarks/scaling.md
+      - benchmarks/secure-aggregation.md
+      - benchmarks/training-loops.md
+      - benchmarks/trials.md
+      - benchmarks/whole-round.md
       - benchmarks/running.md
   - Project:
       - project/contributing.md
