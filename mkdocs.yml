@@ -113,6 +113,7 @@ nav:
           - reference/updates.md
       - Files:
           - reference/formats.md
+          - reference/arithmetic.md
           - reference/manifest.md
       - Messages:
           - reference/errors.md

@@ -1,4 +1,4 @@
-"""Compare the numpy code on the methods page with the reference implementations."""
+"""Compare the numpy code on the arithmetic page with the reference implementations."""
 
 import math
 import re
@@ -26,7 +26,7 @@ def block(page_text, name):
 @pytest.mark.parametrize("dtype", sorted(set(reference._NUMPY) - {"BOOL"}))
 def test_median_matches_reference(dtype):
     space = {}
-    exec(block(text("concepts/methods.md"), "coordinate_wise_median"), space)
+    exec(block(text("reference/arithmetic.md"), "coordinate_wise_median"), space)
     random = np.random.default_rng(7)
     kind = np.dtype(reference._NUMPY[dtype])
     values = [np.r_[random.standard_normal(999) * 50, 0.0, -0.0] for _ in range(4)]
@@ -43,7 +43,7 @@ def test_median_matches_reference(dtype):
 @pytest.mark.parametrize("dtype", sorted(set(reference._NUMPY) - {"BOOL"}))
 def test_trimmed_mean_matches_reference(dtype, beta):
     space = {}
-    exec(block(text("concepts/methods.md"), "mean_of_the_middle"), space)
+    exec(block(text("reference/arithmetic.md"), "mean_of_the_middle"), space)
     random = np.random.default_rng(7)
     kind = np.dtype(reference._NUMPY[dtype])
     values = [np.r_[random.standard_normal(999) * 50, 0.0, -0.0] for _ in range(7)]
@@ -59,7 +59,7 @@ def test_trimmed_mean_matches_reference(dtype, beta):
 @pytest.mark.parametrize("dtype", sorted(set(reference._NUMPY) - {"BOOL"}))
 def test_bulyan_matches_reference(dtype, byzantine):
     space = {}
-    exec(block(text("concepts/methods.md"), "mean_around_the_median"), space)
+    exec(block(text("reference/arithmetic.md"), "mean_around_the_median"), space)
     random = np.random.default_rng(7)
     kind = np.dtype(reference._NUMPY[dtype])
     values = [np.r_[random.standard_normal(999) * 50, 0.0, -0.0] for _ in range(9)]
@@ -73,7 +73,7 @@ def test_bulyan_matches_reference(dtype, byzantine):
 
 def test_clipping_matches_reference():
     space = {}
-    exec(block(text("concepts/methods.md"), "clipped_mean"), space)
+    exec(block(text("reference/arithmetic.md"), "clipped_mean"), space)
     random = np.random.default_rng(7)
     base = random.standard_normal(9000).astype(np.float32)
     updates = [base + random.standard_normal(9000).astype(np.float32) * i for i in range(1, 4)]
@@ -94,7 +94,7 @@ def test_clipping_matches_reference():
 
 def test_krum_matches_reference():
     space = {}
-    exec(block(text("concepts/methods.md"), "krum_scores"), space)
+    exec(block(text("reference/arithmetic.md"), "krum_scores"), space)
     random = np.random.default_rng(7)
     updates = [random.standard_normal(9000).astype(np.float32) for _ in range(9)]
     sums = reference.squared_distances("F32", [update.tobytes() for update in updates])
@@ -105,7 +105,7 @@ def test_krum_matches_reference():
 @pytest.mark.parametrize("dtype", ["U8", "U16", "U32", "U64"])
 def test_modular_sum_matches_reference(dtype):
     space = {}
-    exec(block(text("concepts/methods.md"), "modular_sum"), space)
+    exec(block(text("reference/arithmetic.md"), "modular_sum"), space)
     random = np.random.default_rng(7)
     kind = np.dtype(reference._NUMPY[dtype])
     most = np.iinfo(kind).max
@@ -148,7 +148,7 @@ def test_minimum_memory_table_matches_planner(name):
 @pytest.mark.parametrize("dtype", sorted(set(reference._NUMPY) - {"BOOL"}))
 def test_weighted_mean_matches_reference(dtype):
     space = {}
-    exec(block(text("concepts/methods.md"), "weighted_mean"), space)
+    exec(block(text("reference/arithmetic.md"), "weighted_mean"), space)
     random = np.random.default_rng(7)
     kind = np.dtype(reference._NUMPY[dtype])
     weights = [3, 1000, 17]
@@ -164,7 +164,7 @@ def test_weighted_mean_matches_reference(dtype):
 @pytest.mark.parametrize("dtype", ["F16", "F32", "F64"])
 def test_patch_matches_reducer(dtype, encoding, max_code):
     space = {}
-    exec(block(text("concepts/methods.md"), "patched"), space)
+    exec(block(text("reference/arithmetic.md"), "patched"), space)
     case = Case.random([Tensor(dtype, 999, encoding)], sources=1)
     residual = np.linspace(-1e-3, 1e-3, 999, dtype=np.float32)
     case.state = [residual.tobytes()]

@@ -1,4 +1,4 @@
-"""Compare the numpy code on the methods page with rounds that use the real reducer."""
+"""Compare the numpy code on the arithmetic page with rounds that use the real reducer."""
 
 import re
 from pathlib import Path
@@ -14,6 +14,7 @@ from gradsharding_reducer.noise.gaussian import Gaussian
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "concepts/methods.md").read_text()
+ARITHMETIC = (DOCS / "reference/arithmetic.md").read_text()
 
 WEIGHTS = [10, 20, 30, 40, 50, 60, 70, 80, 90]
 CHOSEN = {"Krum": 1, "MultiKrum": 4, "Bulyan": 7}
@@ -32,9 +33,17 @@ PARAMETERS = {
 def page_functions():
     """Execute the page's Python blocks and return their namespace."""
     space = {}
-    for block in re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE):
+    for block in re.findall(r"^```python\n(.*?)^```", ARITHMETIC, re.DOTALL | re.MULTILINE):
         exec(block, space)
     return space
+
+
+def sections(page):
+    """Return the sections of a page by their anchors."""
+    return {
+        section.partition("\n")[0].lower().replace(" ", "-"): section
+        for section in re.split(r"^## ", page, flags=re.MULTILINE)[1:]
+    }
 
 
 def model(seed, unsigned):
@@ -148,13 +157,10 @@ def test_clipping_matches_documented_code(bucket, platform):  # noqa: F811
 @pytest.mark.parametrize("name", built_in())
 def test_overview_links_method_to_its_section(name):
     (anchor,) = re.findall(rf"^\| \[[^]]*`{name}`[^]]*\]\(#([\w-]+)\)", PAGE, re.MULTILINE)
-    sections = {
-        section.partition("\n")[0].lower().replace(" ", "-"): section
-        for section in re.split(r"^## ", PAGE, flags=re.MULTILINE)[1:]
-    }
-    assert re.search(rf"\b{name}\b", sections[anchor])
-    assert "```python" in sections[anchor]
-    assert "**Memory and reads" in sections[anchor]
+    description = sections(PAGE)[anchor]
+    assert re.search(rf"\b{name}\b", description)
+    assert "**Memory and reads" in description
+    assert "```python" in sections(ARITHMETIC)[anchor]
 
 
 @pytest.mark.parametrize(("offset", "width"), [(0, 4), (32_760, 8), (65_530, 2)])

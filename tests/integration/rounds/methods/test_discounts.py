@@ -95,7 +95,7 @@ def difference(bucket, key):
 
 
 def documented_mean(name, members, weights, factors, exponent=0.5):
-    code = text("concepts/methods.md").split("def discounted_mean")[1].split("```")[0]
+    code = text("reference/arithmetic.md").split("def discounted_mean")[1].split("```")[0]
     exec("def discounted_mean" + code, space := {})
     return space["discounted_mean"](
         [delta(member)[name].astype(np.float64) for member in members],
