@@ -44,7 +44,6 @@ nav:
       - Fashion-MNIST example: examples/fashion-mnist.md
   - Operate a cluster:
       - guides/kubernetes.md
-      - guides/kind.md
       - guides/cluster-federation.md
       - guides/lambda.md
       - guides/stores.md

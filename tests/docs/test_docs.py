@@ -60,7 +60,7 @@ def broken_links(page):
 
 
 def test_pages_are_found():
-    assert {ROOT / "README.md", DOCS / "guides/kind.md"} <= set(PAGES)
+    assert {ROOT / "README.md", DOCS / "guides/cluster-federation.md"} <= set(PAGES)
 
 
 def test_links():

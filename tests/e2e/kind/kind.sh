@@ -13,7 +13,7 @@
 #   down            delete the cluster
 #
 # The steps ignore kubectl's current context. To target a cluster other than kind, set E2E_CONTEXT to its context.
-# Needs docker with buildx, kind 0.27 or later, kubectl and helm. For the settings, see docs/guides/kind.md.
+# Needs docker with buildx, kind 0.27 or later, kubectl and helm. For the settings, see docs/guides/cluster-federation.md.
 set -euo pipefail
 HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ROOT=$(cd "$HERE/../../.." && pwd)
