@@ -32,6 +32,9 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
+# The help of `run` cites this address, which only points to other pages.
+not_in_nav: /guides/series.md
+
 nav:
   - Overview: index.md
   - Try it:
@@ -56,7 +59,6 @@ nav:
   - Coordinate a federation:
       - guides/federation.md
       - guides/gateway.md
-      - guides/series.md
       - guides/steering.md
       - guides/evaluation.md
       - guides/reports.md
