@@ -47,7 +47,7 @@ def test_simulation_continues_with_more_rounds(tmp_path):
     text = (ROOT / "docs/guides/simulate.md").read_text()
     output = run_with_python(text, tmp_path)
     assert promised_output(text) in output
-    assert "[7.]" in output
+    assert "[7. 7. 7. 7.]" in output
     assert "FedMedian-*" in (tmp_path / "methods.html").read_text()
 
 
@@ -104,6 +104,14 @@ def test_federation_replaces_a_member(tmp_path):
     printed = re.findall(r"^(gradsharding .*?)(?: --endpoint \S+)?$", output, re.MULTILINE)
     assert {command.split()[1] for command in printed} == {"invite", "run", "join", "download"}
     assert [command for command in printed if command not in (ROOT / page).read_text()] == []
+
+
+@pytest.mark.soak
+def test_steering_takes_back_a_ruined_round(tmp_path):
+    page = "docs/guides/steering.md"
+    output = run_page(page, tmp_path)
+    ruined, repaired = re.findall(r"  # (\[.*\])", (ROOT / page).read_text())
+    assert output.index(ruined) < output.index(repaired)
 
 
 def test_slow_site_counts_in_a_later_round(tmp_path):
