@@ -120,6 +120,7 @@ nav:
           - reference/errors.md
           - reference/conditions.md
           - reference/warnings.md
+      - reference/combinations.md
       - reference/limits.md
       - reference/compatibility.md
       - reference/upgrade-steps.md

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import chart_readme
 import cli_reference
+import combinations_reference
 import conditions_reference
 import crd_methods
 import crd_reference
@@ -21,6 +22,7 @@ GENERATORS = (
     crd_methods,  # first, because the series' template copies the round's rules
     series_crd,  # before the references and snapshots, which describe the CRDs
     crd_reference,
+    combinations_reference,
     conditions_reference,
     store_checks_reference,
     cli_reference,

@@ -14,6 +14,7 @@ GENERATED = {
     "crds/aggregationseries.yaml": "Do not edit.\n",
     "docs/benchmarks/cost.md": "\n",
     "docs/reference/cli.md": "\n",
+    "docs/reference/combinations.md": " -->\n",
     "docs/reference/conditions.md": " -->\n",
     "docs/reference/errors.md": "\n",
     "docs/reference/series.md": "\n",
