@@ -15,7 +15,7 @@ from gradsharding.formats import tensor_roles
 from gradsharding.formats.metadata.encoding import chosen_encodings
 from gradsharding.formats.metadata.masked import masked_tensors
 from gradsharding.formats.selection import TensorPatterns
-from gradsharding_reducer.task import DTYPES, FLOATS, INT1, stored_bytes
+from gradsharding_reducer.task import DTYPES, FLOATS, QUANTIZATIONS, stored_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -198,7 +198,7 @@ def _delta(tensors: Sequence[TensorKind], kind: SeriesKind) -> _Delta:
             encoded = stored_bytes(encodings[name].encoding, elements)
             update += encoded
             patch += encoded
-            if encodings[name].encoding != INT1:
+            if QUANTIZATIONS[encodings[name].encoding].keeps_residual:
                 residual += elements * DTYPES["F32"]
             continue
         width = DTYPES[dtype]

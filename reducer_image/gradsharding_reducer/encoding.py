@@ -35,17 +35,37 @@ ABSOLUTE_WORD = "U64"
 
 
 class Quantization(NamedTuple):
-    """The size of a block in bytes, and the largest magnitude of the codes that writers use."""
+    """The properties of a quantized encoding.
+
+    Attributes:
+        block_bytes: The size of a block, including its scale.
+        max_code: The largest magnitude of the codes that writers use.
+        keeps_residual: Whether a writer adds its rounding error to the next round's values.
+            Otherwise the errors cancel over the sites and rounds.
+        preserves_norms: Whether the decoded values have nearly the original norms and distances,
+            as clipping and the methods that compare updates require.
+        needs_long_parts: Whether the smallest part of a patch that S3 accepts covers so much of
+            the model that a function may need more than the default memory.
+    """
 
     block_bytes: int
     max_code: int
+    keeps_residual: bool = True
+    preserves_norms: bool = True
+    needs_long_parts: bool = False
 
 
 QUANTIZATIONS: Mapping[str, Quantization] = MappingProxyType(
     {
         INT8: Quantization(SCALE_BYTES + BLOCK, 127),
         INT4: Quantization(SCALE_BYTES + BLOCK // 2, 7),
-        INT1: Quantization(SCALE_BYTES + BLOCK // 8, 1),
+        INT1: Quantization(
+            SCALE_BYTES + BLOCK // 8,
+            1,
+            keeps_residual=False,
+            preserves_norms=False,
+            needs_long_parts=True,
+        ),
     }
 )
 

@@ -31,7 +31,8 @@ def quantize(encoding: str, values: Doubles) -> Bytes:
 
     A block whose values or scale are not finite gets a non-finite scale.
     """
-    block_bytes, max_code = QUANTIZATIONS[encoding]
+    block_bytes = QUANTIZATIONS[encoding].block_bytes
+    max_code = QUANTIZATIONS[encoding].max_code
     if len(values) % BLOCK:
         values = np.concatenate([values, np.zeros(-len(values) % BLOCK)])
     rows = values.reshape(-1, BLOCK)

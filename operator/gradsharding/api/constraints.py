@@ -4,7 +4,13 @@ from collections.abc import Callable
 
 from gradsharding.api.fields import join_or
 from gradsharding.api.members import Member
-from gradsharding.api.sections import INT1, AggregationSpec, OutputSpec, UpdatesSpec, state_keys
+from gradsharding.api.sections import (
+    AggregationSpec,
+    OutputSpec,
+    UpdatesSpec,
+    quantization_of,
+    state_keys,
+)
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
@@ -96,7 +102,7 @@ def check_patch(updates: UpdatesSpec, aggregation: AggregationSpec, output: Outp
         return
     if aggregation.method in INTEGER_METHODS:
         raise ResourceError(f"spec.output.patch {ONLY_INTEGERS}")
-    if output.patch == INT1 and aggregation.measures_updates:
+    if aggregation.measures_updates and not quantization_of(output.patch).preserves_norms:
         raise ResourceError(f"spec.output.patch {INT1_DISTORTS_NORMS}")
     if aggregation.base is None or updates.content != DELTAS:
         raise ResourceError(

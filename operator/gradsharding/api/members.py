@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from gradsharding.api import validation as names
 from gradsharding.api.fields import Fields, shown
+from gradsharding.api.sections import quantization_of
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
 from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
@@ -185,10 +186,10 @@ def sampling_warnings(compression: str | None) -> tuple[ModelWarning, ...]:
     """Return the warnings for a series whose sites wait for several rounds between updates."""
     if compression is None:
         return ()
-    if compression == "Int1":  # its sites keep no rounding error that they could lose
+    if not quantization_of(compression).keeps_residual:
         message = (
-            "with sampling and Int1 compression, a site downloads every patch that it has missed, "
-            "so downloads shrink less than uploads. gradsharding plan shows their mean size"
+            f"with sampling and {compression} compression, a site downloads every patch that it has "
+            "missed, so downloads shrink less than uploads. gradsharding plan shows their mean size"
         )
     else:
         message = (

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from gradsharding.documents.keys import PATCH_SUFFIX
 from gradsharding_reducer.custom.declaration import CustomFunction
+from gradsharding_reducer.encoding import QUANTIZATIONS, Quantization
 from gradsharding_reducer.methods import method_of
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.task import RESIDUAL, WEIGHTS
@@ -28,6 +29,11 @@ COMPRESSIONS = (INT8, INT4, INT1)
 
 In lowercase, each is the name of a tensor encoding.
 """
+
+
+def quantization_of(compression: str) -> Quantization:
+    """Return the properties of one of ``COMPRESSIONS``."""
+    return QUANTIZATIONS[compression.lower()]
 
 
 @dataclass(frozen=True, slots=True)

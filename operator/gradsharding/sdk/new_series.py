@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from gradsharding.api.sections import quantization_of
 from gradsharding.api.secure import SecureAggregation
 from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
@@ -33,7 +34,7 @@ from gradsharding.sdk.session.resources import read_series
 from gradsharding.secure.model_digest import model_digest
 from gradsharding.series.ranking.best import usual_mode
 from gradsharding.store.endpoint import PATH, serves_all_aws_buckets
-from gradsharding_reducer.task import FLOATS, INT1
+from gradsharding_reducer.task import FLOATS
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +109,8 @@ def init_series(
             settings = replace(settings, secure_id=earlier.id, model_digest=digest)
         text = settings.render()
         # With Int1 the text depends on the tensors, which are known only after a conversion.
-        chooses_memory = (settings.compression or "").lower() == INT1
+        compression = settings.compression
+        chooses_memory = compression is not None and quantization_of(compression).needs_long_parts
         if not chooses_memory:
             _check_target(file, text.encode())
 

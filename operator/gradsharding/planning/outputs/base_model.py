@@ -14,7 +14,6 @@ from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding_reducer.task import (
     DTYPES,
-    INT1,
     QUANTIZATIONS,
     STATE_DTYPE,
     STATE_WIDTH,
@@ -143,7 +142,9 @@ def keeps_residual(encoding: str, layout: TensorLayout) -> bool:
 
     The errors of int1 cancel over the rounds, but rounding to 16 bits would discard small steps.
     """
-    return encoding != INT1 or any(tensor.dtype in ("F16", "BF16") for tensor in layout.combined)
+    if QUANTIZATIONS[encoding].keeps_residual:
+        return True
+    return any(tensor.dtype in ("F16", "BF16") for tensor in layout.combined)
 
 
 def state_layout(layout: TensorLayout) -> TensorLayout:

@@ -18,7 +18,7 @@ from gradsharding.formats.tensor_roles import quantized
 from gradsharding.planning.inputs.vote import ConfigTie, comparable
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collection.collected import Rejection, Update
-from gradsharding_reducer.task import DELTAS, INT1, WEIGHTS
+from gradsharding_reducer.task import DELTAS, QUANTIZATIONS, WEIGHTS
 
 _MAX_BALLOTS = 8
 """Bounds the cost of a config vote. Fields that are still disputed afterwards count as ties."""
@@ -75,9 +75,13 @@ def reject_other_content(updates: Sequence[Update], rules: ContentRules) -> list
             rejections.append(Rejection(update.key, update.etag, UNMARKED))
         elif reason := wrong_content(update.content, expected, cause):
             rejections.append(Rejection(update.key, update.etag, reason))
-        elif rules.measures_updates and INT1 in update.header.encodings.values():
+        elif rules.measures_updates and any(map(_distorts_norms, update.header.encodings.values())):
             rejections.append(Rejection(update.key, update.etag, _DISTORTED))
     return rejections
+
+
+def _distorts_norms(encoding: str) -> bool:
+    return encoding in QUANTIZATIONS and not QUANTIZATIONS[encoding].preserves_norms
 
 
 def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], dict[str, str]]:

@@ -29,7 +29,7 @@ from gradsharding.rounds.rules.manifest import attendance_of, copied_of, roles_o
 from gradsharding.rounds.state.warnings import warnings_field, warnings_of
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
-from gradsharding_reducer.task import INT1, OutputKind
+from gradsharding_reducer.task import QUANTIZATIONS, OutputKind
 
 HIGHER_LIMITS = (16, 128, 512, 1000)
 """The values of ``maxConcurrency`` that a plan may suggest. The last is the field's maximum."""
@@ -133,7 +133,7 @@ def preview(
         "predicted_peak_bytes": max(map(_peak, passes)),
         "timeout_seconds": spec.function.timeout_seconds,
     }
-    if plan.patch and plan.patch.encoding == INT1:
+    if plan.patch and QUANTIZATIONS[plan.patch.encoding].needs_long_parts:
         document["function"]["held_bytes"] = _held_bytes(plan)
     document["plan"] = {
         "parts": len(plan.parts),
