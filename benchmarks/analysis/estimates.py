@@ -3,55 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
 
 from analysis.table_cells import MODELS
 from harness.updates import workload_named
 
-from gradsharding.planning.estimates.compare import together
 from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd, estimate
+from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
-from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.methods.measurements import MEASUREMENTS
-from gradsharding_reducer.methods.work import work_of
-from gradsharding_reducer.task import Noise
-
-if TYPE_CHECKING:
-    from gradsharding.planning.estimates.compare import Estimate
-    from gradsharding_reducer.methods.base import AggregationMethod
 
 CLIENTS = 20
 _HEADER_BYTES = 8_000
-
-
-class MethodCost(NamedTuple):
-    """The duration of a method's measuring pass, if it has one, and the estimate for the whole round."""
-
-    measuring_seconds: float | None
-    total: Estimate
-
-
-def method_costs() -> dict[str, MethodCost]:
-    """Estimate each method for 20 VGG-16 updates on 16 functions of 256 MiB."""
-    mean, norms, distances = (
-        METHODS["FedAvg"],
-        MEASUREMENTS["NormsFromBase"],
-        MEASUREMENTS["Distances"],
-    )
-    clipped = work_of(mean, factors=[1.0] * CLIENTS, has_base=True)
-    noisy = work_of(mean, factors=[1.0] * CLIENTS, has_base=True, noise=Noise("", 1.0))
-    return {
-        "FedAvg": _cost(None, mean),
-        "FedMedian": _cost(None, METHODS["FedMedian"]),
-        "FedAdam": _cost(None, METHODS["FedAdam"]),
-        "FedAvg with clipping": _cost(norms, clipped),
-        "FedAvg with clipping and noise": _cost(norms, noisy),
-        "Krum": _cost(distances, METHODS["Krum"], selected=1),
-        "MultiKrum with `keep: 8`": _cost(distances, METHODS["MultiKrum"], selected=8),
-        "Bulyan with `byzantine: 4`": _cost(distances, METHODS["Bulyan"], selected=12),
-    }
 
 
 def egress_per_round(model: str, encoding: str = "F32") -> float:
@@ -95,18 +57,3 @@ def break_even_seconds(work: str, round_usd: float, server_usd_per_hour: float) 
         if round_usd + polls_usd <= server_usd_per_hour * seconds / HOUR:
             return seconds
     return None
-
-
-def _cost(
-    measurement: AggregationMethod | None, method: AggregationMethod, selected: int = CLIENTS
-) -> MethodCost:
-    passes = [_pass(measurement, CLIENTS, clients=0)] if measurement else []
-    passes.append(_pass(method, selected, CLIENTS))
-    return MethodCost(passes[0].seconds if measurement else None, together(passes))
-
-
-def _pass(method: AggregationMethod, sources: int, clients: int) -> Estimate:
-    header = 8_000 if method.outputs else 0
-    return estimate(
-        Work(537_000_000, header, sources, 300, method=method, clients=clients), 256, 16, 16
-    )

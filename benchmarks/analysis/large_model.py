@@ -15,6 +15,7 @@ PARAMETERS = {"7B": 7 * 10**9, "70B": 70 * 10**9}
 KINDS = {
     "plain": SeriesKind(),
     "Int8": SeriesKind(compression="Int8"),
+    "Int1": SeriesKind(compression="Int1"),
     "secure": SeriesKind(is_secure=True),
 }
 SITES = 3
@@ -23,12 +24,11 @@ _HEADER_BYTES = 100_000
 
 
 class Row(NamedTuple):
-    """One model in one kind of series. ``cpu_seconds`` is None until that kind is measured."""
+    """One model in one kind of series."""
 
     model: str
     series: str
     needs: SiteNeeds
-    cpu_seconds: float | None
 
     def transfer_seconds(self, bits_per_second: float) -> float:
         """Return the time of one download and one upload, which do not overlap."""
@@ -36,23 +36,18 @@ class Row(NamedTuple):
 
 
 def by_part(runs: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
-    """Index the runs of ``large_model``."""
+    """Index the runs of a suite that stores each part separately."""
     return {run["options"]["part"]: run for run in runs}
 
 
-def rows(runs: Sequence[Mapping[str, Any]]) -> list[Row]:
-    """Return a row for each model and kind, with the runs' CPU time scaled to the model's size."""
-    measured = by_part(runs)
+def rows() -> list[Row]:
+    """Return a row for each model and kind of series."""
     table = []
     for model, parameters in PARAMETERS.items():
         size = _BF16_BYTES * parameters
         for series, kind in KINDS.items():
-            cpu_seconds = None
-            if series in measured:
-                results = measured[series]["results"]
-                cpu_seconds = results["cpu_seconds_per_round"] * size / (results["mib"] << 20)
             needs = site_needs(size, [("weight", "BF16", (parameters,))], kind)
-            table.append(Row(model, series, needs, cpu_seconds))
+            table.append(Row(model, series, needs))
     return table
 
 

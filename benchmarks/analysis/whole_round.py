@@ -63,16 +63,6 @@ def interleaved(runs: Iterable[Run], reference: str = "nvflare") -> list[dict[st
     return rows
 
 
-def against_nvflare(runs: Iterable[Run]) -> list[dict[str, Any]]:
-    """Return the ``interleaved`` rows of our default setup that have ratios to NVFlare."""
-    return [
-        row
-        for row in interleaved(runs)
-        if (row["system"], row["encoding"], row["store"]) == ("ours", "F32", "embedded")
-        and row["ratios"]
-    ]
-
-
 def _is_reference(other: Run, row: Run, system: str) -> bool:
     if (other["case"], other["system"]) != (row["case"], system):
         return False

@@ -52,14 +52,6 @@ def median(values: Sequence[float] | Undefined) -> float | Undefined:
     return values if isinstance(values, Undefined) else statistics.median(values)
 
 
-def times(value: float | Undefined, reference: float | Undefined) -> str:
-    """Format a ratio for prose, where it must read correctly on either side of 1."""
-    if isinstance(value, Undefined) or isinstance(reference, Undefined):
-        return MISSING
-    ratio = value / reference
-    return f"{ratio:.{2 if ratio < 2 else 1}f} times"
-
-
 def processor(surroundings: Mapping[str, str]) -> str:
     """Return a short name for the processor of a run."""
     name = surroundings["machine"].partition(",")[0]

@@ -104,7 +104,6 @@ def context() -> dict[str, Any]:
         "half_cpu_table": table_rows.models(table_runs, "half-cpu"),
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
-        "method_costs": estimates.method_costs(),
         "paper_model": paper_model.summarize(),
     }
 
@@ -144,7 +143,6 @@ def _environment() -> Environment:
             "setup",
             "span",
             "spread",
-            "times",
         )
     }
     environment.globals |= {

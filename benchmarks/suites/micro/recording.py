@@ -2,7 +2,7 @@
 
 ``results/micro/NAME.json`` holds the published runs of the suite NAME. Each has ``surroundings`` (the release, the command, the
 machine and the kernels), ``options`` (the workload) and ``results``.
-``reporting/templates/micro/NAME.md.j2`` renders them.
+If the suite has a table, ``reporting/templates/micro/NAME.md.j2`` renders it.
 """
 
 from __future__ import annotations

@@ -65,8 +65,8 @@ def render_run():
 
 
 @pytest.fixture
-def smoke(launch, render_run, tmp_path):
-    """Return a function that runs a component benchmark, and returns its output, results and rendered section."""
+def smoke(launch, tmp_path):
+    """Return a function that runs a component benchmark, and returns the stored run."""
 
     def run(name, *arguments, statuses=(0,)):
         file = tmp_path / "run.json"
@@ -79,6 +79,6 @@ def smoke(launch, render_run, tmp_path):
                 "options"
             ].keys()
         )
-        return output, stored["results"], render_run(name, stored)
+        return stored
 
     return run

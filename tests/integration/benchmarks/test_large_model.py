@@ -51,14 +51,15 @@ def test_trainer_changes_every_tensor_a_little(tmp_path, monkeypatch):
         np.testing.assert_allclose(after[name], tensor, rtol=3 / 128)
 
 
-def test_guide_scales_the_measured_cpu_time():
-    results = {"mib": 1024, "anonymous_bytes": 99 * MIB, "cpu_seconds_per_round": 60 * 2**30 / 14e9}
+def test_guide_calculates_traffic_and_cites_the_measured_memory():
+    results = {"mib": 1024, "anonymous_bytes": 99 * MIB}
     runs = [
         {"options": {"part": kind}, "results": {"series": kind, **results}} for kind in main.ROUNDS
     ]
     text = pages.render("_large_model_guide.md", micro={main.NAME: runs})
-    assert "| 14 | 14 | 37 | 3.7 | 1.0 |" in text
-    assert "| 140 | 280 | 560 | 56.0 | 10.0 |" in text
+    assert "| 14 | 14 | 37 | 3.7 |" in text
+    assert "| 140 | 280 | 560 | 56.0 |" in text
+    assert "| 10 | 10 | 26 | 2.6 |" in text  # Int1: 36 bytes for 256 of 70 billion weights
     assert "at 99 MiB" in text
 
 

@@ -76,6 +76,6 @@ def test_page_reports_a_failed_phase():
         "options": {"part": "waiting-most", "series": 1000},
         "results": {"error": "the operator restarted"},
     }
-    text = pages.render("operator.md", micro={"many_series": [run]})
+    text = pages.render("micro/many_series.md", micro={"many_series": [run]})
     assert "1,000 series: the operator restarted" in text
     assert formatting.MISSING not in text

@@ -79,11 +79,9 @@ def test_export_rejects_unknown_revision(tmp_path):
         revisions.export("no-such-commit", tmp_path / "revision")
 
 
-def test_methods_run_renders(smoke):
-    _, results, text = smoke(
-        "methods", "--sources=2", "--repeats=1", "--only=Norms", "--only=ModularSum"
-    )
-    norms = results["Norms"]["F32"]
-    cell = "{mb_per_second:,.0f} ({speedup:.1f}×)".format  # noqa: RUF001
-    assert f"norms | {cell(**norms)} |" in text
-    assert f"| {cell(**results['ModularSum']['U32'])} |\n" in text
+def test_methods_run_stores_the_selected_methods(smoke):
+    run = smoke("methods", "--sources=2", "--repeats=1", "--only=Norms", "--only=ModularSum")
+    results = run["results"]
+    assert results.keys() == {"Norms", "ModularSum"}
+    assert results["Norms"]["F32"]["mb_per_second"] > 0
+    assert results["ModularSum"]["U32"]["speedup"] > 0

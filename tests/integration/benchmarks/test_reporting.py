@@ -84,7 +84,7 @@ def test_pages_render_every_planned_trial(context):
     texts = {**pages.render_pages(values), "README.md": pages.render("_readme.md", **values)}
     assert [name for name, text in texts.items() if formatting.MISSING in text] == []
     for phrase in ("M=4 warm", "BF16 decoder"):
-        assert phrase in texts["aggregators.md"]
+        assert phrase in texts["aggregation.md"]
 
 
 def test_every_image_is_generated_and_used(context, monkeypatch, tmp_path):

@@ -20,7 +20,7 @@ def test_rounds_are_throttled(backend, render_run):
 
 
 def test_page_shows_the_speedup_at_both_rates():
-    page = (pages.DOCS / "scaling.md").read_text()
+    page = (pages.DOCS / "aggregation.md").read_text()
     assert "| 3 MB/s | Wall-clock seconds |" in page
     assert "| 8 MB/s | Wall-clock seconds |" in page
 

@@ -15,11 +15,11 @@ from harness.functions import Size
 from harness.measured_store import requests_in_flight
 from harness.native import Native
 from harness.reducer_runs import ReducerRunner
-from harness.results import COST, SPEED, UPLOAD, ResultFile
+from harness.results import COST, MICRO_RESULTS, SPEED, UPLOAD, ResultFile, read_json
 from harness.updates import URL_LIFETIME, Workload, download
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
-from suites.micro import figures, peaks, recording, reducer
+from suites.micro import figures, peaks, reducer
 from suites.scaling import rounds
 from support.sweeps import soak
 
@@ -199,22 +199,23 @@ def test_peaks_suite(backend):
 
 
 @pytest.mark.soak  # test_reducer_suite is the short run.
-def test_reducer_run_renders(backend, native, render_run):
+def test_reducer_run_has_every_published_figure(backend, native):
     work, tls = (
         ReducerRunner.on(backend.store.access(backend.bucket_name, endpoint))
         for endpoint in (None, f"https://127.0.0.1:{backend.store.https_port}")
     )
     bench = reducer.Bench(work, native, reducer.Scale(1, 1, 1, (), 0), tls, 0)
     found = [figure for name in reducer.PUBLISHED for figure in reducer.FIGURES[name](bench)]
-    text = render_run("reducer", recording.record(figures.as_results(found)))
-    assert "| Throughput, 8 × 16 MiB |" in text  # noqa: RUF001
-    assert [one.key for one in found if f"{one.value:.2f}" not in text] in ([], ["tls_reference"])
+    (published,) = read_json(MICRO_RESULTS / "reducer.json")
+    assert figures.as_results(found).keys() >= published["results"].keys()
 
 
 @pytest.mark.soak  # test_peaks_suite is the short run.
 @pytest.mark.usefixtures("backend")  # Skips the test without memory cgroups.
-def test_peaks_run_renders(smoke):
+def test_peaks_run_renders(smoke, render_run):
     # Status 1 reports a missed prediction, whose tolerance is meant for large rounds.
-    _, results, text = smoke("peaks", "--clients=4", "--mib=16", "--only=FedAvg", statuses=(0, 1))
+    run = smoke("peaks", "--clients=4", "--mib=16", "--only=FedAvg", statuses=(0, 1))
+    results = run["results"]
+    text = render_run("peaks", run)
     measured, predicted = results["FedAvg"]["measured_mb"], results["FedAvg"]["predicted_mb"]
     assert f"FedAvg, {measured:.0f} MB, {measured / predicted:.0%} of the prediction" in text

@@ -52,7 +52,7 @@ def test_suite_runs_on_tiny_inputs(tmp_path):
     fault, control, _ = (part["results"] for part in parts)
     assert fault["disturbed"]["repeats"] >= 1
     assert control["activities"]["upload"]["unwatched"]["bytes"] > 1 << 20
-    text = pages.render("micro/tails.md", micro={"tails": parts})
+    text = pages.render("micro/_tails_tables.md", parts=parts)
     assert formatting.MISSING not in text
     for row in (FAULTS["dead_get"].label, "A uniformly slow link", "Streamed"):
         assert f"| {row} |" in text

@@ -149,15 +149,10 @@ def test_pages_show_wins_and_losses():
     ]
     values = pages.context()
     values["micro"]["whole_round"] = runs
-    page = pages.render("whole-round.md", **values)
+    page = pages.render("rounds.md", **values)
     assert "| 256 MiB | GradsSharding F32, embedded store | 3 | 6 (5 to 9) |" in page
     assert "Mbit/s | GradsSharding Int8, embedded store | 1 | 10 |" in page
     assert "`abc`" not in page
-
-    small = [stored("small", "ours", [0.5]), stored("small", "nvflare", [2])]
-    values["micro"]["whole_round"] = small
-    readme = pages.render("_readme.md", **values)
-    assert "| 0.5 s | NVFlare 2.0 s in its simulator (one timed round) |" in readme
 
 
 def test_compression_table_has_both_ratios_and_cpu_times():
@@ -166,7 +161,7 @@ def test_compression_table_has_both_ratios_and_cpu_times():
     theirs = [stored("limited", "nvflare", [50]), stored("limited", "nvflare", [25], "float16")]
     values = pages.context()
     values["micro"]["compressed_rounds"] = [ours, *theirs]
-    page = pages.render("whole-round.md", **values)
+    page = pages.render("rounds.md", **values)
     assert "Int1, embedded store | 1 | 10 | 0.20 | 0.40 | 1.00 | 3.00 |\n" in page
     assert "NVFlare 9.9, float16 | 1 | 25 |  |  |  |  |\n" in page
     assert "50 s by default, and 25 s" in pages.render("_readme.md", **values)
@@ -200,12 +195,11 @@ def test_interleaved_ratios_pair_repetitions_and_reach_the_pages(tmp_path):
     assert "ours / revision = 1.46 (0.92 to 2.00)" in main.compare(runs)
     values = pages.context()
     values["micro"]["interleaved_rounds"] = runs
-    page = pages.render("whole-round.md", **values)
+    page = pages.render("rounds.md", **values)
     assert "1.10 to 1.30" in page
     assert "1.50 to 2.00" in page
     assert "no save by NVFlare" in page
     assert MISSING not in page
-    assert "1.10 to 2.00" in pages.render("_readme.md", **values)
 
 
 @pytest.mark.parametrize("changes", [{"case": ["large"]}, {"only": ["ours"]}, {"mib": 4}])
