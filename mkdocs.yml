@@ -126,22 +126,12 @@ nav:
       - reference/upgrade-steps.md
   - Benchmarks:
       - benchmarks/summary.md
+      - benchmarks/rounds.md
+      - benchmarks/aggregation.md
       - benchmarks/quality.md
       - benchmarks/cost.md
       - benchmarks/reliability.md
       - benchmarks/methodology.md
-      - benchmarks/aggregators.md
-      - benchmarks/bad-connections.md
-      - benchmarks/cold-starts.md
-      - benchmarks/large-models.md
-      - benchmarks/operator.md
-      - benchmarks/paper.md
-      - benchmarks/reducer.md
-      - benchmarks/scaling.md
-      - benchmarks/secure-aggregation.md
-      - benchmarks/training-loops.md
-      - benchmarks/trials.md
-      - benchmarks/whole-round.md
       - benchmarks/running.md
   - Project:
       - project/contributing.md
