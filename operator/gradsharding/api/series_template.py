@@ -65,6 +65,7 @@ spec:
 {tensors}\
     aggregation:  # the method's parameters can change between rounds
 {aggregation}
+{buffers}\
     output:
       bucket: {bucket}
 {output}
@@ -78,6 +79,11 @@ _TENSORS = """\
       # These are not aggregated: join --keep-local keeps each site's values. This cannot change later.
       tensors:
         exclude: [{}]
+"""
+_BUFFERS = """\
+      # These bypass compression, a server optimizer and a custom method. This cannot change later.
+      # The list replaces the default names, so it also has any BatchNorm statistics of the model.
+      buffers: [{}]
 """
 _SKIP = "  onRoundFailure: Skip  # a missed deadline does not end the series for everyone\n"
 _MEMBERS = """\
@@ -151,6 +157,7 @@ _OPTIONS = {
     "updates.maxCount": "--clients",
     "updates.deadlineSeconds": "--deadline",
     "updates.tensors": "--exclude",
+    "aggregation.buffers": "--buffers",
     "store.endpoint": "--endpoint",
     "store.region": "--region",
     "spec.compression must not": "--compression",
@@ -206,6 +213,12 @@ class SeriesTemplate:
     custom: CustomFunction | None = None
     memory_mib: int | None = None
     timeout_seconds: int | None = None
+    buffers: tuple[str, ...] | None = None
+    """Patterns of the tensors that are not trained, to which ``init_series`` adds the default ones.
+
+    None means that the user has not said, and an empty tuple that there are no further ones. Both
+    leave ``aggregation.buffers`` unset.
+    """
 
     @property
     def initial_folder(self) -> str:
@@ -262,6 +275,7 @@ class SeriesTemplate:
             if self.model_digest is not None:
                 policy += _MODEL_DIGEST.format(_quoted(self.model_digest))
         tensors = _TENSORS.format(", ".join(map(_quoted, self.exclude))) if self.exclude else ""
+        buffers = _BUFFERS.format(", ".join(map(_quoted, self.buffers))) if self.buffers else ""
         text = _TEMPLATE.format(
             run_options="" if self.custom is None else f" --method {self.custom.file}",
             api_version=API_VERSION,
@@ -289,6 +303,7 @@ class SeriesTemplate:
             tensors=tensors,
             deadline_seconds=self.deadline_seconds,
             aggregation=_block(aggregation),
+            buffers=buffers,
             output=_block(output),
             function=self._function_lines(),
         )

@@ -46,28 +46,41 @@ app = Commands(
 )
 # The header parser of rounds calls select on a pipe, and reducers and the operator use POSIX signals.
 _needs_posix = unavailable_on("win32")
-# Commands import their dependencies lazily to keep --help fast.
-app.command(epilog=simulate.EPILOG)(_needs_posix(simulate.simulate))
-app.command(epilog=init.EPILOG)(init.init)
-app.command(epilog=average.EPILOG)(_needs_posix(average.average))
-app.command(epilog=run.EPILOG)(_needs_posix(run.run))
-app.command(epilog=plan.EPILOG)(_needs_posix(plan.plan))
-app.command(epilog=verify.EPILOG)(verify.verify)
-app.command(epilog=report.EPILOG)(report.report)
-app.command(epilog=watch.EPILOG)(watch.watch)
-app.command(epilog=upload.EPILOG)(upload.upload)
-app.command(epilog=download.EPILOG)(download.download)
-app.command(epilog=join.EPILOG)(join.join)
-app.command(epilog=invite.EPILOG)(invite.invite)
-app.command(epilog=keygen.EPILOG)(keygen.keygen)
-app.command(epilog=roster.EPILOG)(roster.roster)
-app.command("upload-urls", epilog=upload_urls.EPILOG)(upload_urls.upload_urls)
-app.command(epilog=doctor.EPILOG)(doctor.doctor)
-app.command(epilog=privacy.EPILOG)(privacy.privacy)
-app.command(epilog=store.EPILOG)(_needs_posix(store.store))
-app.command(epilog=demo.EPILOG)(_needs_posix(demo.demo))
-app.command(epilog=operator.EPILOG)(_needs_posix(operator.operator))
-app.add_typer(aws_lambda.app)
+
+_TRY = "Try it on this machine"
+_COORDINATE = "Coordinate a federation"
+_SITE = "Take part as a site"
+_INSPECT = "Plan and inspect rounds"
+_SET_UP = "Set up a store or platform"
+
+# The help lists the commands in this order. They import their dependencies lazily to keep it fast.
+app.command(epilog=demo.EPILOG, rich_help_panel=_TRY)(_needs_posix(demo.demo))
+app.command(epilog=simulate.EPILOG, rich_help_panel=_TRY)(_needs_posix(simulate.simulate))
+app.command(epilog=average.EPILOG, rich_help_panel=_TRY)(_needs_posix(average.average))
+
+app.command(epilog=init.EPILOG, rich_help_panel=_COORDINATE)(init.init)
+app.command(epilog=invite.EPILOG, rich_help_panel=_COORDINATE)(invite.invite)
+app.command(epilog=run.EPILOG, rich_help_panel=_COORDINATE)(_needs_posix(run.run))
+app.command("upload-urls", epilog=upload_urls.EPILOG, rich_help_panel=_COORDINATE)(
+    upload_urls.upload_urls
+)
+app.command(epilog=roster.EPILOG, rich_help_panel=_COORDINATE)(roster.roster)
+
+app.command(epilog=join.EPILOG, rich_help_panel=_SITE)(join.join)
+app.command(epilog=upload.EPILOG, rich_help_panel=_SITE)(upload.upload)
+app.command(epilog=download.EPILOG, rich_help_panel=_SITE)(download.download)
+app.command(epilog=keygen.EPILOG, rich_help_panel=_SITE)(keygen.keygen)
+
+app.command(epilog=plan.EPILOG, rich_help_panel=_INSPECT)(_needs_posix(plan.plan))
+app.command(epilog=watch.EPILOG, rich_help_panel=_INSPECT)(watch.watch)
+app.command(epilog=report.EPILOG, rich_help_panel=_INSPECT)(report.report)
+app.command(epilog=verify.EPILOG, rich_help_panel=_INSPECT)(verify.verify)
+app.command(epilog=privacy.EPILOG, rich_help_panel=_INSPECT)(privacy.privacy)
+
+app.command(epilog=store.EPILOG, rich_help_panel=_SET_UP)(_needs_posix(store.store))
+app.command(epilog=doctor.EPILOG, rich_help_panel=_SET_UP)(doctor.doctor)
+app.command(epilog=operator.EPILOG, rich_help_panel=_SET_UP)(_needs_posix(operator.operator))
+app.add_typer(aws_lambda.app, rich_help_panel=_SET_UP)
 
 
 def _print_version(wanted: bool) -> None:
@@ -81,7 +94,8 @@ def _print_version(wanted: bool) -> None:
     epilog="[bold]Exit status[/bold]  0 success · 1 internal error · 2 invalid resource file or usage · "
     "3 round failed · 4 store unreachable or request denied · 5 member removed · "
     "130 interrupted (rerun to resume)\n\n"
-    "[bold]Get started[/bold]\n\n  gradsharding simulate model/ --sites 4 --exec 'python train.py'",
+    "[bold]Get started[/bold]\n\n  gradsharding demo\n\n"
+    "  gradsharding simulate model/ --sites 4 --exec 'python train.py'",
 )
 def _root(
     context: typer.Context,
@@ -98,7 +112,7 @@ def _root(
 ) -> int:
     """Aggregate federated learning updates shard by shard in small, memory-capped functions.
 
-    Clients upload .safetensors or .npy files to an S3 bucket. A round reads these updates and
+    Sites upload .safetensors or .npy files to an S3 bucket. A round reads these updates and
     writes the aggregated model back to the store.
     """
     if context.invoked_subcommand is None:

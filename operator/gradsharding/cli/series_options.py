@@ -11,6 +11,20 @@ DEFAULT_ROUNDS = 10
 DEFAULT_METHOD = "FedAvg"
 DEFAULT_DEADLINE_SECONDS = 3600
 
+# The groups of options in the help. They appear in the order of a command's parameters.
+SITES = "Sites"
+TRAINING = "Training"
+ROUNDS = "Rounds"
+AGGREGATION = "Aggregation"
+EVALUATION = "Evaluation"
+
+
+def parse_buffers(patterns: list[str] | None) -> tuple[str, ...] | None:
+    """Return None without ``--buffers``, and no patterns for ``--buffers none``."""
+    if not patterns:
+        return None
+    return () if patterns == ["none"] else tuple(patterns)
+
 
 def _capitalized(text: str | None) -> str | None:
     return None if text is None else text.capitalize()
@@ -31,25 +45,35 @@ MinClients = Annotated[
         min=1,
         metavar="N",
         help="Number of updates that suffices at the deadline. "
-        "Default: all clients, or a majority of the members or the sample.",
+        "Default: a majority of the sites or the sample, or all of them with init --clients.",
+        rich_help_panel=ROUNDS,
     ),
 ]
 Sample = Annotated[
     int | None,
     typer.Option(
-        min=1, metavar="K", help="Number of sites that train in each round. Default: all."
+        min=1,
+        metavar="K",
+        help="Number of sites that train in each round. Default: all.",
+        rich_help_panel=SITES,
     ),
 ]
 Seed = Annotated[
-    int | None, typer.Option(min=0, metavar="S", help="Seed of the samples. Default: 0.")
+    int | None,
+    typer.Option(
+        min=0, metavar="S", help="Seed of the samples. Default: 0.", rich_help_panel=SITES
+    ),
 ]
-Rounds = Annotated[int, typer.Option(min=1, metavar="N", help="Number of rounds.")]
+Rounds = Annotated[
+    int, typer.Option(min=1, metavar="N", help="Number of rounds.", rich_help_panel=ROUNDS)
+]
 Method = Annotated[
     str,
     typer.Option(
         metavar="NAME|FILE.py",
         help="Aggregation method, such as FedAdam or FedMedian, or your own function as "
         "FILE.py or FILE.py:FUNCTION.",
+        rich_help_panel=AGGREGATION,
     ),
 ]
 Parameters = Annotated[
@@ -58,6 +82,7 @@ Parameters = Annotated[
         "--parameter",
         metavar="NAME=VALUE",
         help="Parameter of the method, such as serverMomentum=0.9. Repeatable.",
+        rich_help_panel=AGGREGATION,
     ),
 ]
 Settings = Annotated[
@@ -66,6 +91,7 @@ Settings = Annotated[
         "--setting",
         metavar="NAME=VALUE",
         help="Setting for the trainers, such as lr=0.01. VALUE is JSON or plain text. Repeatable.",
+        rich_help_panel=TRAINING,
     ),
 ]
 Compression = Annotated[
@@ -73,7 +99,8 @@ Compression = Annotated[
     typer.Option(
         metavar="Int8|Int4|Int1",
         callback=_capitalized,
-        help="Quantize the clients' uploads and downloads to 8, 4 or 1 bits per weight. Default: none.",
+        help="Quantize the sites' uploads and downloads to 8, 4 or 1 bits per weight. Default: none.",
+        rich_help_panel=AGGREGATION,
     ),
 ]
 Exclude = Annotated[
@@ -82,18 +109,34 @@ Exclude = Annotated[
         metavar="PATTERN",
         help="Do not aggregate the tensors that match, such as 'head.*'. Repeatable. "
         "Sites keep their own values with join --keep-local.",
+        rich_help_panel=AGGREGATION,
+    ),
+]
+Buffers = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATTERN",
+        help="Tensors that hold statistics, such as '*.variance', or 'none'. They bypass "
+        "compression, a server optimizer and your own method. Usual names such as running_var are "
+        "always included. Repeatable.",
+        rich_help_panel=AGGREGATION,
     ),
 ]
 Evaluation = Annotated[
     bool,
     typer.Option(
         "--evaluation",
-        help="Ask the members to score every model, with --evaluate or in their own script.",
+        help="Ask the sites to score every model, with --evaluate or in their own script.",
+        rich_help_panel=EVALUATION,
     ),
 ]
 Best = Annotated[
     str | None,
-    typer.Option(metavar="METRIC", help="Track the best model by a metric that clients report."),
+    typer.Option(
+        metavar="METRIC",
+        help="Track the best model by a metric that sites report.",
+        rich_help_panel=EVALUATION,
+    ),
 ]
 BestMode = Annotated[
     str | None,
@@ -101,6 +144,7 @@ BestMode = Annotated[
         metavar="Min|Max",
         callback=_capitalized,
         help="Whether the lowest or highest value is best. Default: what its name suggests.",
+        rich_help_panel=EVALUATION,
     ),
 ]
 Patience = Annotated[
@@ -109,10 +153,17 @@ Patience = Annotated[
         min=1,
         metavar="N",
         help="Finish early once N scored models in a row have not improved on --best.",
+        rich_help_panel=EVALUATION,
     ),
 ]
 Deadline = Annotated[
-    int, typer.Option(min=1, metavar="SECONDS", help="Time that a round waits for updates.")
+    int,
+    typer.Option(
+        min=1,
+        metavar="SECONDS",
+        help="Time that a round waits for updates.",
+        rich_help_panel=ROUNDS,
+    ),
 ]
 Name = Annotated[
     str | None,

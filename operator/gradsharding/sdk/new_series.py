@@ -22,6 +22,7 @@ from gradsharding.formats import TensorEntry, shown
 from gradsharding.formats.header import listed
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.rounds.collection.config_files import CONFIGS, copied_names
+from gradsharding.sdk.buffer_patterns import buffer_patterns
 from gradsharding.sdk.function_memory import choose_function_size
 from gradsharding.sdk.initial_model import (
     InitialModel,
@@ -74,7 +75,8 @@ def init_series(
 
     Raises:
         UsageError: The options conflict, ``file`` has different content, its directory does not
-            exist, or a pattern of ``exclude`` matches no tensor or they leave none to aggregate.
+            exist, a pattern of ``exclude`` or ``buffers`` matches no tensor, or ``exclude`` leaves
+            none to aggregate.
         ResourceError: The settings do not make a valid series.
         UpdateError: The model is invalid.
         StoreRefused: The prefix holds another model (code ``KeyExists``), or a request was denied.
@@ -108,21 +110,25 @@ def init_series(
             digest = earlier.model_digest or model_digest({}, ())
             settings = replace(settings, secure_id=earlier.id, model_digest=digest)
         text = settings.render()
-        # With Int1 the text depends on the tensors, which are known only after a conversion.
         compression = settings.compression
         chooses_memory = compression is not None and quantization_of(compression).needs_long_parts
-        if not chooses_memory:
+        # These settings depend on the tensors, which are known only after a conversion.
+        if not (chooses_memory or wanted.buffers):
             _check_target(file, text.encode())
 
         def before_upload(tensors: Sequence[TensorEntry]) -> None:
             nonlocal settings
             _check_exclude(wanted.exclude, tensors)
+            if wanted.buffers:
+                names = [tensor.name for tensor in tensors]
+                patterns = buffer_patterns(wanted.buffers, names, wanted.exclude)
+                settings = replace(settings, buffers=patterns)
             if chooses_memory:
-                series = load_series(text, "the new series")
+                series = load_series(settings.render(), "the new series")
                 kinds = (tensor[:3] for tensor in tensors)
                 memory_mib, timeout = choose_function_size(series, kinds)
                 settings = replace(settings, memory_mib=memory_mib, timeout_seconds=timeout)
-                _check_target(file, settings.render().encode())
+            _check_target(file, settings.render().encode())
 
         stored = upload_initial_model(
             found,

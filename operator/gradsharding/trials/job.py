@@ -92,6 +92,7 @@ class Job:
             "--setting": spell_assignments(series.trainer_settings) or None,
             "--compression": series.compression,
             "--exclude": list(series.exclude),
+            "--buffers": list(series.buffers) if series.buffers else None,
             "--best": series.best_metric,
             "--best-mode": series.best_mode,
             "--deadline": deadline,

@@ -51,7 +51,13 @@ def init(
         ),
     ],
     clients: Annotated[
-        int | None, typer.Option(min=1, metavar="N", help="Number of updates that closes a round.")
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Number of updates that closes a round.",
+            rich_help_panel=series_options.SITES,
+        ),
     ] = None,
     members: Annotated[
         str | None,
@@ -59,25 +65,29 @@ def init(
             metavar="NAME,...",
             help="Names of the sites, instead of --clients. Only their updates count, "
             "and each joins with an invitation.",
+            rich_help_panel=series_options.SITES,
         ),
     ] = None,
+    sample: series_options.Sample = None,
+    seed: series_options.Seed = None,
+    trainer_settings: series_options.Settings = None,
+    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
+    min_clients: series_options.MinClients = None,
+    deadline: series_options.Deadline = series_options.DEFAULT_DEADLINE_SECONDS,
+    method: series_options.Method = series_options.DEFAULT_METHOD,
+    parameters: series_options.Parameters = None,
+    compression: series_options.Compression = None,
+    exclude: series_options.Exclude = None,
+    buffers: series_options.Buffers = None,
     secure: Annotated[
         bool,
         typer.Option(
             "--secure",
             help="Use secure aggregation, which hides each update from a coordinator that follows "
             "the protocol. Needs --members NAME=KEY,... with the keys that keygen printed.",
+            rich_help_panel=series_options.AGGREGATION,
         ),
     ] = False,
-    sample: series_options.Sample = None,
-    seed: series_options.Seed = None,
-    min_clients: series_options.MinClients = None,
-    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
-    method: series_options.Method = series_options.DEFAULT_METHOD,
-    parameters: series_options.Parameters = None,
-    trainer_settings: series_options.Settings = None,
-    compression: series_options.Compression = None,
-    exclude: series_options.Exclude = None,
     evaluation: series_options.Evaluation = False,
     evaluators: Annotated[
         str | None,
@@ -85,12 +95,12 @@ def init(
             metavar="NAME,...",
             help="Further members, which never train and score the models. The others then "
             "do not score.",
+            rich_help_panel=series_options.EVALUATION,
         ),
     ] = None,
     best: series_options.Best = None,
     best_mode: series_options.BestMode = None,
     patience: series_options.Patience = None,
-    deadline: series_options.Deadline = series_options.DEFAULT_DEADLINE_SECONDS,
     name: series_options.Name = None,
     output: Annotated[
         Path, typer.Option("--output", "-o", metavar="FILE", help="File to write the series to.")
@@ -139,6 +149,7 @@ def init(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
+            buffers=series_options.parse_buffers(buffers),
             has_evaluation=evaluation,
             evaluators=() if evaluators is None else tuple(map(str.strip, evaluators.split(","))),
             deadline_seconds=deadline,

@@ -66,7 +66,7 @@ def invite(
     profile: Profile = None,
     as_json: Json = False,
 ) -> int:
-    """Invite a member to a series, with presigned URLs that renew themselves."""
+    """Invite a site to a series, with presigned URLs that renew themselves."""
     if invites_all == (member is not None):
         raise typer.BadParameter("Specify either MEMBER or --all.")
     wiring: Wiring = context.obj

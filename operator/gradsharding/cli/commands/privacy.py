@@ -17,15 +17,15 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding privacy --rounds 100 --epsilon 3 --delta 1e-5   [dim]# the required noise[/dim]
 
-[bold]Interpretation[/bold]  For an observer who sees every model of the series, the odds that a given client \
+[bold]Interpretation[/bold]  For an observer who sees every model of the series, the odds that a given site \
 participated change by a factor of at most e^epsilon, except with probability delta. \
 An epsilon below 1 is strong, up to 10 is common in practice, and larger values guarantee little. \
-Choose delta well below 1 / number of clients.
+Choose delta well below 1 / number of sites.
 
 [bold]Assumptions[/bold]  In every round, updates are clipped to the same norm, weighted equally and summed with \
 Gaussian noise whose standard deviation is the noise multiplier times that norm. \
 A sampling rate below 1 is valid only if participants are chosen at random and kept secret. \
-If the fastest clients or always the same clients participate, use 1. \
+If the fastest sites or always the same sites participate, use 1. \
 See docs/concepts/privacy.md for the threat model.
 
 Requires pip install '.\\[privacy]' in the checkout. This command does not access a store."""
@@ -38,7 +38,7 @@ def privacy(
             metavar="N",
             min=1,
             max=10_000_000,
-            help="Number of rounds with the same clients, summed over all series.",
+            help="Number of rounds with the same sites, summed over all series.",
         ),
     ],
     delta: Annotated[
@@ -66,12 +66,12 @@ def privacy(
         float,
         typer.Option(
             metavar="Q",
-            help="Probability that a client participates in a round, above 0 and at most 1.",
+            help="Probability that a site participates in a round, above 0 and at most 1.",
         ),
     ] = 1.0,
     as_json: Json = False,
 ) -> int:
-    """Compute a client's privacy loss (epsilon), or the noise required for a target epsilon."""
+    """Compute a site's privacy loss (epsilon), or the noise required for a target epsilon."""
     with handle_interrupts():
         if (noise_multiplier is None) == (epsilon is None):
             raise typer.BadParameter("specify exactly one of --noise-multiplier and --epsilon.")

@@ -54,17 +54,39 @@ def simulate(
     model: series_options.InitialModel,
     sites: Annotated[
         int | None,
-        typer.Option(min=1, max=1000, metavar="N", help="Number of sites, named from site-0."),
+        typer.Option(
+            min=1,
+            max=1000,
+            metavar="N",
+            help="Number of sites, named from site-0.",
+            rich_help_panel=series_options.SITES,
+        ),
     ] = None,
     members: Annotated[
-        str | None, typer.Option(metavar="NAME,...", help="Names of the sites, instead of --sites.")
+        str | None,
+        typer.Option(
+            metavar="NAME,...",
+            help="Names of the sites, instead of --sites.",
+            rich_help_panel=series_options.SITES,
+        ),
     ] = None,
+    sample: series_options.Sample = None,
+    seed: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            metavar="S",
+            help="Seed of the samples, and of the functions' random generators.",
+            rich_help_panel=series_options.SITES,
+        ),
+    ] = 0,
     trainer: Annotated[
         str | None,
         typer.Option(
             "--exec",
             metavar="COMMAND",
             help="Training command, run once per site and round without a shell, as by join.",
+            rich_help_panel=series_options.TRAINING,
         ),
     ] = None,
     function: Annotated[
@@ -72,13 +94,7 @@ def simulate(
         typer.Option(
             metavar="FILE:NAME",
             help="Instead of --exec, a Python function train(weights, site), run in worker processes.",
-        ),
-    ] = None,
-    test: Annotated[
-        str | None,
-        typer.Option(
-            metavar="FILE:NAME",
-            help="Python function score(weights), with which one evaluator scores every model.",
+            rich_help_panel=series_options.TRAINING,
         ),
     ] = None,
     script: Annotated[
@@ -86,21 +102,17 @@ def simulate(
         typer.Option(
             metavar="COMMAND",
             help="Instead of --exec, a program that uses Site or federate, started once per site.",
+            rich_help_panel=series_options.TRAINING,
         ),
     ] = None,
-    evaluate: Annotated[
-        str | None,
-        typer.Option(
-            metavar="COMMAND",
-            help="Command with which each site scores every model. Implies --evaluation.",
-        ),
-    ] = None,
+    trainer_settings: series_options.Settings = None,
     num_examples: Annotated[
         int | None,
         typer.Option(
             parser=parse_num_examples,
             metavar="N",
             help="Number of training examples per update, if its file does not specify it.",
+            rich_help_panel=series_options.TRAINING,
         ),
     ] = None,
     max_trainers: Annotated[
@@ -110,8 +122,63 @@ def simulate(
             metavar="N",
             help="Number of trainers and evaluations that may run at once. "
             "Default: one per sampled site, or with --function one per core.",
+            rich_help_panel=series_options.TRAINING,
         ),
     ] = None,
+    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
+    min_clients: series_options.MinClients = None,
+    deadline: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            metavar="SECONDS",
+            show_default=False,
+            help="Time that a round waits for updates. Default: it waits for every site.",
+            rich_help_panel=series_options.ROUNDS,
+        ),
+    ] = series_options.DEFAULT_DEADLINE_SECONDS,
+    keep_rounds: Annotated[
+        int | None,
+        typer.Option(
+            min=2,
+            metavar="N",
+            help="Keep the updates and models of only the last N rounds. Default: all.",
+            rich_help_panel=series_options.ROUNDS,
+        ),
+    ] = None,
+    method: series_options.Method = series_options.DEFAULT_METHOD,
+    parameters: series_options.Parameters = None,
+    compression: series_options.Compression = None,
+    exclude: series_options.Exclude = None,
+    buffers: series_options.Buffers = None,
+    secure: Annotated[
+        bool,
+        typer.Option(
+            "--secure",
+            help="Use secure aggregation, with a new key for each site.",
+            rich_help_panel=series_options.AGGREGATION,
+        ),
+    ] = False,
+    test: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE:NAME",
+            help="Python function score(weights), with which one evaluator scores every model.",
+            rich_help_panel=series_options.EVALUATION,
+        ),
+    ] = None,
+    evaluate: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="Command with which each site scores every model. Implies --evaluation.",
+            rich_help_panel=series_options.EVALUATION,
+        ),
+    ] = None,
+    evaluation: series_options.Evaluation = False,
+    best: series_options.Best = None,
+    best_mode: series_options.BestMode = None,
+    patience: series_options.Patience = None,
     directory: Annotated[
         Path,
         typer.Option(
@@ -122,44 +189,6 @@ def simulate(
         bool,
         typer.Option("--overwrite", help="Delete the trial in DIR, instead of resuming it."),
     ] = False,
-    rounds: series_options.Rounds = series_options.DEFAULT_ROUNDS,
-    sample: series_options.Sample = None,
-    seed: Annotated[
-        int,
-        typer.Option(
-            min=0, metavar="S", help="Seed of the samples, and of the functions' random generators."
-        ),
-    ] = 0,
-    keep_rounds: Annotated[
-        int | None,
-        typer.Option(
-            min=2,
-            metavar="N",
-            help="Keep the updates and models of only the last N rounds. Default: all.",
-        ),
-    ] = None,
-    secure: Annotated[
-        bool, typer.Option("--secure", help="Use secure aggregation, with a new key for each site.")
-    ] = False,
-    min_clients: series_options.MinClients = None,
-    method: series_options.Method = series_options.DEFAULT_METHOD,
-    parameters: series_options.Parameters = None,
-    trainer_settings: series_options.Settings = None,
-    compression: series_options.Compression = None,
-    exclude: series_options.Exclude = None,
-    evaluation: series_options.Evaluation = False,
-    best: series_options.Best = None,
-    best_mode: series_options.BestMode = None,
-    patience: series_options.Patience = None,
-    deadline: Annotated[
-        int,
-        typer.Option(
-            min=1,
-            metavar="SECONDS",
-            show_default=False,
-            help="Time that a round waits for updates. Default: it waits for every site.",
-        ),
-    ] = series_options.DEFAULT_DEADLINE_SECONDS,
     name: series_options.Name = None,
 ) -> int:
     """Try a federation on this machine: run a store, a series and its sites with your trainer."""
@@ -180,6 +209,7 @@ def simulate(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
+            buffers=series_options.parse_buffers(buffers),
             has_evaluation=evaluation or evaluate is not None,
             best_metric=best,
             best_mode=best_mode,

@@ -1,4 +1,4 @@
-"""``gradsharding upload-urls``: presign URLs for clients that have no credentials."""
+"""``gradsharding upload-urls``: presign URLs for sites that have no credentials."""
 
 import re
 from functools import partial
@@ -23,14 +23,14 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding upload-urls s3://federation/digits/7/updates/ client-17 client-18 --hours 2
 
-  curl --fail --upload-file update.safetensors "$URL"   [dim]# on the client[/dim]
+  curl --fail --upload-file update.safetensors "$URL"   [dim]# at the site[/dim]
 
   gradsharding upload-urls series.yaml hospital-7 hospital-8 --dir urls --hours 168 --up-to 20GiB
 
-  gradsharding join --urls hospital-7.json --exec "python train.py"   [dim]# on the client[/dim]
+  gradsharding join --urls hospital-7.json --exec "python train.py"   [dim]# at the site[/dim]
 
-With --dir, each client gets a file of URLs to upload its updates, whole or in parts, and to read the pointer, \
-the models, their manifests and config files. Anyone who has a URL can use it until it expires, so send each client only its own \
+With --dir, each site gets a file of URLs to upload its updates, whole or in parts, and to read the pointer, \
+the models, their manifests and config files. Anyone who has a URL can use it until it expires, so send each site only its own \
 file. Updates must contain num_examples in their own metadata. URLs signed with \
 temporary credentials stop working when those expire; the command warns if that comes before --hours."""
 
@@ -47,7 +47,7 @@ def upload_urls(
     clients: Annotated[
         list[str],
         typer.Argument(
-            metavar="CLIENT...", help="Client names; each uploads to PREFIX/CLIENT.safetensors."
+            metavar="CLIENT...", help="Site names; each uploads to PREFIX/CLIENT.safetensors."
         ),
     ],
     hours: Annotated[
@@ -55,7 +55,7 @@ def upload_urls(
     ] = 1,
     folder: Annotated[
         Path | None,
-        typer.Option("--dir", metavar="DIR", help="Write DIR/CLIENT.json for each client."),
+        typer.Option("--dir", metavar="DIR", help="Write DIR/CLIENT.json for each site."),
     ] = None,
     up_to: Annotated[
         str | None,
@@ -71,7 +71,7 @@ def upload_urls(
     ] = None,
     public_endpoint: Annotated[
         str | None,
-        typer.Option(metavar="URL", help="Store URL for clients, if it differs from --endpoint."),
+        typer.Option(metavar="URL", help="Store URL for sites, if it differs from --endpoint."),
     ] = None,
     endpoint: Annotated[
         str | None,
@@ -86,7 +86,7 @@ def upload_urls(
     profile: Profile = None,
     as_json: Json = False,
 ) -> int:
-    """Issue presigned URLs for clients that have no store credentials."""
+    """Issue presigned URLs for sites that have no store credentials."""
     wiring: Wiring = context.obj
     advice = "run the same command again; uploads that it started are unusable without their URLs"
     with (

@@ -75,7 +75,7 @@ def watch(
     profile: Profile = None,
     endpoint: Endpoint = None,
 ) -> int:
-    """Follow a series live: its round, the time left, each member's state and the latest metrics."""
+    """Follow a series live: its round, the time left, each site's state and the latest metrics."""
     wiring: Wiring = context.obj
     advice = "the series is not affected"
     with (

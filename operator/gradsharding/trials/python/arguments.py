@@ -35,6 +35,7 @@ _ARGUMENTS = {
     "--method": "method",
     "--compression": "compression",
     "--exclude": "exclude",
+    "--buffers": "buffers",
     "--best": "best",
     "--best-mode": "best_mode",
     "--patience": "patience",

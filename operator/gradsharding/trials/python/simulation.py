@@ -75,6 +75,7 @@ def simulate(
     settings: Mapping[str, Any] | None = None,
     compression: str | None = None,
     exclude: Sequence[str] = (),
+    buffers: Sequence[str] | None = None,
     best: str | None = None,
     best_mode: str | None = None,
     patience: int | None = None,
@@ -116,6 +117,9 @@ def simulate(
         settings: JSON values that `train` gets as `site.settings`. Keys become strings.
         compression: `Int8`, `Int4` or `Int1`, to quantize uploads and downloads.
         exclude: Patterns of the tensors that each site keeps to itself.
+        buffers: Patterns of the tensors that hold statistics, such as variances or counts. They
+            bypass compression, a server optimizer and your own method. The statistics that rounds
+            recognize by name, such as `running_var`, are always included.
         best: The metric by which to track the best model.
         best_mode: `Min` or `Max`. Defaults to what the metric's name suggests.
         patience: Finish once this many models in a row have not improved on `best`.
@@ -166,6 +170,7 @@ def simulate(
         trainer_settings=arguments.json_values("settings", settings),
         compression=compression and compression.capitalize(),
         exclude=arguments.strings("exclude", exclude),
+        buffers=None if buffers is None else arguments.strings("buffers", buffers),
         best_metric=best,
         best_mode=best_mode and best_mode.capitalize(),
         patience=arguments.integer("patience", patience),

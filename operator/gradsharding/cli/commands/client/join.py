@@ -98,7 +98,7 @@ def join(
         str | None,
         typer.Option(
             metavar="NAME",
-            help="Client name, used to name its update in every round. Omit it with --urls.",
+            help="Name of this site, and of its update in every round. Omit it with --urls.",
         ),
     ] = None,
     urls: Urls = None,
@@ -147,7 +147,7 @@ def join(
             "--dir",
             metavar="DIR",
             help="Working directory for the model and update, used by one join at a time. "
-            "Default: ./NAME, after the client.",
+            "Default: ./NAME, after the site.",
         ),
     ] = None,
     num_examples: Annotated[

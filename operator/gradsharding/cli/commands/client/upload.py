@@ -1,4 +1,4 @@
-"""``gradsharding upload``: validate and upload a client's update."""
+"""``gradsharding upload``: validate and upload a site's update."""
 
 import os
 import re
@@ -69,7 +69,7 @@ def upload(
         typer.Argument(
             metavar="s3://BUCKET/KEY",
             help="Destination. If it ends with a slash, the file name is appended, "
-            "which must then differ between clients. Omit it with --urls.",
+            "which must then differ between sites. Omit it with --urls.",
         ),
     ] = None,
     num_examples: Annotated[
