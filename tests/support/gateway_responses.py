@@ -24,8 +24,13 @@ TRAEFIK_NO_ROUTE = Reply(
 )
 
 NGINX_NO_ROUTE = _nginx_page(404, "Not Found")
+NGINX_FORBIDDEN = _nginx_page(403, "Forbidden")
+NGINX_PRECONDITION_FAILED = _nginx_page(412, "Precondition Failed")
 NGINX_TOO_LARGE = _nginx_page(413, "Request Entity Too Large")
 NGINX_STORE_DOWN = _nginx_page(502, "Bad Gateway")
+
+NGINX_OWN_404 = Reply(404, b"Not here", {"Server": _NGINX, "Content-Type": "text/plain"})
+"""For a missing key, with ``proxy_intercept_errors on`` and a plain-text ``error_page 404``."""
 
 NGINX_HOST_REWRITTEN = Reply(
     403,

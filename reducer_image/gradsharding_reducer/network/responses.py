@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
+from gradsharding_reducer.network import retry_rules
 from gradsharding_reducer.task import Outcome, Refusal, UrlKind
 
 MAX_ERROR_BYTES = 4096
@@ -15,20 +16,6 @@ MAX_ERROR_BYTES = 4096
 THROTTLE_SECONDS = 1.0
 """The minimum backoff after a 429: Cloudflare R2 accepts one write per second per key."""
 
-RETRYABLE_STATUSES = {408, 425, 429, 500, 502, 503, 504, *range(520, 527), 530}
-"""Cloudflare sends those from 520 on for a store that it cannot reach."""
-
-_RETRYABLE_CODES = {
-    "BadDigest",
-    "ClientDisconnect",  # R2, 400
-    "ConditionalRequestConflict",  # AWS, 409
-    "IncompleteBody",
-    "KMS.ThrottlingException",  # AWS with SSE-KMS, 400
-    "OperationAborted",  # AWS, 409
-    "RequestTimeout",
-    "SlowDown",
-    "ThrottlingException",
-}
 _DENIED_CODES = {
     "AuthorizationQueryParametersError",
     "ExpiredRequest",  # an expired URL on R2
@@ -37,6 +24,8 @@ _DENIED_CODES = {
     "TokenRefreshRequired",
 }
 """Sent with status 400, although a newly signed URL may succeed."""
+
+_ERROR_CODE = rb"<Code>([A-Za-z0-9_.-]{1,64})</Code>"
 
 _HIGH_PART_NUMBER = re.compile(r"[?&]partNumber=(?!1000\b)\d{4,}")
 """Matches a part number above 1,000, which is Scaleway's limit."""
@@ -66,6 +55,25 @@ class RetryableError(Exception):
         self.min_delay = min_delay
 
 
+class _Received:
+    """A response with the start of its body, as ``retry_rules`` takes it."""
+
+    def __init__(self, response: http.client.HTTPResponse, body: bytes) -> None:
+        self.status = response.status
+        self.headers = response.headers
+        self.body = body
+        # The body of a success may be an object that looks like an error.
+        found = re.search(_ERROR_CODE, body) if response.status >= 300 else None
+        self.code = found[1].decode() if found else ""
+
+
+def reject_web_page(response: http.client.HTTPResponse) -> None:
+    """Raise RetryableError if the headers of a success show that it is a proxy's web page."""
+    received = _Received(response, b"")
+    if retry_rules.is_web_page(received):
+        raise RetryableError(retry_rules.describe_interception(received))
+
+
 def classify(
     request: Request, response: http.client.HTTPResponse, expected: int, is_forwarded: bool
 ) -> Exception:
@@ -77,23 +85,19 @@ def classify(
         expected: The status of a successful response.
         is_forwarded: Whether a forward proxy may have responded in place of the store.
     """
-    status = response.status
+    received = _Received(response, _start_of_body(response))
+    status = received.status
+    code = received.code
+    if is_forwarded and not code and status in (401, 407):
+        return proxy_rejection(request, status)
+    if cause := _cause_to_retry(received, request.method):
+        return RetryableError(cause + _redirect_hint(status), _min_delay(response))
     if status < 400:
-        hint = ""
+        hint = _redirect_hint(status)
         if (status, expected) == (200, 206):
             hint = " (a proxy may be dropping the Range header)"
-        elif status >= 300:
-            hint = " (redirects are not followed: configure the store's actual endpoint)"
         return ReducerFailure(f"{request}: the store returned {status} instead of {expected}{hint}")
-    code = _error_code(response)
     refusal = Refusal(request.kind, request.source, status, code)
-    if status in RETRYABLE_STATUSES or code in _RETRYABLE_CODES:
-        return RetryableError(f"{status} {code}".strip(), _min_delay(response))
-    if status == 404 and not code and response.getheader("x-amz-request-id") is None:
-        # A gateway sends this while the store restarts. Believing it would exclude an update.
-        return RetryableError("404 from a gateway or web server, not from an S3 store")
-    if is_forwarded and not code and status in (401, 403, 407):
-        return proxy_rejection(request, status)
     if status in (401, 403) or code in _DENIED_CODES:
         return Refused(Outcome.DENIED, refusal)
     if request.kind is UrlKind.SOURCE and status in (404, 412):
@@ -123,18 +127,36 @@ def proxy_rejection(request: Request, status: int) -> ReducerFailure:
     )
 
 
+def _cause_to_retry(received: _Received, method: str) -> str:
+    """Describe a response that is worth a retry. For any other, return an empty string."""
+    # Two denials fail the round, so only the store's count. Sites instead pass a plain 403 to
+    # their callers, which check for an expired URL or a blocked POST.
+    is_foreign_denial = received.status in (401, 403) and not retry_rules.has_sign_of_s3(received)
+    # The store is known, because the coordinator has read the round's updates from it.
+    if is_foreign_denial or retry_rules.is_intercepted(received, method, is_known_store=True):
+        return retry_rules.describe_interception(received)
+    is_damaged = received.code == "BadDigest"
+    if is_damaged or retry_rules.should_retry(received, method, is_known_store=True):
+        return f"{received.status} {received.code}".strip()
+    return ""
+
+
+def _redirect_hint(status: int) -> str:
+    if 300 <= status < 400:
+        return " (redirects are not followed: configure the store's actual endpoint)"
+    return ""
+
+
 def _min_delay(response: http.client.HTTPResponse) -> float:
     retry_after = response.getheader("Retry-After", "")
     requested = float(retry_after) if retry_after.isdecimal() else 0.0
     return max(requested, THROTTLE_SECONDS if response.status == 429 else 0.0)
 
 
-def _error_code(response: http.client.HTTPResponse) -> str:
-    # The meaning of a 404 depends on its code, which need not be in the first chunk.
-    read = response.read if response.status == 404 else response.read1
+def _start_of_body(response: http.client.HTTPResponse) -> bytes:
+    # The meaning of these statuses depends on the code, which need not be in the first chunk.
+    read = response.read if response.status in (403, 404) else response.read1
     try:
-        body = read(MAX_ERROR_BYTES)
+        return read(MAX_ERROR_BYTES)
     except (OSError, http.client.HTTPException):
-        body = b""
-    found = re.search(rb"<Code>([A-Za-z0-9_.-]{1,64})</Code>", body)
-    return found[1].decode() if found else ""
+        return b""

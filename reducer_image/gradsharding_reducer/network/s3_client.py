@@ -22,12 +22,13 @@ from gradsharding_reducer.network.etags import etag_mismatch
 from gradsharding_reducer.network.lag import range_length
 from gradsharding_reducer.network.responses import (
     MAX_ERROR_BYTES,
-    RETRYABLE_STATUSES,
     Request,
     RetryableError,
     classify,
     proxy_rejection,
+    reject_web_page,
 )
+from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES
 from gradsharding_reducer.network.watchdog import Attempt, Watchdog
 from gradsharding_reducer.task import Header, Outcome, Refusal, UrlKind
 
@@ -147,8 +148,8 @@ class Channel:
         ``receive`` reads the body. If it leaves part of a body of known length, ``read_more`` can
         read the rest until the next ``send``.
 
-        Raises Refused for 403, 404 and 412, and ReducerFailure if retries are exhausted or cannot
-        help.
+        Raises Refused for the store's 403, 404 and 412, and ReducerFailure if retries are exhausted
+        or cannot help.
         """
         address = self._allowed.address(request.url, request.kind, request.source)
         self._drop_unfinished()
@@ -191,7 +192,7 @@ class Channel:
                 self._drop(address)
                 if (
                     isinstance(error, TunnelRejectedError)
-                    and error.status not in RETRYABLE_STATUSES
+                    and error.status not in TRANSIENT_STATUSES
                 ):
                     raise proxy_rejection(request, error.status) from None
                 if request.kind is UrlKind.SOURCE and _exceeds_header_limits(error):
@@ -237,6 +238,7 @@ class Channel:
                     is_proxied = self._allowed.proxy(address) is not None
                     is_forwarded = address.scheme == "http" and is_proxied
                     raise classify(request, response, expected, is_forwarded)
+                reject_web_page(response)
                 result = receive(response)
             if attempt.was_cut:
                 raise _Cut

@@ -13,6 +13,7 @@ from gradsharding.abbreviation import format_bytes
 from gradsharding.store import Completion
 from gradsharding.store.wire.requests import content_md5
 from gradsharding.store.wire.retry import RetryPolicy
+from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -127,7 +128,7 @@ class Bench:
     def request(
         self, method: str, url: str, body: bytes | None = None, headers: Mapping[str, str] = {}
     ) -> urllib3.BaseHTTPResponse:
-        """Send a request to a presigned URL as a reducer does: retry a lost response, 429 and 5xx.
+        """Send a request to a presigned URL, and retry a lost response or a transient status.
 
         Raises:
             urllib3.exceptions.HTTPError: The last attempt got no response.
@@ -142,7 +143,7 @@ class Bench:
                 if response.status == 413:
                     size = format_bytes(len(body or b""))
                     raise Broken(f"a {method} of {size} returned HTTP 413", BODY_LIMIT_FIX)
-                if response.status != 429 and response.status < 500:
+                if response.status not in TRANSIENT_STATUSES and response.status < 500:
                     return response
             self.retry_policy.wait(failures)
         return send()

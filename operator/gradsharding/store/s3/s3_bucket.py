@@ -26,9 +26,10 @@ from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.error_mapping import unreachable_error
 from gradsharding.store.wire.pinned_range import range_headers
 from gradsharding.store.wire.requests import Request, Sender, content_md5
-from gradsharding.store.wire.response import TRANSIENT_CODES, UPLOAD_GONE_CODES
+from gradsharding.store.wire.response import UPLOAD_GONE_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
 from gradsharding.store.wire.tls import context_from_pem
+from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -48,7 +49,7 @@ _MAX_DELETE = 1000
 _MAX_XML = 6 << 20
 """A page of a thousand keys is smaller. Parsing takes forty times the size in memory."""
 
-_DAMAGED_IN_TRANSIT = frozenset({"BadDigest", "IncompleteBody"})
+_DAMAGED_IN_TRANSIT = frozenset({"BadDigest"})
 
 _NO_CACHE = {"Cache-Control": "no-cache"}
 """Stored with each document. Sites poll a fixed URL, for which a proxy would serve a stale copy."""

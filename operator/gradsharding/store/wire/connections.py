@@ -22,6 +22,7 @@ from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
 from gradsharding.store.wire.web_pages import KnownStores
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
+from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES
 
 if TYPE_CHECKING:
     import ssl
@@ -312,7 +313,7 @@ def _translate(error: Exception, origin: str, route: str) -> NoResponse | StoreR
         error = error.original_error
         if tunnel := _TUNNEL_STATUS.match(str(error)):
             status = int(tunnel[1])
-            if status < 500 and status not in (408, 429):
+            if status < 500 and status not in TRANSIENT_STATUSES:
                 return _rejected_by_proxy(origin, status, route)
             return NoResponse(f"the proxy returned HTTP {status}", origin, route, was_sent=False)
     inner = error.args[-1] if error.args else None

@@ -17,6 +17,12 @@ UNRESOLVED = "the host name does not resolve"
 FORWARD_HOST = "forward the Host header unchanged (in nginx, proxy_set_header Host $http_host)"
 """Signatures cover that header, and nginx rewrites it by default."""
 
+FORWARD_ERRORS = (
+    "pass on the store's error responses unchanged (nginx: proxy_intercept_errors off; Traefik: no "
+    "errors middleware)"
+)
+"""A gateway's own 404 for a missing key looks like the one that it sends without a route."""
+
 _TOO_LARGE = (
     "the request is too large for the store or for a proxy in front of it; raise the proxy's limit "
     "on request bodies, such as nginx's client_max_body_size, above the size of an upload's parts"
@@ -144,6 +150,13 @@ def _advice_by_message(code: str, body: bytes) -> str | None:
     return None
 
 
+def bare_404_hint(cause: str) -> str:
+    """Return the advice for an outage whose cause is a gateway's 404, or else an empty string."""
+    if "HTTP 404" not in cause:
+        return ""
+    return f"if this lasts, the gateway needs a route to the store, and must {FORWARD_ERRORS}; "
+
+
 def unreachable_error(
     origin: str, bucket: str, action: str, cause: str, route: str = ""
 ) -> StoreUnreachable:
@@ -151,8 +164,7 @@ def unreachable_error(
     hint = _OTHER_SCHEME.get((origin.partition(":")[0], cause.partition(":")[0]), "")
     if cause == UNRESOLVED:
         hint = "the host of a Service is SERVICE.NAMESPACE.svc; "
-    elif "HTTP 404" in cause:
-        hint = "either the endpoint is wrong, or its gateway has no route to the store; "
+    hint += bare_404_hint(cause)
     return StoreUnreachable(
         f"The store {origin} is unreachable or failed to {_purpose(action, bucket)} "
         f"({cause}): {hint}check the endpoint and that the store is running, then "

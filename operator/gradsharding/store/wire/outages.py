@@ -14,7 +14,8 @@ from weakref import WeakValueDictionary
 
 from gradsharding.errors import StoreError
 from gradsharding.store.wire.connections import Connections, NoResponse
-from gradsharding.store.wire.response import OUTAGE_STATUSES
+from gradsharding.store.wire.error_mapping import bare_404_hint
+from gradsharding_reducer.network.retry_rules import OUTAGE_STATUSES
 
 QUIET_SECONDS = 2.0
 """Time that a request may go without any response from its store before the store is checked."""
@@ -105,8 +106,8 @@ class Reachability:
             self.responded()
             return
         message = (
-            f"The store {self._origin} is unreachable ({cause}): check the endpoint and that the "
-            "store is running. Retrying."
+            f"The store {self._origin} is unreachable ({cause}): {bare_404_hint(cause)}check the "
+            "endpoint and that the store is running. Retrying."
         )
         with self._lock:
             self._checked = self._clock()

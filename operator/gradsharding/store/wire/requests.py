@@ -26,7 +26,7 @@ from gradsharding.store.wire.gateway_limits import (
     time_limit_error,
 )
 from gradsharding.store.wire.outages import Watch, probe
-from gradsharding.store.wire.web_pages import describe_interception
+from gradsharding_reducer.network.retry_rules import describe_interception, should_retry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -178,7 +178,7 @@ class Sender:
             else:
                 known_stores = self.connections.known_stores
                 is_intercepted = known_stores.is_intercepted(response, request.method)
-                if not is_intercepted and not _needs_retry(request, response):
+                if not self._needs_retry(request, response):
                     known_stores.observe(response)
                     if not response.is_bare_404:
                         watch.responded()
@@ -188,7 +188,7 @@ class Sender:
                     cause = describe_interception(response)
                 origin = response.origin
                 route = response.route
-                ambiguous |= is_intercepted or response.status >= 500
+                ambiguous |= is_intercepted or response.status >= 499  # Traefik's 499, and 5xx
                 may_retry = request.idempotent or response.status in (429, 503)
                 requested_delay = _requested_delay(response, policy)
                 has_broken = is_break(response)
@@ -215,6 +215,12 @@ class Sender:
         outage = probe(origin, self.connections, self.policy.connect)
         if outage in ("", "HTTP 404"):  # the gateway may route only the bucket's path
             raise time_limit_error(origin, age)
+
+    def _needs_retry(self, request: Request, response: Response) -> bool:
+        if response.code in request.retry_codes:
+            return True
+        is_known_store = response.origin in self.connections.known_stores
+        return should_retry(response, request.method, is_known_store=is_known_store)
 
     def _watched(
         self, request: Request, url: str, headers: Mapping[str, str], repeats: int
@@ -250,15 +256,6 @@ def _may_cut(method: str, url: str) -> bool:
     # A late deletion would remove what has since been written to its key, as by a repeated round.
     is_deletion = "delete" in query or (method == "DELETE" and "uploadId" not in query)
     return not is_completion and not is_deletion
-
-
-def _needs_retry(request: Request, response: Response) -> bool:
-    if request.is_streamed and is_break(response):
-        return True
-    # A 409 means that another write to the key was in progress. CompleteMultipartUpload, a POST,
-    # cannot be repeated after that: the caller has to start a new upload.
-    is_conflict = response.status == 409 and request.method != "POST"
-    return response.is_transient or is_conflict or response.code in request.retry_codes
 
 
 def _requested_delay(response: Response, policy: RetryPolicy) -> float:

@@ -11,21 +11,9 @@ from functools import cached_property
 from gradsharding.errors import StoreRefused
 from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.error_mapping import rejection_error
+from gradsharding_reducer.network import retry_rules
 
 METADATA_PREFIX = "x-amz-meta-"
-
-OUTAGE_STATUSES = frozenset({502, 503, 504, *range(520, 527), 530})
-"""A gateway's statuses for an unreachable store. Those from 520 on are Cloudflare's."""
-
-TRANSIENT_STATUSES = OUTAGE_STATUSES | {408, 429, 500}
-
-_TRANSIENT_400 = frozenset(
-    {"RequestTimeout", "KMS.ThrottlingException", "ThrottlingException", "ClientDisconnect"}
-)
-"""Sent with status 400: a stalled body, throttling by AWS KMS, and a broken upload on R2."""
-
-TRANSIENT_CODES = _TRANSIENT_400 | {"InternalError", "SlowDown", "ServiceUnavailable"}
-"""Error codes that a retry may fix, also for single keys of a DeleteObjects response."""
 
 UPLOAD_GONE_CODES = frozenset({"NoSuchUpload", "NoSuchKey"})
 """Error codes of a request to a multipart upload that has ended. Ceph RGW uses both."""
@@ -109,7 +97,7 @@ class Response:
     @property
     def is_transient(self) -> bool:
         """Whether the store was overloaded or timed out."""
-        return self.status in TRANSIENT_STATUSES or self.code in _TRANSIENT_400
+        return retry_rules.is_transient(self)
 
     @property
     def no_such_key(self) -> bool:
@@ -118,12 +106,8 @@ class Response:
 
     @property
     def is_bare_404(self) -> bool:
-        """Whether this is a 404 without any sign of S3, which proves nothing about the key.
-
-        A gateway sends one while it has no route to the store. For HEAD, which has no body, so
-        does a store that sends no request ID or whose proxy strips it.
-        """
-        return self.status == 404 and not self.code and "x-amz-request-id" not in self.headers
+        """Whether this is a 404 without any sign of S3, which proves nothing about the key."""
+        return retry_rules.is_bare_404(self)
 
     @property
     def is_from_ceph(self) -> bool:

@@ -1,6 +1,7 @@
 """A reducer's report of a request that the store rejected."""
 
 import io
+from http.client import HTTPMessage
 
 import pytest
 
@@ -11,6 +12,7 @@ from gradsharding_reducer.task import UrlKind
 
 class Rejection(io.BytesIO):
     status = 400
+    headers = HTTPMessage()
 
 
 @pytest.mark.parametrize("number", [999, 1000, 1001, 10_000])

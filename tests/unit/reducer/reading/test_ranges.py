@@ -216,7 +216,14 @@ def test_protocol_violation_is_not_retried(fault, pattern):
         (partial(ETag='"another"'), Outcome.SOURCE_GONE, 206, "ETagChanged"),
         (lambda handler: error(handler, 403, "AccessDenied"), Outcome.DENIED, 403, "AccessDenied"),
         (lambda handler: error(handler, 400, "ExpiredToken"), Outcome.DENIED, 400, "ExpiredToken"),
-        (lambda handler: reply(handler, 403, b"<Code>\x1b[31m</Code>"), Outcome.DENIED, 403, ""),
+        (
+            lambda handler: reply(
+                handler, 403, b"<Code>\x1b[31m</Code>", {"x-amz-request-id": "1"}
+            ),
+            Outcome.DENIED,
+            403,
+            "",
+        ),
     ],
     ids=["404", "412", "etag", "403", "token", "hostile-code"],
 )

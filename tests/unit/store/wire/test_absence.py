@@ -73,7 +73,7 @@ def test_starting_coordinator_sees_an_outage_or_a_wrong_endpoint(name, reply):
 def test_site_sees_an_outage(name):
     with serving(lambda _request: TRAEFIK_NO_ROUTE) as (endpoint, _):
         store = Store(endpoint, "bucket", "KEY", "SECRET", retry_policy=QUICK)
-        with pytest.raises(StoreUnreachable, match="404"):
+        with pytest.raises(StoreUnreachable, match=r"404.*route.*proxy_intercept_errors"):
             SITE_REQUESTS[name](store)
 
 
