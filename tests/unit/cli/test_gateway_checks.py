@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import urllib3
 from support.forward_proxy import CERTIFICATE
+from support.gateway_responses import NGINX_NO_ROUTE, NGINX_OWN_404, NGINX_STRIPPED_NO_SUCH_KEY
 from support.scripted_server import Reply, passed_on, refusal, serving
 from support.series_kit import series
 
@@ -97,6 +98,14 @@ def stripping(header):
     return behave
 
 
+def replacing_404(replacement):
+    def behave(forward, request):
+        reply = forward(request)
+        return replacement if reply.status == 404 else reply
+
+    return behave
+
+
 def caching():
     cache = {}
     return lambda forward, request: cache.setdefault(request.path, forward(request))
@@ -117,6 +126,9 @@ def caching():
         (stripping("If-Match"), "site-headers", "If-Match"),
         (stripping("If-None-Match"), "site-headers", "If-None-Match"),
         (caching(), "site-cache", "proxy_cache"),
+        (replacing_404(NGINX_OWN_404), "site-missing-key", "proxy_intercept_errors"),
+        (replacing_404(NGINX_NO_ROUTE), "site-missing-key", "proxy_intercept_errors"),
+        (replacing_404(Reply(200, b"<html>Home")), "site-missing-key", "proxy_intercept_errors"),
     ],
 )
 def test_fault_names_its_setting(bench, gateway, behavior, check, setting):
@@ -133,6 +145,12 @@ def test_working_gateway_gets_the_real_size(bench, gateway, model_mib, changes, 
     endpoint, requests = gateway(working)
     assert failures(bench, endpoint, **changes) == {}
     assert max(len(request.body) for request in requests) == request_mib * MIB
+
+
+@pytest.mark.parametrize("reply", [NGINX_STRIPPED_NO_SUCH_KEY, refusal("AccessDenied")])
+def test_missing_key_needs_no_request_id_or_permission_to_list(bench, gateway, reply):
+    endpoint, _ = gateway(replacing_404(reply))
+    assert failures(bench, endpoint) == {}
 
 
 def hanging_up(_forward, _request):
@@ -168,7 +186,12 @@ def test_store_checks_name_the_body_limit_too(bench, gateway):
 
 
 @pytest.mark.parametrize(
-    ("behavior", "codes"), [(working, []), (limiting, ["GatewayMisconfigured"])]
+    ("behavior", "codes"),
+    [
+        (working, []),
+        (limiting, ["GatewayMisconfigured"]),
+        (replacing_404(NGINX_OWN_404), ["GatewayMisconfigured"]),
+    ],
 )
 def test_invite_checks_once_and_succeeds(bench, gateway, wired, command, tmp_path, behavior, codes):
     endpoint, requests = gateway(behavior)

@@ -23,6 +23,7 @@ from gradsharding.store.checks.bench import (
 from gradsharding.store.s3.multipart import upload_query
 from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.connections import NoResponse
+from gradsharding.store.wire.error_mapping import FORWARD_ERRORS
 from gradsharding.store.wire.requests import MAX_BODY
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ _HEADERS = (
     "middleware)"
 )
 _CACHE = "turn off the gateway's cache for this host (nginx: proxy_cache off)"
+_ERRORS = f"make the gateway {FORWARD_ERRORS}"
 _CERTIFICATE = "give the gateway a current certificate for this host name, with its full chain"
 _TIME_LIMIT = (
     "lift the gateway's time limit for a request (Traefik: set the entry point's "
@@ -88,6 +90,8 @@ class SitePath:
                  without="only sites that have the CA's certificate can connect"),
             Fact("site-cache", "A site sees a changed document immediately.",
                  _CACHE, self._cache),
+            Fact("site-missing-key", "A site gets the store's own response for a missing key.",
+                 _ERRORS, self._missing_key),
             Fact("site-upload", "A site's largest request is accepted.",
                  _METHODS, self._upload),
         )  # fmt: skip
@@ -148,6 +152,19 @@ class SitePath:
             if response.body != content:
                 raise Broken(f"{response.origin} returned the old content of a changed document")
 
+    def _missing_key(self, bench: Bench) -> None:
+        url = self._url(bench, "GET", f"{bench.prefix}missing")
+        response = self._request(bench, "GET", url)
+        if response.status == 404 and not response.is_bare_404:
+            return
+        if response.code == "AccessDenied":  # AWS, without s3:ListBucket
+            return
+        # The check is repeated, because the gateway may have lost its route for a moment.
+        raise Inconclusive(
+            f"a GET of a missing key at {response.origin} returned HTTP {response.status} without "
+            "the store's NoSuchKey error, so sites cannot tell that a key is absent"
+        )
+
     def _upload(self, bench: Bench) -> None:
         url = self._url(bench, "PUT", f"{bench.prefix}x")
         # A small body comes first, since a gateway may hang up on a large one without a response.
@@ -162,7 +179,7 @@ class SitePath:
                 raise Untried(f"{what} to {error.origin} timed out") from None
         else:
             # Traefik reports its time limit as 499, 502 or 504, if it responds at all.
-            if response.code or not (response.is_transient or response.status == 499):
+            if response.code or not response.is_transient:
                 fix = f"{BODY_LIMIT_FIX}, or set spec.maxRequestMiB below it"
                 _expect_success(what, response, fix)
                 return
