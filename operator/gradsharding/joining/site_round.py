@@ -26,6 +26,7 @@ from gradsharding.joining.trainer import NoUpdate, Task
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.deltas import NonFiniteDelta
 from gradsharding.model_files.filesystem import explain_full_disk
+from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import ProtocolError
 
 _MAX_DIVERGED_ROUNDS = 3
@@ -227,7 +228,8 @@ class SiteRound:
             self._record.forget()
             with suppress(TooLate):
                 self.connection.retry(self._federation.sit_out)
-            self._on_event(Problem(f"skipping round {current.round}: {error}"))
+            message = f"{WarningCode.SAT_OUT}: skipping round {current.round}: {error}"
+            self._on_event(Problem(message))
             if isinstance(error, NonFiniteDelta) and self._options.is_secure:
                 self._count_divergence()
             return Outcome.SKIPPED

@@ -38,6 +38,7 @@ class WarningCode(StrEnum):
     OCTAL_NUMBER = "OctalNumber"
     UNRELATED_MODELS = "UnrelatedModels"
     MEMBER_UNUSED = "MemberUnused"
+    SAT_OUT = "SatOut"
     TOO_FEW_MEMBERS = "TooFewMembers"
     MODEL_NOT_PINNED = "ModelNotPinned"
     MEMBERS_NOT_SHIELDED = "MembersNotShielded"

@@ -28,6 +28,7 @@ from gradsharding.errors import (
 from gradsharding.model_files.compressing import encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
 from gradsharding.model_files.filesystem import explain_full_disk
+from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import ProtocolError
 from gradsharding.training.errors import SeriesFailed
 from gradsharding.training.files import SiteFiles
@@ -232,7 +233,7 @@ class Participant:
             # A plain round would only exclude such an update, and a secure one has new secrets
             # each time, so the site stays.
             self.sit_out()
-            tell(f"skipping round {number}: {error}")
+            tell(f"{WarningCode.SAT_OUT}: skipping round {number}: {error}")
             if isinstance(error, NonFiniteDelta) and self._is_secure:
                 self._count_divergence()
             return False

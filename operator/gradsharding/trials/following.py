@@ -7,12 +7,14 @@ from dataclasses import replace
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.errors import StoreUnreachable
+from gradsharding.reason import WarningCode
 from gradsharding.sdk.inspection.left_out import exclusion_warning
 from gradsharding.sdk.session.background import pending_cancellations
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials import stalls
 from gradsharding.trials.events import OnEvent, Polled, Warned
 from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.logs import has_code
 from gradsharding.trials.runner import Runner
 from gradsharding.trials.sites.base import Sites
 from gradsharding.watching.watcher import Snapshot, Watcher
@@ -90,7 +92,7 @@ class Follower:
         for name, warning in (*of_runner, *sites.new_warnings()):
             message = f"{name}: {warning}"
             # Sites that diverge alike log the same text, but each is missing from the round.
-            identity = message if warning.startswith("skipping round ") else warning
+            identity = message if has_code(warning, WarningCode.SAT_OUT) else warning
             if identity not in self._warnings and not warning.endswith(self._early_warnings):
                 self._warnings.add(identity)
                 self._on_event(Warned(message))

@@ -4,6 +4,7 @@ import os
 import re
 from pathlib import Path
 
+from gradsharding.reason import WarningCode
 from gradsharding.trials.errors import TrialFailed
 
 _TAIL_BYTES = 8 << 10
@@ -42,6 +43,11 @@ class Log:
                 if label := _WARNING.search(line):
                     warnings.append(line[label.end() :].decode(errors="replace").strip())
         return warnings
+
+
+def has_code(warning: str, code: WarningCode) -> bool:
+    """Check the label of a logged warning, which has the form ``Code: message`` if it has a code."""
+    return warning.partition(": ")[0] == code
 
 
 def read_tail(log: Path, start: int) -> str:

@@ -107,7 +107,7 @@ def test_trial_without_a_deadline_goes_on_without_a_site_that_sits_out(desk):
 
     output = desk.simulate(*TRIAL, "--rounds", "1", "--compression=Int8")
 
-    assert "site-2: skipping round 1" in output
+    assert "site-2: SatOut: skipping round 1" in output
     assert final(desk) == pytest.approx(1.5, abs=0.02)
 
 

@@ -1,5 +1,6 @@
 """What the follower of a trial tells the user about a round that cannot succeed or lacks sites."""
 
+from collections import deque
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
@@ -23,7 +24,7 @@ def snapshot_of(*rounds, **rejections):
     return Snapshot(report, None, False, rejections=rejections)
 
 
-def follow(*snapshots):
+def follow(*snapshots, logged=()):
     """Return the warnings."""
     folder = TrialFolder(Path("trial"))
     events = []
@@ -31,8 +32,15 @@ def follow(*snapshots):
     log = SimpleNamespace(new_warnings=list)
     runner = SimpleNamespace(has_news=Event(), has_ended=True, error=None, log=log)
     follower = Follower(folder, SimpleNamespace(running=True), watcher, events.append)
-    follower.run(runner, WorkerSites(None, folder, ()), since=1, poll_seconds=0)
+    follower.run(runner, WorkerSites(None, folder, deque(logged)), since=1, poll_seconds=0)
     return [event.message for event in events if isinstance(event, Warned)]
+
+
+@pytest.mark.parametrize(("code", "named"), [("SatOut", ["a", "b"]), ("PartialLoad", ["a"])])
+def test_equal_warnings_are_repeated_only_for_sites_that_sit_out(code, named):
+    logged = [(name, f"{code}: any wording") for name in "aba"]
+    warnings = follow(snapshot_of(RoundSummary(1, "Succeeded", "")), logged=logged)
+    assert [warning.partition(":")[0] for warning in warnings] == named
 
 
 def test_faulty_update_that_arrives_during_a_poll_is_named():

@@ -15,6 +15,7 @@ from gradsharding.client.secure.entered_round import EnteredRound, read_publishe
 from gradsharding.client.secure.identity_file import is_readable_by_others, read_identity
 from gradsharding.client.secure.ledger import Ledger
 from gradsharding.errors import ResourceError
+from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import Phase, ProtocolError
 from gradsharding.secure.roster import Roster, normalize_fingerprint
 from gradsharding.secure.site import SiteRound
@@ -132,7 +133,7 @@ class PinnedSite:
             why += _RECREATED
         skipping = Pause(f"skipping round {number}: {why}")
         self._seen = (number, skipping)
-        tell(skipping.reason)
+        tell(f"{WarningCode.SAT_OUT}: {skipping.reason}")
         return skipping
 
     def record_confirmation(self) -> None:
