@@ -39,7 +39,7 @@ RECENT_MODELS = 10
 
 
 class EvaluationKeeper:
-    """Keeps the records of one series in ``home``, the pointer's bucket. Not thread-safe.
+    """Opens and freezes a series' records in ``home``, the pointer's bucket. Not thread-safe.
 
     Methods raise only StoreUnreachable. Any other error is kept in ``failure`` and retried.
     """
@@ -52,7 +52,7 @@ class EvaluationKeeper:
         """The spec. Its members may be replaced at any time."""
         self.failure: StoreError | None = None
         self.closed = 0
-        """The number of records that this keeper has seen stop accepting evaluations."""
+        """How many of the open records have been frozen or replaced, by any runner."""
         self._home = home
         self._arrivals = Arrivals(home)
         self._pointer_key = series.pointer.key
@@ -138,11 +138,16 @@ class EvaluationKeeper:
                 self._read(number)
 
     def is_left_behind(self, number: int) -> bool:
-        """Return whether an open record precedes so many closed ones that it needs ``include``."""
+        """Return whether a model is older than all records that ``catch_up`` has read.
+
+        ``catch_up`` reads backwards, and stops after ``RECENT_MODELS`` closed records in a row. An
+        older record can still be open if a runner stopped before freezing it. The ranking would
+        wait for it forever, so the caller must pass its number to ``include``.
+        """
         return number < self._skipped_before
 
     def include(self, number: int) -> None:
-        """Take over an old open record, which a runner left behind when it stopped freezing."""
+        """Read a record that ``is_left_behind`` and the next few, so that ``advance`` freezes them."""
         if number in self._open:
             return
         with self._recording_failure():
