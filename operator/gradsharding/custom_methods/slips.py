@@ -1,10 +1,11 @@
-"""Warn of slips that let a user's function run, but give a plausible wrong model.
+"""Warn of slips: mistakes that let a user's function run, but give a plausible wrong model.
 
 Each check compares the function's results on made-up rounds. That proves nothing about real ones,
-so a finding is never an error, and a call that fails counts as no evidence.
+so a finding is never an error, and a call that fails or does not return counts as no evidence.
 """
 
 import inspect
+import logging
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -14,11 +15,17 @@ import numpy as np
 
 from gradsharding.custom_methods.made_up import COLUMNS, Doubles, MadeUpRound
 from gradsharding.custom_methods.method_file import running_user_code
+from gradsharding.custom_methods.time_limit import OutOfTime, time_limit
 from gradsharding.errors import ModelWarning
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding_reducer.custom.declaration import NEEDS, CustomFunction, MethodError
 from gradsharding_reducer.custom.loading import Function, load
 from gradsharding_reducer.custom.printing import capturing
+
+_log = logging.getLogger(__name__)
+
+_MAX_SECONDS = 5.0
+"""The CPU time for all checks of one function."""
 
 _SITE_COUNTS = (12, 20, 50, *range(11, 1, -1))
 """The first that a function accepts is used. Twelve sites divide into equal groups of most sizes."""
@@ -76,10 +83,18 @@ class _Method:
 
 
 def find_slips(
-    declared: CustomFunction, path: Path, *, user_orders_rows: bool = False
+    declared: CustomFunction,
+    path: Path,
+    *,
+    user_orders_rows: bool = False,
+    seconds: float = _MAX_SECONDS,
 ) -> tuple[ModelWarning, ...]:
-    """Run a function that has passed the check before training, and describe its likely slips."""
+    """Run a function that has passed the check before training, and describe its likely slips.
+
+    After ``seconds``, return those that were found so far.
+    """
     method = _Method(declared, path)
+    slips: list[str] = []
     with (
         running_user_code(),
         capturing(),
@@ -87,9 +102,12 @@ def find_slips(
         np.errstate(all="ignore"),
     ):
         try:
-            slips = list(_hidden_arguments(method))
-            for round_ in _accepted_rounds(method):
-                slips.extend(_observed_slips(method, round_, user_orders_rows))
+            slips.extend(_hidden_arguments(method))
+            with time_limit(seconds, declared.file):
+                for round_ in _accepted_rounds(method):
+                    slips.extend(_observed_slips(method, round_, user_orders_rows))
+        except OutOfTime:
+            _log.info("stopped checking %s on made-up rounds after %g s", declared, seconds)
         except MethodError:
             return ()  # the file does not load, which the round reports as an error
     messages = (f"{declared} {slip}" for slip in dict.fromkeys(slips))
@@ -125,12 +143,13 @@ def _observed_slips(method: _Method, round_: MadeUpRound, user_orders_rows: bool
                 f"reads state[{row}], which stayed zero in all made-up rounds. Assign in place, as "
                 f"in state[{row}] = ... or v[:] = ..., because v = ... only rebinds a name"
             )
-    if _keeps_values(method, round_):
-        yield _KEPT_VALUES
     if any(_depends_on_width(method, round_.scaled(scale)) for scale in _SCALES):
         yield _WIDTH
     if _mixes_zeros(method, round_):
         yield _ZEROS
+    # Last, because its extreme values are the most likely to use up the time.
+    if _keeps_values(method, round_):
+        yield _KEPT_VALUES
 
 
 def _singles_out_rows(method: _Method, round_: MadeUpRound) -> bool:

@@ -77,32 +77,6 @@ def check_before_training(declared: CustomFunction, path: Path | None = None) ->
     )
     caller = Caller(declared, load(declared, path), numbers, sites, _AnyMetrics())
     check_on_made_up_data(caller)
-    if _forgets_state(caller):
-        raise MethodError(
-            f"{declared} reads state but never changes it, so it would stay zero. Assign in place, "
-            "as in state[0] = ... or momentum[:] = ..., because momentum = ... only rebinds a name"
-        )
-
-
-def _forgets_state(caller: Caller) -> bool:
-    """Check whether the steps depend on a state that the function never writes."""
-    needs = set(caller.declared.needs)
-    # With any other argument, the function might write only in certain rounds.
-    if "state" not in needs or not needs <= {"shares", "base", "state"}:
-        return False
-    state = _made_up(caller).state
-    try:
-        for scale in (0.0, 1.0, _SPIKE):
-            columns = _made_up(caller)
-            columns.deltas[:] *= scale
-            if not np.array_equal(caller(columns)[1:], state):
-                return False
-        without_state = _made_up(caller)
-        without_state.state.fill(0.0)
-        steps = caller(_made_up(caller))[0]
-        return not np.array_equal(caller(without_state)[0], steps, equal_nan=True)
-    except MethodError:
-        return False  # a function may reject made-up data
 
 
 class _AnyMetrics(dict[str, "Doubles"]):

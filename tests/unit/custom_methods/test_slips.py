@@ -1,6 +1,8 @@
 """Each slip gets its own warning, and correct methods get none."""
 
 import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +41,7 @@ def one_liner(folder, arguments, body):
         ("gram", "return np.maximum(gram[0], 0) @ deltas / gram[0].sum()", "site-10"),
         ("shares", "deltas[:3] *= -1; return shares @ deltas", "site-10"),
         ("state", MOMENTS + "m += g; v = v + g * g; return m / (v**0.5 + 1e-3)", "state[1]"),
+        ("state", MOMENTS + "m = 0.9 * m + g; return m", "state[0]"),
         ("state", MOMENTS + "m *= 0.9; m = m + g; return m", "state[0]"),
         ("state, round", MOMENTS + "m = 0.9 * m + g; return m / (1 - 0.9**round)", "state[0]"),
         ("state, round", MOMENTS + "m = m + g; return m if round > 10 else g", "state[0]"),
@@ -96,3 +99,29 @@ def test_checks_print_nothing(tmp_path, capsys):
     body = "import sys; print(sites); print(sites, file=sys.stderr, flush=True); return deltas[0]"
     assert slips_of(one_liner(tmp_path, "sites", body))
     assert capsys.readouterr() == ("", "")
+
+
+ACCURACY_MEDIAN = """
+def method(deltas, gram, metrics{}):
+    trust = metrics["accuracy"] / metrics["accuracy"].sum()
+    weights = trust
+    while True:
+        try:
+            squares = np.diag(gram) - 2 * gram @ weights + weights @ gram @ weights
+            closer = trust / np.sqrt(np.maximum(squares, 1e-12))
+            closer /= closer.sum()
+        except Exception:
+            continue
+        if np.abs(closer - weights).max() < 1e-3:
+            return closer @ deltas
+        weights = closer
+"""
+
+
+@pytest.mark.parametrize(("arguments", "count"), [("", 0), (", *, round=1", 1)])
+def test_check_ends_in_any_thread_although_a_median_never_converges(tmp_path, arguments, count):
+    path = write_method(tmp_path, ACCURACY_MEDIAN.format(arguments))
+    with ThreadPoolExecutor(1) as thread:
+        tracer = thread.submit(sys.gettrace).result()
+        assert len(thread.submit(slips_of, path, seconds=0.5).result()) == count
+        assert thread.submit(sys.gettrace).result() is tracer

@@ -310,17 +310,13 @@ MOMENTUM = """
 """
 
 
-def test_state_that_is_only_rebound_is_rejected_before_training(deploy):
-    with pytest.raises(ResourceError, match="never changes it"):
-        deploy(MOMENTUM.format("", "momentum = 0.9 * momentum + deltas[0]"))
-
-
 @pytest.mark.parametrize(
     ("arguments", "line"),
     [
         ("", "momentum[:] = 0.9 * momentum + deltas[0]"),
         ("", "momentum += deltas[0] > 5"),
         ("", "momentum = deltas[0]"),
+        (", base", "momentum[:] = np.where(momentum == 0, base, momentum)"),
         (", round", "momentum += deltas[0] * (round == 10)"),
     ],
 )
