@@ -49,6 +49,8 @@ class Ranking:
     most_unimproved: int = 0
     winners: set = field(default_factory=set)
     """The kept models that get a successor if they are deleted."""
+    runners_up: set = field(default_factory=set)
+    """The kept models whose updates never had the leading value."""
 
 
 def evaluated_score(number, record, metric):
@@ -99,7 +101,9 @@ def _rank_in_direction(scores, spec, missing, sign):
     ranking = _by_updates([score for score in remaining if not score.is_evaluated], sign)
     evaluated = [score.model for score in scores if score.is_evaluated]
     if evaluated:
-        never_evaluated = {model for model in ranking.kept if model < evaluated[0]}
+        never_evaluated = {
+            model for model in ranking.kept - ranking.runners_up if model < evaluated[0]
+        }
         ranking = _by_evaluations([score for score in scores if score.is_evaluated], missing, sign)
         ranking.kept |= never_evaluated
         ranking.winners |= never_evaluated
@@ -149,8 +153,27 @@ def _beats(new, old, sign):
     return sign * new.mean(common) < sign * old.mean(common)
 
 
+def _is_conclusive(winner, loser):
+    """A win on fewer examples may be luck."""
+    common = _on_data_of(winner, loser).sites & loser.sites
+    sized = [site for site in common if winner.examples[site] and loser.examples[site]]
+    return winner.weight(sized) >= loser.weight(sized)
+
+
+def _not_ruled_out(new, earlier, sign):
+    models = {score.model for score in [*earlier, new]}
+    for old in earlier:
+        wins = _beats(new, old, sign)
+        winner, loser = (new, old) if wins else (old, new)
+        if wins is not None and _is_conclusive(winner, loser):
+            models.discard(loser.model)
+    return models
+
+
 def _by_evaluations(scores, missing, sign):
+    """No simulated series is long enough to reach the limit on runners-up."""
     unbeaten = []
+    runners_up = set()
     best = None
     unimproved = 0
     previous = None
@@ -160,6 +183,9 @@ def _by_evaluations(scores, missing, sign):
         if recorded.model in missing:
             continue
         score = recorded._replace(examples=deepcopy(recorded.examples))
+        kept = runners_up | {old.model for old in unbeaten}
+        earlier = [old for old in scores if old.model in kept]
+        on_similar_sizes = [_beats(recorded, old, sign) for old in earlier]
         results = [_beats(score, old, sign) for old in unbeaten]
         unbeaten = [old for old, wins in zip(unbeaten, results, strict=True) if not wins]
         if False not in results:
@@ -171,11 +197,14 @@ def _by_evaluations(scores, missing, sign):
         previous = recorded
         if best is score or True in results:
             unimproved = 0
-        elif False in results:
+        elif False in results and False in on_similar_sizes:
             unimproved += 1
+        elif False in results and True in on_similar_sizes:
+            unimproved = 0
+        runners_up = _not_ruled_out(recorded, earlier, sign) - {old.model for old in unbeaten}
         others = [other for other in unbeaten if other is not best]
         unbeaten = [other for other in unbeaten if other is best or other in others[-MAX_OTHERS:]]
-    return Ranking(best, {score.model for score in unbeaten}, unimproved, unimproved)
+    return Ranking(best, runners_up | {score.model for score in unbeaten}, unimproved, unimproved)
 
 
 def _choice_of_current_scorers(unbeaten, latest, sign):
@@ -219,7 +248,17 @@ def _by_updates(scores, sign):
             outweighed = None
     kept = (ranking.best, outweighed, *list(displaced.values())[-MAX_OTHERS:])
     ranking.kept = {score.model for score in kept if score is not None}
+    ranking.runners_up = _best_of_each_group(scores, sign) - ranking.kept
+    ranking.kept |= ranking.runners_up
     return ranking
+
+
+def _best_of_each_group(scores, sign):
+    models = set()
+    for sites in {score.sites for score in scores}:
+        group = [score for score in scores if score.sites == sites]
+        models.add(min(group, key=lambda score: sign * score.mean()).model)
+    return models
 
 
 def _count_loss(ranking, score):

@@ -5,6 +5,7 @@ import re
 from simulation.best_model import is_behind, possible_rankings
 from simulation.evaluations import SCORES
 from simulation.ledger import OUTPUT, POINTER, model_key, round_of
+from simulation.ranking import evaluated_score
 from simulation.scheduler import require
 
 UPDATE = re.compile(r"\d+/updates/\w+\.safetensors")
@@ -73,9 +74,31 @@ class Retention:
         rankings = possible_rankings(self._ledger, runner.adopted, runner.outset)
         is_needed = all(number in ranking.kept for ranking in rankings)
         require(not is_needed, f"{message}, which no other model has beaten")
+        is_unlucky = self._has_lost_only_to_fewer_examples(number, runner.adopted)
+        require(not is_unlucky, f"{message}, although no model did as well on as many examples")
         if all(ranking.best is None for ranking in rankings):
             require("best" not in runner.adopted, f"{message} before any model is ranked")
             require(number not in self._once_best, f"{message}, a best model without a successor")
+
+    def _has_lost_only_to_fewer_examples(self, number, spec):
+        """Judge a single evaluator's scores by their values alone, without the ranking's rules."""
+        ledger = self._ledger
+        if "best" not in spec or "evaluation" not in spec or number in ledger.dropped:
+            return False
+        records = {other: ledger.records[other] for other in ledger.frozen}
+        rows = [row for record in records.values() for row in record["sites"].values()]
+        scores = {
+            other: evaluated_score(other, record, spec["best"]["metric"])
+            for other, record in records.items()
+            if record["sites"]
+        }
+        scorers = {site for score in scores.values() for site in score.sites}
+        if number not in scores or len(scorers) > 1 or not all(row["num_examples"] for row in rows):
+            return False
+        own = scores.pop(number)
+        sign = -1 if spec["best"].get("mode") == "Max" else 1
+        as_good = [score for score in scores.values() if sign * score.mean() <= sign * own.mean()]
+        return all(score.weight() < own.weight() for score in as_good)
 
     def check_end(self, rankings):
         """Check that a finished series has freed all that has expired."""

@@ -113,3 +113,16 @@ def test_best_model_by_updates_is_spared_until_another_beats_it(start):
     world.edit(best={"metric": "loss"})
     assert world.settle() is Reason.FINISHED
     assert remaining(world) == [6, 7]
+
+
+def test_lucky_score_on_few_examples_neither_deletes_the_best_model_nor_ends_the_series(start):
+    best = {"metric": "loss", "patience": 3}
+    world = start(members=members("a", "e"), evaluation=EVALUATION, best=best)
+    world.limits = HistoryLimits(min_rounds=2)
+    world.sites["e"].test_growth = 1.5
+    world.losses[1:8] = [5, 30, 20, 10, 6, 8, 7]
+    world.reach(6)
+    world.start_runner()
+    assert world.settle() is Reason.FINISHED
+    assert remaining(world) == [1, 5, 6, 7]
+    assert model_key(5) in warnings(world)["PartialMetrics"]

@@ -279,15 +279,15 @@ def test_former_best_from_a_summary_is_pruned_after_its_test_set_has_doubled():
         members=members("ab", "e"),
         evaluation={},
         best={"metric": "loss"},
-        retention=KEEP_TWO,
+        retention={"rounds": 5},
     )
     with simulated("run", spec, limits=HistoryLimits(min_rounds=1)) as world:
         world.sites["e"].test_growth = 1.5
-        world.losses[1:6] = [2, 9, 9, 9, 1]
+        world.losses[1:6] = [2, 1, 9, 9, 9]
         world.reach(4)
         world.start_runner()
         assert world.settle() is Reason.FINISHED
-        assert world.status.standing.best.model == model_key(5)
+        assert world.status.standing.best.model == model_key(2)
         assert not world.ledger.has_model(1)
 
 

@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 from support.long_history import update_body
 from support.memory_store import MemoryStore
-from support.old_series import OldSeries
+from support.old_series import BEST, OldSeries, valley_loss
 from support.stepped_series import update_key
 
+from gradsharding.series.ranking.evaluations import MAX_RUNNERS_UP
 from gradsharding.series.summary import summary_key
 
 
@@ -44,3 +45,21 @@ def test_summary_takes_one_request_per_round():
             session.maintain()
         key = summary_key(old.spec)
         assert [request for request in old.requests if request[1] == key] == [("put", key)] * 3
+
+
+def test_growing_test_set_keeps_the_best_model_at_a_bounded_cost():
+    def loss(number):
+        return 0.5 if number == 1 else valley_loss(number)
+
+    restarts = []
+    for age in (60, 180):
+        with MemoryStore() as store:
+            old = OldSeries(store, age, loss, lambda number: 20 * (number + 1), evaluation={})
+            old.settle()
+            old.restart()
+            restarts.append(len(old.requests_to_settle()))
+            assert {1, BEST} <= old.models()
+            assert len(old.models() - {0, 1, age - 1, age}) <= MAX_RUNNERS_UP
+            (warning,) = old.stepper.session.standing.warnings
+            assert old.spec.output_key(BEST) in warning.message
+    assert restarts[0] == restarts[1]

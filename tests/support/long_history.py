@@ -32,14 +32,15 @@ def falling_loss(number):
     return 1 / (number + 1)
 
 
-def write_history(bucket, series, rounds, loss=falling_loss):
+def write_history(bucket, series, rounds, loss=falling_loss, test_size=None):
     """Store the initial model and the successful rounds 1 to ``rounds``, but no pointer.
 
     Every member reports ``loss(n)`` for the model of round n, and evaluates it if the series asks
     for that. Retention has caught up, and has kept the model with the lowest loss. The series must
     use FedAvg and one bucket. No updates are stored, so the rounds cannot be verified.
+    With ``test_size(n)``, the evaluations vary in size, and retention has deleted no model yet.
     """
-    history = _History(series, rounds, loss, bucket.store.now())
+    history = _History(series, rounds, loss, bucket.store.now(), test_size)
     objects = bucket.store.content(bucket.name).objects
 
     def add(numbers, key_of, render, losses=1):
@@ -48,7 +49,8 @@ def write_history(bucket, series, rounds, loss=falling_loss):
             objects[key_of(number)] = _Rendered(render, number, size)
 
     numbers = range(1, rounds + 1)
-    first_kept = 1 if series.retention is None else max(1, rounds - series.retention.rounds + 1)
+    is_pruned = series.retention is not None and test_size is None
+    first_kept = max(1, rounds - series.retention.rounds + 1) if is_pruned else 1
     add(numbers, lambda number: series.output_key(number) + MANIFEST_SUFFIX, history.manifest)
     add(numbers, lambda number: series.output_key(number) + SERIES_SUFFIX, history.record)
     add(numbers, history.owner_key, history.owner)
@@ -99,7 +101,8 @@ class _Rendered:
 class _History:
     """Renders each kind of document for a round's number."""
 
-    def __init__(self, series, rounds, loss, now):
+    def __init__(self, series, rounds, loss, now, test_size):
+        self._test_size = test_size or (lambda _number: EXAMPLES)
         self._series = series
         self._loss = loss
         self._began = int(now) - (rounds + 1) * ROUND_SECONDS
@@ -174,7 +177,7 @@ class _History:
 
     def scores(self, number):
         model = self.model_id(number)
-        evaluation = Evaluation(model, {"loss": self._loss(number)}, EXAMPLES)
+        evaluation = Evaluation(model, {"loss": self._loss(number)}, self._test_size(number))
         sites = dict.fromkeys(self._members, evaluation)
         opened = self._committed(number)
         record = ModelEvaluations(number, model, opened, tuple(sites), opened + 1, sites)

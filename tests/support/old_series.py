@@ -16,13 +16,13 @@ def valley_loss(number):
 class OldSeries:
     """``requests`` has those of the last step. Assign to ``spec`` to edit the series."""
 
-    def __init__(self, store, age, loss=valley_loss, **changes):
+    def __init__(self, store, age, loss=valley_loss, test_size=None, **changes):
         defaults = {"rounds": 20_000, "best": {"metric": "loss"}, "retention": {"rounds": 2}}
         self.spec = series(**defaults | changes)
         self.world = World(store)
         self.world.clock.now = 1_800_000_000.0
         self.bucket = self.world.bucket
-        write_history(self.bucket, self.spec, age, loss)
+        write_history(self.bucket, self.spec, age, loss, test_size)
         self.requests = self.world.record()
         self.restart()
 

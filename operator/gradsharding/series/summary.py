@@ -27,7 +27,10 @@ _log = logging.getLogger(__name__)
 
 VERSION = 1
 
-_EVALUATION_RULES = 3
+_UPDATE_RULES = 2
+"""The version of the ranking by updates. Raising it replays every series with ``spec.best``."""
+
+_EVALUATION_RULES = 4
 """The version of the ranking by evaluations. Raising it replays only the series that have any."""
 
 
@@ -128,7 +131,7 @@ def _series_digest(series: SeriesSpec) -> str:
 
 def _rules_digest(series: SeriesSpec) -> str:
     """Cover whatever else gives the same records another ranking."""
-    goal = series.best and [series.best.metric, series.best.mode]
+    goal = series.best and [series.best.metric, series.best.mode, _UPDATE_RULES]
     restarts = [asdict(restart) for restart in series.restarts.history]
     rules: list[object] = [goal, restarts, publishes_evaluations(series)]
     if series.evaluation is not None:

@@ -18,7 +18,7 @@ from gradsharding.series.housekeeping.retention import is_pruned
 from gradsharding.series.prefix_owner import OWNER_SUFFIX
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.ranking.best import BestTracker, usual_mode
-from gradsharding.series.ranking.updates import MAX_DISPLACED
+from gradsharding.series.ranking.updates import MAX_DISPLACED, MAX_RUNNERS_UP
 from gradsharding.series.ranking.value import Best
 
 INITIAL = "initial/model.safetensors"
@@ -331,7 +331,7 @@ def test_less_than_half_the_coverage_does_not_displace_the_best(store, weight, b
     summary = advance_with(history, [reported(*one) for one in rounds])
     assert summary.best.round == best
     assert codes(summary) == ["PartialMetrics"]
-    assert history.keys() == history.whole(5, 6) | models(1, best - 1)
+    assert history.keys() == history.whole(5, 6) | models(1, 2)
 
 
 def models(*numbers):
@@ -351,10 +351,10 @@ def advance_with_clients(history, rounds):
 @pytest.mark.parametrize(("clients", "kept"), [("abc", [2]), ("ab", [1, 2]), ("abd", [1, 2])])
 def test_model_displaced_by_other_clients_is_kept(store, clients, kept):
     history = History(store, series_of(best=LOSS))
-    rounds = [(3, "abc"), (0.73, "abc"), (0.3, clients), (2, "abc"), (2, "ab"), (2, "ab")]
+    rounds = [(3, "abc"), (0.73, "abc"), (0.3, clients), (2, "abc"), (2, clients), (2, clients)]
     summary = advance_with_clients(history, rounds)
     assert summary.best.model == "r2/model.safetensors"
-    assert history.keys() == history.whole(5, 6) | models(*kept)
+    assert history.keys("/model.safetensors") == {INITIAL} | models(*kept, 5, 6)
     assert codes(summary) == ["PartialMetrics"] * (1 in kept)
     assert all("r1/model.safetensors" in warning.message for warning in summary.warnings)
 
@@ -367,6 +367,22 @@ def test_displaced_model_is_kept_until_its_own_clients_report_a_better_one(store
     summary = advance_with_clients(history, [(0.5, "abc"), (2, "ab"), (2, "ab")])
     assert summary.best.model == "r3/model.safetensors"
     assert history.keys() == history.whole(8, 9) | models(3, 6)
+
+
+def test_best_model_since_a_client_with_harder_data_joined_is_kept(store):
+    history = History(store, series_of(best=LOSS))
+    later = [(loss, "abc") for loss in (5, 3, 4, 4, 4)]
+    summary = advance_with_clients(history, [(2, "ab"), (1, "ab"), *later])
+    assert history.keys("/model.safetensors") == {INITIAL} | models(1, 3, 6, 7)
+    assert "r3/model.safetensors" in summary.warnings[0].message
+
+
+def test_worse_values_of_ever_new_clients_evict_only_each_other(store):
+    history = History(store, series_of(best=LOSS))
+    later = [(9, name) for name in "cdefghijklm"]
+    advance_with_clients(history, [(3, "a"), (2, "a"), (1, "b"), *later])
+    latest = range(14 - MAX_RUNNERS_UP, 15)
+    assert history.keys("/model.safetensors") == {INITIAL} | models(1, 2, *latest)
 
 
 def test_retention_frees_space_although_every_round_has_other_clients(store):

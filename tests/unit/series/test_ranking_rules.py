@@ -8,6 +8,7 @@ from gradsharding.api.series import MAX, MIN
 from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId
 from gradsharding.series.ranking.evaluations import (
     MAX_INCOMPARABLE,
+    MAX_RUNNERS_UP,
     EvaluationRanking,
     evaluated_from,
 )
@@ -31,7 +32,7 @@ def ranked(*models, mode=MIN):
 
 
 def outcome(ranking):
-    return int(ranking.best.model), [int(best.model) for best in ranking.kept]
+    return int(ranking.best.model), sorted(int(best.model) for best in ranking.kept)
 
 
 @pytest.mark.parametrize(("mode", "best"), [(MIN, 2), (MAX, 3)])
@@ -52,10 +53,13 @@ def test_returning_evaluator_gets_its_best_model_back():
     assert outcome(ranking) == (1, [1, 2])
 
 
-@pytest.mark.parametrize(("size", "best"), [(49, 2), (50, 1), (200, 1), (201, 2), (None, 1)])
-def test_test_set_of_another_size_is_not_compared(size, best):
+@pytest.mark.parametrize(
+    ("size", "best", "kept"),
+    [(49, 2, [1, 2]), (50, 1, [1]), (200, 1, [1, 2]), (201, 2, [1, 2]), (None, 1, [1])],
+)
+def test_test_set_of_another_size_is_not_compared(size, best, kept):
     ranking = ranked(model(1, lab=(1, 100)), model(2, lab=(9, size)), model(3, lab=(9, size)))
-    assert outcome(ranking) == (best, sorted({1, best}))
+    assert outcome(ranking) == (best, kept)
 
 
 @pytest.mark.parametrize(("loss", "best"), [(4, 2), (6, 1)])
@@ -102,13 +106,13 @@ def overfitting(sizes):
 @pytest.mark.parametrize(
     ("sizes", "kept"),
     [
-        ([100, 180, 300, 500, 900], [1]),
-        ([900, 500, 300, 180, 100], [1]),
-        ([100, 200, 300, 155, 330, 360], [1]),
+        ([100, 180, 300, 500, 900], [1, 2, 3, 4, 5]),
+        ([900, 500, 300, 180, 100], [1, 3, 5]),
+        ([100, 200, 300, 155, 330, 360], [1, 2, 3, 5, 6]),
         ([100, 100, 10], [1, 3]),
         ([100, 100, 900], [1, 3]),
         ([100, 10, 100, 10], [1, 2]),
-        ([100, 200, 10, 400, 500], [1, 3]),
+        ([100, 200, 10, 400, 500], [1, 2, 3, 4, 5]),
         ([100, 10, 10, 100, 100], [1, 2]),
     ],
     ids=str,
@@ -134,3 +138,27 @@ def test_patience_starts_anew_with_another_test_set():
     ranking = ranked(*overfitting([100, 100, 100, 10, 10]))
     assert outcome(ranking) == (4, [1, 4])
     assert ranking.unimproved.count == 1
+
+
+@pytest.mark.parametrize(("lucky", "best"), [(1, 8), (1, 60), (4, 8), (12, 60)])
+def test_lucky_scores_on_a_growing_test_set_never_cost_the_best_model(lucky, best):
+    ranking = EvaluationRanking(MIN)
+    for number in range(1, 100):
+        error = number / 100 if number <= lucky else 6 + abs(number - best)
+        ranking.add(model(number, lab=(error, 20 * number)))
+        assert len(ranking.kept) <= 1 + MAX_RUNNERS_UP
+    assert {1, best} <= set(outcome(ranking)[1])
+
+
+def test_lucky_score_on_a_shrinking_test_set_keeps_the_former_best():
+    assert outcome(ranked(model(1, lab=(6, 160)), model(2, lab=(5, 100)))) == (2, [1, 2])
+
+
+def test_steady_progress_on_a_growing_test_set_keeps_one_model():
+    models = [model(number, lab=(-number, 20 * number)) for number in range(1, 30)]
+    assert outcome(ranked(*models)) == (29, [29])
+
+
+def test_patience_runs_out_on_a_noisy_plateau_although_the_test_set_grows():
+    plateau = [model(number, lab=(2 + number % 2, 1000 + number)) for number in range(1, 21)]
+    assert ranked(model(0, lab=(1, 1000)), *plateau).unimproved.count == 20

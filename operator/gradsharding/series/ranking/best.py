@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import MAX, MIN, SeriesSpec
 from gradsharding.documents.evaluation import ModelEvaluations
 from gradsharding.documents.manifest import Manifest
@@ -168,7 +169,7 @@ class BestTracker:
             return []
         found = {}
         for ranking in self._by_updates:
-            for best in ranking.kept:
+            for best in ranking.leaders:
                 number = self._series.model_number(best.model)
                 # Retention never deletes the initial model.
                 if (
@@ -336,6 +337,12 @@ class BestTracker:
             doubts.append(
                 f"{'; '.join(incomparable)}. Check for clients that were late, or whose metric was "
                 "missing or not finite"
+            )
+        if runners_up := self._by_evaluations[0].runners_up:
+            named = abbreviate([best.model for best in runners_up], 3)
+            doubts.append(
+                f"retention spares {named}, whose {metric!r} lost only to scores on another number "
+                "of examples. To be sure of the best model, score it and those on one test set"
             )
         if former := self._never_evaluated():
             doubts.append(

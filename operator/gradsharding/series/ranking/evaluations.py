@@ -3,10 +3,12 @@
 Sites differ more than models do, so a mean over other sites or other data proves nothing. Such a
 model is kept next to the best one.
 
-Only its size identifies a test set. It may grow or shrink without limit, so only a jump between
-consecutive evaluations means other data.
+Only its size identifies a test set. To name the best model, a gradual change of size is taken for
+the same data. That is a guess, because a score on few examples may be luck. A model that loses only
+by this guess is therefore kept as a runner-up.
 """
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 from itertools import product
@@ -19,6 +21,9 @@ from gradsharding.series.ranking.value import Best, Losses, best_from, list_mode
 
 MAX_INCOMPARABLE = 8
 """The unbeaten models that are kept besides the best, so that retention still frees space."""
+
+MAX_RUNNERS_UP = 8
+"""Without a limit, a test set that keeps growing would make retention keep every worse model."""
 
 
 class Evaluated(NamedTuple):
@@ -54,6 +59,20 @@ class Evaluated(NamedTuple):
             if old and new and _is_same_data(old, new):
                 sizes[name] = (old[-1], new[-1])
         return self._replace(sizes=sizes)
+
+    def as_measured(self) -> "Evaluated":
+        """Return to the sizes on which this model was scored, which undoes ``following``."""
+        sizes = dict(self.sizes)
+        for name, score in self.scores.items():
+            if sizes[name]:
+                sizes[name] = (score.weight,)
+        return self._replace(sizes=sizes)
+
+    def has_fewer_examples(self, other: "Evaluated") -> bool:
+        """Compare the sizes of the test sets that both models were scored on, where known."""
+        common = self.shared_with(other).scores.keys() & other.scores.keys()
+        sized = [name for name in common if self.sizes[name] and other.sizes[name]]
+        return sum(self.scores[name].weight - other.scores[name].weight for name in sized) < 0
 
     def on_any_data(self) -> "Evaluated":
         """Forget the sizes, so that only the members decide whether this is comparable."""
@@ -92,6 +111,8 @@ class EvaluationRanking:
         self._sign = 1 if mode == MIN else -1
         self._unbeaten: list[Evaluated] = []
         """Oldest first."""
+        self._runners_up: list[Evaluated] = []
+        """The models that have lost, but that no other ``_rules_out``. Best value first."""
         self._latest: Evaluated | None = None
         self.best: Best | None = None
         """The unbeaten model that does best with the current members, on their current data."""
@@ -99,14 +120,20 @@ class EvaluationRanking:
 
     @property
     def kept(self) -> list[Best]:
-        """The values of the unbeaten models."""
-        return [model.best for model in self._unbeaten]
+        """The values of the unbeaten models, and then those of the runners-up."""
+        return [model.best for model in self._unbeaten] + self.runners_up
+
+    @property
+    def runners_up(self) -> list[Best]:
+        """The values that have lost only on a test set of another size, best first."""
+        return [model.best for model in self._runners_up]
 
     def state(self) -> dict[str, Any]:
         """Return what ``restore`` needs, as JSON values."""
         # The sites' own scores stay in their records, which fewer people may be allowed to read.
         return {
-            "unbeaten": [asdict(best) for best in self.kept],
+            "unbeaten": [asdict(model.best) for model in self._unbeaten],
+            "runners_up": [asdict(best) for best in self.runners_up],
             "sizes": [dict(model.sizes) for model in self._unbeaten],
             "best": self.best and self.kept.index(self.best),
             "latest": self._latest and asdict(self._latest.best),
@@ -119,6 +146,7 @@ class EvaluationRanking:
         for best, stored in zip(state["unbeaten"], state["sizes"], strict=True):
             sizes = {name: tuple(recent) for name, recent in stored.items()}
             self._unbeaten.append(read(best_from(best))._replace(sizes=sizes))
+        self._runners_up = [read(best_from(best)) for best in state["runners_up"]]
         self.best = self.kept[state["best"]] if self._unbeaten else None
         self._latest = state["latest"] and read(best_from(state["latest"]))
         self.unimproved = Losses(**state["unimproved"])
@@ -133,6 +161,7 @@ class EvaluationRanking:
         if previous is None or candidate.best.round > previous.best.round:
             self._latest = candidate
             self.follow_test_sets(candidate)
+        rivals = [model.as_measured() for model in self._unbeaten] + self._runners_up
         remaining = []
         has_lost = False
         for earlier in self._unbeaten:
@@ -151,10 +180,47 @@ class EvaluationRanking:
         if has_won or self.best == candidate.best:
             self.unimproved.clear()
         elif has_lost:
-            self.unimproved.add(candidate.best.model)
+            self._count_loss(candidate, rivals)
+        self._choose_runners_up(candidate, rivals)
         others = [model for model in self._unbeaten if model.best != self.best]
         if len(others) > MAX_INCOMPARABLE:
             self._unbeaten.remove(others[0])
+
+    def _count_loss(self, candidate: Evaluated, rivals: list[Evaluated]) -> None:
+        """Judge by test sets of a similar size, so that a lucky early score ends no series."""
+        results = [self._beats(candidate, rival) for rival in rivals]
+        if False in results:
+            self.unimproved.add(candidate.best.model)
+        elif True in results:
+            self.unimproved.clear()
+
+    def _choose_runners_up(self, candidate: Evaluated, rivals: list[Evaluated]) -> None:
+        possible = [rival for rival in rivals if not self._rules_out(candidate, rival)]
+        if not any(self._rules_out(rival, candidate) for rival in rivals):
+            possible.append(candidate)
+        unbeaten = [model.best for model in self._unbeaten]
+        beaten = [model for model in possible if model.best not in unbeaten]
+        self._runners_up = sorted(beaten, key=self._order)
+        while len(self._runners_up) > MAX_RUNNERS_UP:
+            self._runners_up.remove(min(reversed(self._runners_up), key=self._size_gap))
+
+    def _rules_out(self, winner: Evaluated, loser: Evaluated) -> bool:
+        """Check whether a model wins on as many examples as the other had, or up to twice as many."""
+        if winner.has_fewer_examples(loser):
+            return False
+        if winner.best.round > loser.best.round:
+            return self._beats(winner, loser) is True
+        return self._beats(loser, winner) is False
+
+    def _size_gap(self, model: Evaluated) -> float:
+        """Return how far a model's test set is in size from the nearest one with a better value."""
+        kept = self._unbeaten + self._runners_up
+        sizes = [other.weight for other in kept if self._order(other) < self._order(model)]
+        factors = [max(size, model.weight) / min(size, model.weight) for size in sizes]
+        return min(factors, default=math.inf)
+
+    def _order(self, model: Evaluated) -> tuple[float, int]:
+        return self._sign * model.best.value, model.best.round
 
     def _is_outlier(self, candidate: Evaluated, previous: Evaluated) -> bool:
         """Recognize a jump in size that may be an accident, until the next evaluation repeats it."""
@@ -185,7 +251,7 @@ class EvaluationRanking:
     def doubts(self, metric: str) -> Iterator[str]:
         """Explain why another model may be better than ``best``."""
         best = self.best
-        others = [other for other in self.kept if other != best]
+        others = [model.best for model in self._unbeaten if model.best != best]
         if best is not None and others:
             yield (
                 f"the {metric!r} of {best.model} cannot be compared with that of "

@@ -13,6 +13,16 @@ MAX_DISPLACED = 8
 Rounds that sample their clients never have the same ones, and retention must still free space.
 """
 
+MAX_RUNNERS_UP = 8
+"""Likewise for models that never led. They are counted apart, so that they evict no former best."""
+
+
+class _RunnerUp(NamedTuple):
+    """The best value of a group of clients, and the last round in which that group reported."""
+
+    best: Best
+    last_round: int
+
 
 class Reported(NamedTuple):
     """A mean of the metrics inside updates. ``reporters`` is a digest of the clients behind it."""
@@ -51,6 +61,8 @@ class UpdateRanking:
         """The latest better value that lost for its weight."""
         self._displaced: dict[str, Best] = {}
         """The best value of each group of clients that lost to another group's, oldest first."""
+        self._runners_up: dict[str, _RunnerUp] = {}
+        """By group of clients, a value that never led, but lost only to other clients or for weight."""
         self._group_bests: dict[tuple[str, bool], Best] = {}
         """The best value since the leader's, by its clients and whether its weight is comparable."""
         self.unimproved = Losses()
@@ -63,6 +75,11 @@ class UpdateRanking:
     @property
     def kept(self) -> list[Best]:
         """The leading value, and those that it has not clearly beaten."""
+        return self.leaders + [runner_up.best for runner_up in self._runners_up.values()]
+
+    @property
+    def leaders(self) -> list[Best]:
+        """The kept values of the clients that lead, or once did."""
         found = (self.best, self._outweighed, *self._displaced.values())
         return [best for best in found if best is not None]
 
@@ -73,6 +90,10 @@ class UpdateRanking:
             "outweighed": self._outweighed and asdict(self._outweighed),
             "underweight": self._underweight and self._underweight.state(),
             "displaced": [[group, asdict(best)] for group, best in self._displaced.items()],
+            "runners_up": [
+                [group, asdict(best), last_round]
+                for group, (best, last_round) in self._runners_up.items()
+            ],
             "groups": [[*group, asdict(best)] for group, best in self._group_bests.items()],
             "unimproved": asdict(self.unimproved),
         }
@@ -83,6 +104,10 @@ class UpdateRanking:
         self._outweighed = state["outweighed"] and best_from(state["outweighed"])
         self._underweight = _reported_from(state["underweight"])
         self._displaced = {group: best_from(best) for group, best in state["displaced"]}
+        self._runners_up = {
+            group: _RunnerUp(best_from(best), last_round)
+            for group, best, last_round in state["runners_up"]
+        }
         self._group_bests = {
             (group, is_comparable): best_from(best)
             for group, is_comparable, best in state["groups"]
@@ -92,10 +117,29 @@ class UpdateRanking:
     def add(self, candidate: Reported) -> None:
         """Rank the value of the next round."""
         self._rank(candidate)
+        self._note_runner_up(candidate)
         self._note_progress(candidate)
         if len(self._group_bests) > self._max_groups:
             oldest = list(self._group_bests)[1]  # the first is the leader's
             del self._group_bests[oldest]
+
+    def _note_runner_up(self, candidate: Reported) -> None:
+        """Keep each group's best model, because the leader's clients may merely have easier data."""
+        leader = self._leader
+        assert leader is not None
+        group = candidate.reporters
+        best = candidate.best
+        last_round = best.round
+        if (earlier := self._runners_up.pop(group, None)) is not None:
+            last_round = max(last_round, earlier.last_round)
+            if not self._beats(best, earlier.best):
+                best = earlier.best
+        rival = leader.best if group == leader.reporters else self._displaced.get(group)
+        if rival is None or self._beats(best, rival):
+            self._runners_up[group] = _RunnerUp(best, last_round)
+        if len(self._runners_up) > MAX_RUNNERS_UP:
+            oldest = min(self._runners_up, key=lambda group: self._runners_up[group].last_round)
+            del self._runners_up[oldest]
 
     def _note_progress(self, candidate: Reported) -> None:
         """Compare a value with those of the same clients, or else with the leader's."""
@@ -159,6 +203,13 @@ class UpdateRanking:
                 f"the best {metric!r}, in round {leader.best.round}, comes from other clients "
                 "than the values that it displaced, so retention also keeps "
                 f"{list_models(list(self._displaced.values()))}"
+            )
+        others = [best for best, _ in self._runners_up.values() if best.model != leader.best.model]
+        if others:
+            others.sort(key=lambda best: best.round)
+            yield (
+                f"retention spares {list_models(others)}, whose {metric!r} comes from other "
+                "clients or fewer examples than the best value"
             )
 
     def _lead(self, candidate: Reported) -> None:
