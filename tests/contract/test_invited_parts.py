@@ -1,16 +1,24 @@
-"""Invited sites of every release upload a model of 48 MiB in parts, and survive a restart."""
+"""Sites of every release upload in parts through presigned URLs, and survive a restart."""
 
 import json
 import subprocess
 import sys
+from datetime import timedelta
 
 import numpy as np
 import pytest
 import safetensors.numpy
 from support.cli_runner import CliRunner
+from support.command_runs import Desk
 from support.earlier_release import ROOT, export
 from support.member_scenario import MODEL, PATIENCE
 from support.sweeps import soak
+
+from gradsharding.client import Store, UrlAccess, upload
+from gradsharding.members.issuing import Issuer, UrlRequest
+
+MIB = 1 << 20
+KEY = "1/north.safetensors"
 
 # North is interrupted after its first part, resumes, and is restarted once more after its upload.
 SITES = """
@@ -64,3 +72,40 @@ def test_invited_sites_upload_in_parts(desk, tmp_path_factory, release):
     assert json.loads(printed) == [16 << 20, "-4", "-4"]
     model = safetensors.numpy.load(desk.bucket.get(MODEL.format(round=1)))
     assert (model["w"] == 2).all()
+
+
+@pytest.fixture
+def bucket(ceph, tmp_path):
+    desk = Desk(ceph, tmp_path)
+    yield desk.bucket
+    ceph.remove_bucket(desk.name)
+
+
+def interrupt_after_three_parts(done, total):
+    if done >= 15 * MIB:
+        raise InterruptedError
+
+
+@pytest.mark.parametrize("has_retrained", [False, True])
+def test_restarted_site_resumes_with_its_smaller_parts(ceph, bucket, has_retrained):
+    """Ceph rejects a Complete that omits a stored part."""
+    store = Store(ceph.endpoint, bucket.name, ceph.access_key, ceph.secret_key)
+    request = UrlRequest([(1, bucket.name, "1/")], [], up_to=68 * MIB)
+    urls = Issuer(store, timedelta(hours=1)).issue("north", request)
+    update = {"w": np.arange(17 * MIB // 4, dtype=np.int32)}
+    adapted = UrlAccess(urls, bucket.name)
+    adapted.upload_limits.part_bytes = 5 * MIB
+    with pytest.raises(InterruptedError):
+        upload(
+            update, adapted, KEY, num_examples=1, parallel=1, progress=interrupt_after_three_parts
+        )
+    if has_retrained:
+        update["w"] += 1
+    ceph.reset()
+
+    upload(update, UrlAccess(urls, bucket.name), KEY, num_examples=1)
+
+    sent = sum(request.size for request in ceph.requests)
+    assert sent // MIB == (17 if has_retrained else 2)
+    stored = safetensors.numpy.load(bucket.get(KEY))
+    assert np.array_equal(stored["w"], update["w"])

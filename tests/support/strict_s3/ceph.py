@@ -35,6 +35,22 @@ def omit_completed_etag(request, forward):
     return replace(response, body=re.sub(rb"<ETag>.*?</ETag>", b"<ETag></ETag>", response.body))
 
 
+class RequireAllParts:
+    """Reject a Complete that omits a stored part."""
+
+    def __init__(self):
+        self._stored = {}
+
+    def __call__(self, request, forward):
+        stored = self._stored.setdefault(request.query.get("uploadId"), set())
+        if request.operation == "CompleteMultipartUpload" and stored - dict(request.parts).keys():
+            return error(400, "InvalidPart", "")
+        response = forward(request)
+        if request.operation == "UploadPart" and response.succeeded:
+            stored.add(int(request.query["partNumber"]))
+        return response
+
+
 @dataclass(frozen=True)
 class IgnoreCondition:
     """Ignore If-None-Match: always on Complete, and on PutObject in a versioned bucket."""

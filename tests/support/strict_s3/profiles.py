@@ -309,6 +309,7 @@ CEPH = Profile(
         ceph.misreport_ended_upload,
         RepeatableComplete(),
         ceph.omit_completed_etag,
+        ceph.RequireAllParts(),
         ceph.IgnoreCondition("CompleteMultipartUpload"),
     ],
 )

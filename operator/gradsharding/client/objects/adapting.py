@@ -9,9 +9,10 @@ from gradsharding.client.connection.operations import UploadLost
 from gradsharding.client.connection.waiting import warn
 from gradsharding.client.objects.multipart import MultipartUpload
 from gradsharding.client.objects.single_put import SinglePut
+from gradsharding.client.objects.time_limit import TimeLimitRetries
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
-from gradsharding.store.wire.gateway_limits import PostIntercepted, TimeLimitExceeded, UploadLimits
+from gradsharding.store.wire.gateway_limits import PostIntercepted, TimeLimitExceeded
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 if TYPE_CHECKING:
@@ -34,16 +35,22 @@ class AdaptiveUpload:
         self._writer = writer
         self._to = writer.destination
         self._size = self._to.content.size
-        self._limits = self._to.store.upload_limits or UploadLimits()
+        self._limits = writer.limits
         self._issued = issued
         self._is_lost = False
         """Whether the issued upload has ended. Presigned URLs cannot create another."""
         self._upload: MultipartUpload | None = None
-        self._breaks = 0
-        """The attempts that have broken although requests can become no shorter."""
+        self._retries = TimeLimitRetries(writer)
 
     def run(self) -> str:
         """Store the content and return its ETag. The exceptions are those of ``upload``."""
+        started = self._writer.adapted_at
+        etag = self._send_adapting()
+        if self._size > MIN_PART_BYTES:  # the limits never affect a smaller object
+            self._limits.record_upload(lost_seconds=self._writer.adapted_at - started)
+        return etag
+
+    def _send_adapting(self) -> str:
         while True:
             self._apply_limits()
             try:
@@ -80,6 +87,7 @@ class AdaptiveUpload:
         self._to.part_bytes = part_bytes
         self._issued = issued
         self._limits.part_bytes = wanted
+        self._retries.reset()
         return True
 
     def _discard_parts(self) -> None:
@@ -88,25 +96,20 @@ class AdaptiveUpload:
             self._upload = None
 
     def _adapt_to_time(self, error: TimeLimitExceeded) -> None:
-        was_parallel = self._request_bytes < self._size and self._writer.options.parallel > 1
-        # Another part size would lose the stored parts, and they show that little is lacking.
-        keeps_parts = was_parallel and self._writer.bytes_sent >= self._request_bytes
-        has_shrunk = not keeps_parts and self._shrink_to(self._request_bytes // _TIME_DIVISOR)
-        if has_shrunk or was_parallel:
+        """Try smaller parts. An upload with stored parts has first used up a part's attempts."""
+        has_parts = self._request_bytes < self._size
+        if self._shrink_to(self._request_bytes // _TIME_DIVISOR):
             self._limits.is_serial = True
             warn(f"{error} Sending parts of {_mib(self._request_bytes)}, one at a time.")
-            return
-        # Two breaks can have the same age by chance, so the remaining attempts are still made.
-        self._breaks += 2
-        if not self._writer.back_off(self._breaks):
+        elif not self._retries.prepare_retry(error, has_parts=has_parts):
             self._check_unconfirmed()
             raise TimeLimitExceeded(self._give_up(error)) from None
-        warn(f"{error} Trying again.")
 
     def _adapt_to_size(self, error: StoreRefused) -> None:
         rejected = self._request_bytes
         if not self._shrink_to(rejected // _SIZE_DIVISOR):
-            self._discard_parts()  # or each retry of a waiting site would leave an upload
+            if not self._limits.blocks_post:  # with POST allowed again, the parts are still of use
+                self._discard_parts()  # or each retry of a waiting site would leave an upload
             self._check_unconfirmed()
             raise UploadBlocked(self._give_up(error), error.code) from None
         warn(
@@ -149,11 +152,13 @@ class AdaptiveUpload:
     def _send(self) -> str:
         if self._request_bytes < self._size and (etag := self._send_in_parts()) is not None:
             return etag
-        return SinglePut(self._writer).run()
+        etag = SinglePut(self._writer).run()
+        self._discard_parts()  # only now, so that a later call can resume if the PUT fails
+        return etag
 
     def _send_in_parts(self) -> str | None:
         """Run a multipart upload, and start over if it is lost. None calls for a single PUT."""
-        upload = self._upload = MultipartUpload(self._writer, self._issued)
+        upload = self._upload = MultipartUpload(self._writer, self._issued, self._retries)
         failures = 0
         was_intercepted = False
         while not self._needs_one_put:
@@ -164,7 +169,6 @@ class AdaptiveUpload:
                 # An outage looks the same at first. But the store has served a read since then.
                 if was_intercepted:
                     self._avoid_post(error)
-                    upload.discard()
                 was_intercepted = True
             except UploadLost as error:
                 lost = error.code

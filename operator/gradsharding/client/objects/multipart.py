@@ -23,12 +23,17 @@ from gradsharding.client.connection.operations import NEEDS_NEW_UPLOAD, IgnoreDe
 from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.sources.digests import md5_batch_size
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
-from gradsharding.store.s3.multipart import joined_etag
-from gradsharding.store.wire.gateway_limits import METHOD_STATUSES, PostIntercepted
+from gradsharding.store.s3.multipart import MIN_PART_BYTES, joined_etag
+from gradsharding.store.wire.gateway_limits import (
+    METHOD_STATUSES,
+    PostIntercepted,
+    TimeLimitExceeded,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from gradsharding.client.objects.time_limit import TimeLimitRetries
     from gradsharding.client.objects.writing import Writer
 
 _MAX_AGE_SECONDS = 30 * 24 * 3600
@@ -37,10 +42,11 @@ _MAX_AGE_SECONDS = 30 * 24 * 3600
 class MultipartUpload:
     """One multipart upload. ``issued`` is the ID of the upload that a URL file provides."""
 
-    def __init__(self, writer: Writer, issued: str | None) -> None:
+    def __init__(self, writer: Writer, issued: str | None, retries: TimeLimitRetries) -> None:
         self._to = writer.destination
         self._writer = writer
         self._issued = issued
+        self._retries = retries
         self._store = self._to.store
         self._key = self._to.key
         self._spans = self._to.content.parts(self._to.part_bytes)
@@ -56,6 +62,7 @@ class MultipartUpload:
         Raises:
             UploadLost: The store requires a new upload.
             PostIntercepted: A gateway did not let the upload start or complete.
+            TimeLimitExceeded: Parts break, and hardly any is stored or one has no attempt left.
             UpdateError: The content changed during the upload.
             StoreError: The key holds other content, or a request failed.
         """
@@ -108,7 +115,10 @@ class MultipartUpload:
         journal = self._journal(upload)
         reusable: dict[int, str] = {}
         doubtful = set()  # SeaweedFS lists every version of a part that was sent more than once
-        for number, etag in operations.list_parts(self._store, self._key, upload):
+        stored = operations.list_parts(self._store, self._key, upload)
+        if upload == self._issued:
+            self._cover(stored, journal)
+        for number, etag in stored:
             recorded = journal.md5_of(number, etag)
             span = self._spans.get(number)
             if span and self._to.content.md5(*span).hexdigest() == (recorded or etag):
@@ -121,19 +131,64 @@ class MultipartUpload:
                 doubtful.add(number)
         return {number: etag for number, etag in reusable.items() if number not in doubtful}
 
+    def _cover(self, stored: list[tuple[int, str]], journal: PartJournal) -> None:
+        """Return to smaller parts if an earlier call has stored more parts than this one has.
+
+        Ceph RGW rejects a Complete that omits a stored part, and presigned URLs can neither delete
+        a part nor start another upload.
+        """
+        number, etag = max(stored, default=(0, ""))
+        if number <= len(self._spans):
+            return
+        content = self._to.content
+        md5 = journal.md5_of(number, etag) or etag
+        smallest, _ = self._store.finest_cut(self._key, content.size)
+        # Adapting only ever halves or quarters. If the content differs, the smallest parts
+        # overwrite all that are stored.
+        while self._to.part_bytes > smallest:
+            self._to.part_bytes = max(self._to.part_bytes // 2, smallest)
+            self._spans = content.parts(self._to.part_bytes)
+            span = self._spans.get(number)
+            if span and content.md5(*span).hexdigest() == md5:
+                break
+        self._writer.limits.part_bytes = self._to.part_bytes
+
     def _send_missing(self, upload: str, etags: dict[int, str], journal: PartJournal) -> None:
         for number in etags:
             start, end = self._spans[number]
             self._writer.count(end - start, sent=False)
 
+        while error := self._send_until_break(upload, etags, journal):
+            stored_bytes = sum(self._spans[number][1] - self._spans[number][0] for number in etags)
+            # Smaller parts would replace the stored ones, so a suspicion does not justify them.
+            # But repeating a tiny last part costs less than one more attempt at a whole one.
+            if stored_bytes < MIN_PART_BYTES:
+                raise error
+            if not self._retries.prepare_retry(error, has_parts=True):
+                raise error
+        self._to.content.check_unchanged()
+
+    def _send_until_break(
+        self, upload: str, etags: dict[int, str], journal: PartJournal
+    ) -> TimeLimitExceeded | None:
+        """Send the parts that ``etags`` lacks, until one of them seems to meet a time limit."""
         missing = [number for number in self._spans if number not in etags]
         batches = {number: batch for batch in self._batches(missing) for number in batch.spans}
+        errors: list[TimeLimitExceeded] = []
 
         def send(number: int) -> None:
-            etags[number] = self._send_part(upload, number, batches[number].md5(number), journal)
+            if errors:
+                return
+            md5 = batches[number].md5(number)
+            try:
+                etags[number] = self._send_part(upload, number, md5, journal)
+            except TimeLimitExceeded as error:
+                errors.append(error)  # raising it would cancel the parts in flight
+            else:
+                self._retries.reset()
 
         run_all(send, missing, self._writer.options.parallel)
-        self._to.content.check_unchanged()
+        return errors[0] if errors else None
 
     def _batches(self, numbers: list[int]) -> Iterator[_Batch]:
         # In a batch, the first part would wait until the last one is written.

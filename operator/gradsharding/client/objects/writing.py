@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,6 +13,7 @@ from gradsharding.client.connection.parallel import is_cancelled, stop_if_cancel
 from gradsharding.client.sources.content import Body
 from gradsharding.client.sources.digests import Fingerprint, md5_each
 from gradsharding.errors import StoreRefused, UpdateError
+from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.transfer_sizes import PART_BYTES
 from gradsharding_reducer.network.etags import etag_mismatch
 
@@ -32,6 +34,9 @@ class Writer:
     def __init__(self, destination: Destination, options: UploadOptions) -> None:
         self.destination = destination
         self.options = options
+        self.limits = destination.store.upload_limits or UploadLimits()
+        self.adapted_at = time.monotonic()
+        """When the upload began, or last changed its way of sending."""
         self._lock = threading.Lock()
         self._done = self._reported = self._sent = 0
         self._in_flight: dict[int, int] = {}
@@ -163,6 +168,7 @@ class Writer:
         """Count from zero for a new attempt. Reported progress never decreases."""
         with self._lock:
             self._done = 0
+            self.adapted_at = time.monotonic()
 
 
 class _ReportedBody:

@@ -1,6 +1,7 @@
 """Convert a round's deadline into the time by which a site should finish training."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 
@@ -18,9 +19,11 @@ class DeadlineEstimate:
     """The offset of the store's clock, and the time that this site's transfers take.
 
     The runner's clock, which sets deadlines, is assumed to agree with the store's.
+    ``extra_seconds`` returns how much longer than the last upload the next one may take.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, extra_seconds: Callable[[], float] = lambda: 0.0) -> None:
+        self._extra_seconds = extra_seconds
         self._offset = self._download_seconds = self._unfinished_seconds = 0.0
         self._upload_seconds: float | None = None
 
@@ -63,4 +66,5 @@ class DeadlineEstimate:
         if self._upload_seconds is not None:
             transfer = _UPLOAD_FACTOR * self._upload_seconds
         transfer = max(transfer, _UPLOAD_FACTOR * self._unfinished_seconds)
+        transfer += self._extra_seconds()
         return deadline - self._offset - transfer - _FIXED_SECONDS

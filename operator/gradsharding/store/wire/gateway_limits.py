@@ -15,9 +15,16 @@ _TOLERANCE = 0.1
 _TOLERANCE_SECONDS = 0.6
 """A sender may notice a break only when the gateway closes the connection, a moment later."""
 
+_FIRST_LIFETIME = 4
+_LONGEST_LIFETIME = 64
+"""Counted in uploads, because a lifetime in seconds could end between any two long rounds."""
+
 
 class TimeLimitExceeded(StoreUnreachable):
-    """An upload keeps breaking at the same age, although the store is reachable."""
+    """Two attempts of a request broke at the same age, although the store is reachable.
+
+    That is only a hint of a time limit: two chance failures after the last byte look the same.
+    """
 
 
 class PostIntercepted(StoreUnreachable):
@@ -28,15 +35,48 @@ class PostIntercepted(StoreUnreachable):
 class UploadLimits:
     """The limits that earlier uploads have met, so that later ones need not meet them again.
 
+    They expire, because a limit may be mistaken or lifted. Meeting a real one again wastes time,
+    so they last longer each time.
+
     Attributes:
         part_bytes: The largest part to send, or None if no request was too large or too slow.
         is_serial: Whether to send one part at a time, which then has the whole link.
         blocks_post: Whether the gateway rejects POST, without which there is no multipart upload.
+        lost_seconds: The time that it took to find the limits.
+        relearning_seconds: The time that the next upload may lose, because they have just expired.
     """
 
     part_bytes: int | None = None
     is_serial: bool = False
     blocks_post: bool = False
+    lost_seconds: float = 0.0
+    relearning_seconds: float = 0.0
+    _uploads: int = 0
+    _lifetime: int = _FIRST_LIFETIME
+
+    @property
+    def are_known(self) -> bool:
+        """Whether any limit applies to the next upload."""
+        return self.part_bytes is not None or self.is_serial or self.blocks_post
+
+    def record_upload(self, lost_seconds: float) -> None:
+        """Count a finished upload that spent this long on finding limits, and let them expire."""
+        self.relearning_seconds = 0.0
+        if not self.are_known:
+            return
+        self.lost_seconds += lost_seconds
+        self._uploads += 1
+        if self._uploads >= self._lifetime:
+            self._expire()
+
+    def _expire(self) -> None:
+        self.part_bytes = None
+        self.is_serial = False
+        self.blocks_post = False
+        self.relearning_seconds = self.lost_seconds
+        self.lost_seconds = 0.0
+        self._uploads = 0
+        self._lifetime = min(2 * self._lifetime, _LONGEST_LIFETIME)
 
 
 class Breaks:
@@ -66,6 +106,6 @@ def is_break(response: Response) -> bool:
 def time_limit_error(origin: str, seconds: float) -> TimeLimitExceeded:
     """Build the error for uploads that break at the same age."""
     return TimeLimitExceeded(
-        f"Uploads to {origin} keep breaking after {seconds:.0f} s, so a gateway seems to have a "
-        "time limit on requests, such as Traefik's readTimeout."
+        f"A request to {origin} broke twice after {seconds:.0f} s. The store or its gateway may be "
+        "overloaded, or have a time limit on requests, such as Traefik's readTimeout."
     )

@@ -1,8 +1,10 @@
 """Uploads adapt to a gateway's limits on the size, duration and methods of requests."""
 
 import json
+import time
 from dataclasses import replace
 from datetime import timedelta
+from itertools import count
 
 import numpy as np
 import pytest
@@ -11,6 +13,8 @@ from support.limiting_gateway import Gateway
 from support.memory_store import MemoryStore
 
 from gradsharding.client import RetryPolicy, Store, UrlAccess, UrlSet, upload
+from gradsharding.client.series.access.base import SeriesAccess
+from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.store.wire.gateway_limits import Breaks, TimeLimitExceeded
@@ -37,8 +41,8 @@ def connect(gateway, *, has_credentials=False, up_to=68 * MIB):
     return UrlAccess(urls, "clients", retry_policy=QUICK)
 
 
-def deliver(gateway, access, key=FIRST):
-    sent = upload(UPDATE, access, key, num_examples=1)
+def deliver(gateway, access, key=FIRST, **options):
+    sent = upload(UPDATE, access, key, num_examples=1, **options)
     stored = safetensors.numpy.load(gateway.bucket.get(key))
     assert np.array_equal(stored["w"], UPDATE["w"])
     return sent
@@ -81,6 +85,114 @@ def test_upload_adapts_once(gateway, caplog, has_credentials, limit, named):
     gateway.rejected = 0
     deliver(gateway, access, SECOND)
     assert gateway.rejected == 0
+
+
+def sent_parts(gateway):
+    """The MiB of each part that has reached the store."""
+    parts = [request for request in gateway.requests if request.operation == "UploadPart"]
+    return sorted(request.size // MIB for request in parts)
+
+
+class BreakingStore(Store):
+    """Reports a pair of breaks, without their delay, if ``breaks(part, size)`` selects a PUT."""
+
+    def __init__(self, gateway, breaks):
+        super().__init__(gateway.endpoint, "clients", "access", "secret", retry_policy=QUICK)
+        self.breaks = breaks
+
+    def _send(self, request, key, query, signed):
+        part = int(query.get("partNumber", 0))
+        if request.method == "PUT" and self.breaks(part, int(request.headers["Content-Length"])):
+            raise TimeLimitExceeded("A request broke twice.")
+        return super()._send(request, key, query, signed)
+
+
+def once_each(*parts):
+    pending = dict.fromkeys(parts, True)
+    return lambda part, _size: pending.pop(part, False)
+
+
+@pytest.mark.parametrize(
+    ("parallel", "part_mib", "parts"), [(4, 5, [2, 5, 5, 5]), (1, 6, [5, 6, 6])]
+)
+def test_chance_breaks_cost_no_stored_part(gateway, parallel, part_mib, parts):
+    access = BreakingStore(gateway, once_each(2, 3, 4))
+    deliver(gateway, access, parallel=parallel, part_bytes=part_mib * MIB)
+    assert sent_parts(gateway) == parts
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("part_mib", [5, 6])
+def test_slow_uploads_outlast_a_502_for_every_seventh_and_eighth_part(gateway, part_mib):
+    requests = count(1)
+
+    def fails(request):
+        if request.method != "PUT":
+            return False
+        time.sleep(1.2)
+        return next(requests) % 8 in (7, 0)
+
+    gateway.limit(fails, 502)
+    access = connect(gateway, has_credentials=True)
+    update = {"w": np.arange(40 * MIB // 4, dtype=np.int32)}
+    for key in (FIRST, SECOND):
+        upload(update, access, key, num_examples=1, parallel=1, part_bytes=part_mib * MIB)
+    assert sum(sent_parts(gateway)) == 80
+
+
+def test_time_limit_is_overcome_if_the_link_slows_after_the_first_part(gateway):
+    access = BreakingStore(gateway, lambda part, size: part > 1 and size > 5 * MIB)
+    deliver(gateway, access, part_bytes=8 * MIB)
+    assert not gateway.bucket.list_uploads(FIRST)
+
+
+def test_part_that_never_passes_ends_the_upload_and_keeps_the_others(gateway):
+    access = BreakingStore(gateway, lambda part, _size: part == 3)
+    with pytest.raises(StoreUnreachable):
+        deliver(gateway, access, part_bytes=5 * MIB)
+    deliver(gateway, connect(gateway, has_credentials=True), part_bytes=5 * MIB)
+    assert sent_parts(gateway) == [2, 5, 5, 5]
+
+
+def upload_small(access, number):
+    """Upload 6 MiB, and return whether that took several parts."""
+    update = {"w": UPDATE["w"][: 6 * MIB // 4]}
+    return "-" in upload(update, access, f"{number}/a.safetensors", num_examples=1).etag
+
+
+def test_site_recovers_from_a_mistaken_limit(gateway):
+    access = BreakingStore(gateway, once_each(0))
+    used_parts = [upload_small(access, number) for number in range(5)]
+    assert used_parts[0]
+    assert not used_parts[-1]
+    assert not access.upload_limits.is_serial
+
+
+def test_real_limit_is_met_rarely_and_never_without_time_to_spare(gateway):
+    access = connect(gateway, has_credentials=True)
+    estimate = SeriesAccess(access, "latest.json", "a", LastWait()).estimate
+    usual_end = estimate.finish_by(1000)
+    gateway.limit(is_large, 413, seconds=0.1)
+    upload_small(access, 0)
+    for number in range(1, 10):
+        spare_seconds = usual_end - estimate.finish_by(1000)
+        before = gateway.rejected
+        upload_small(access, number)
+        assert (spare_seconds >= 0.1) == (gateway.rejected > before)
+    assert gateway.rejected == 2
+
+
+def test_parts_outlast_a_passing_rejection_of_post(gateway):
+    def is_completion_or_whole(request):
+        gateway.status = 403 if is_post(request) else 413
+        return request.operation in ("CompleteMultipartUpload", "PutObject")
+
+    access = connect(gateway, has_credentials=True)
+    gateway.limit(is_completion_or_whole, None)
+    with pytest.raises(StoreUnreachable):
+        deliver(gateway, access)
+    gateway.limit(lambda _request: False, None)
+    assert deliver(gateway, access).bytes_sent == 0
 
 
 def test_fallback_parts_are_used_only_once_a_put_fails(gateway):

@@ -13,6 +13,7 @@ from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.errors import TooLate
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.deadline import DeadlineEstimate
+from gradsharding.store.wire.gateway_limits import UploadLimits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,7 +47,8 @@ class SeriesAccess:
             pointer_key,
             client,
         )
-        self.estimate = DeadlineEstimate()
+        limits = store.upload_limits or UploadLimits()
+        self.estimate = DeadlineEstimate(lambda: limits.relearning_seconds)
         self.manifests = ManifestCache()
         self._last_wait = last_wait
         self._cached: Response | None = None
@@ -135,8 +137,9 @@ class SeriesAccess:
     ) -> Uploaded | None:
         """Run ``send`` on the bucket of the round's updates.
 
-        Returns None if the runner confirms that an update is stored already. With ``replaces``, an
-        unusable one does not count.
+        Returns None if there is nothing left to send: the runner confirms that an update is stored,
+        or the site was told that only the round's result can. With ``replaces``, an unusable update
+        does not count.
         """
         return send(self.store.other(pointer.bucket))
 

@@ -51,10 +51,9 @@ from gradsharding.errors import (
     StoreUnreachable,
 )
 from gradsharding.store.wire.error_mapping import FORWARD_HOST
-from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request
 from gradsharding.store.wire.response import Response
-from gradsharding.store.wire.web_pages import is_web_page
+from gradsharding_reducer.network.retry_rules import is_web_page
 
 log = logging.getLogger(__name__)
 
@@ -442,7 +441,7 @@ class MemberBucket(UrlAccess):
     ) -> Response:
         send = partial(self._send_renewing, request, key, query, signed)
         # Any other site repeats its update in one PUT or waits for a receipt, which is certain.
-        has_met_limit = self.upload_limits != UploadLimits()
+        has_met_limit = self.upload_limits is not None and self.upload_limits.are_known
         if has_met_limit and "uploadId" in query:
             return self._completion.send(request.method, query["uploadId"], send)
         return send()
