@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from dataclasses import replace
+from itertools import count
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from support.invited_series import InvitedSeries
 from support.limiting_gateway import Gateway
 from support.memory_store import MemoryStore
 from support.secure_sites import BASE, STEPS, Board
-from support.stepped_series import HOUR, initial_tensors, model_key, update_key
+from support.stepped_series import HOUR, POINTER, initial_tensors, model_key, update_key
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Store, TooLate
@@ -94,12 +95,58 @@ def test_update_is_delivered_without_a_receipt(gateway, series, replaces, whole_
     deliver(series, replace=replaces)
     assert gateway.lost == 1
     assert gateway.rejected == whole_puts
+    assert any("unknown" in message for message in series.messages)
+
+
+def publish_result(series, clients):
+    """Aggregate the updates of these clients in a real round, and open the next one."""
+    marks = {"num_examples": "1", "gradsharding.content": "Deltas"}
+    for client in clients:
+        series.bucket.put(update_key(1, client), safetensors.numpy.save(UPDATE, marks))
+    series.close(others=0)
 
 
 def test_update_that_closes_its_round_is_not_too_late(gateway, series):
-    gateway.on_completion = lambda: series.publish(SeriesState.AGGREGATING, compression=None)
+    reads = count(1)
+
+    def end_round_after_some_reads(operation, key):
+        if (operation, key) == ("http GET", POINTER) and next(reads) == 3:
+            publish_result(series, "a")
+
+    def close_round():
+        series.publish(SeriesState.AGGREGATING, compression=None)
+        series.bucket.store.before = end_round_after_some_reads
+
+    gateway.on_completion = close_round
     deliver(series)
     assert gateway.lost == 1
+    assert series.round == 2
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+@pytest.mark.parametrize(
+    ("has_manifest", "outcome"), [(True, "without using"), (False, "may have counted")]
+)
+def test_round_that_closes_before_the_retry_of_a_completion_is_missed(
+    gateway, series, replaces, has_manifest, outcome
+):
+    def close_round_at_completion(request):
+        if request.method != "POST" or series.round > 1:
+            return False
+        (upload,) = series.bucket.list_uploads(KEY)
+        series.bucket.abort_upload(KEY, upload)
+        publish_result(series, "b")
+        if not has_manifest:
+            series.bucket.delete([f"{model_key(1)}.manifest.json"])
+        return True
+
+    def fail_completion(done, total):
+        if done == total:
+            gateway.limit(close_round_at_completion, 503)
+
+    with pytest.raises(TooLate, match=outcome):
+        deliver(series, replace=replaces, progress=fail_completion)
+    assert series.bucket.get(KEY) is None
 
 
 def test_reissued_upload_is_sent_again(gateway, series):

@@ -13,6 +13,7 @@ from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.client.series.access.lost_completion import PresumedComplete
 from gradsharding.client.series.access.origins import delivered_origin
 from gradsharding.client.series.access.renewal import InvitationRenewal, MemberBucket
+from gradsharding.client.series.participation import RoundCounts
 from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.update_key import update_key
@@ -144,15 +145,21 @@ class InvitedAccess(SeriesAccess):
                 current = self._upload_id(pointer)
                 # A replacement tries one PUT: only its ETag tells it from the rejected update.
                 if current is None or (current == completed and not replaces):
+                    self._check_delivery(pointer, replaces=replaces)
                     return None
             except StoreRefused as error:
                 if upload is None or error.code == "KeyExists":
                     raise
                 if error.code == "NoSuchUpload" and upload == completed:
+                    self._check_delivery(pointer, replaces=replaces)
                     return None
                 self.estimate.record_unfinished_upload(started)
                 if error.code == "NoSuchUpload":
-                    self._await_runner(pointer, upload, replaces=replaces)
+                    try:
+                        self._await_runner(pointer, upload, replaces=replaces)
+                    except TooLate:
+                        self._require_counted(pointer)
+                        return None
                     continue
                 self._reread(pointer)
                 if (self._upload_id(pointer), self._part_count(pointer)) == (upload, parts):
@@ -163,11 +170,57 @@ class InvitedAccess(SeriesAccess):
         """Stop the thread that renews the invitation."""
         self._renewal.close()
 
+    def _check_delivery(self, pointer: Pointer, *, replaces: bool) -> None:
+        """Find out whether an upload was completed or aborted, or tell the site that it is unknown.
+
+        Raises TooLate if the round has closed, unless its result includes the update.
+        """
+        if pointer.roster is not None:
+            return  # the site's next step is to look for itself in the list of survivors
+        if self._is_confirmed(pointer, replaces=replaces):
+            return
+        try:
+            self.require_open(pointer)
+        except TooLate:
+            self._await_result(pointer)
+            self._require_counted(pointer)
+        else:
+            self._last_wait.tell(
+                f"it is unknown whether the update for round {pointer.round} has arrived, because "
+                "the store's last response was lost: the round's result will show it"
+            )
+
+    def _await_result(self, pointer: Pointer) -> None:
+        """Wait for a closed round to end, since this very update may have closed it."""
+        log.info("round %d: waiting for the result to confirm the update", pointer.round)
+        until = time.monotonic() + _CONFIRMATION_SECONDS
+        while time.monotonic() < until:
+            latest = self.read_pointer()
+            if latest is None or latest.has_ended or latest.round != pointer.round:
+                return
+            time.sleep(self._last_wait.poll_seconds)
+
+    def _require_counted(self, pointer: Pointer) -> None:
+        """Raise TooLate unless a manifest lists the site's update for a round that has closed."""
+        counts = RoundCounts(self.client, self.manifests)
+        counts.observe(pointer, self.store)
+        counts.record_upload(pointer)
+        if self._last_pointer is not None:
+            counts.observe(self._last_pointer, self.store)
+        if counts.used:
+            return
+        outcome = "without confirming this site's update, which may have counted"
+        if counts.left_out:
+            outcome = "without using this site's update"
+        raise TooLate(
+            f"round {pointer.round} has closed {outcome}: wait for the next round"
+        ) from None
+
     def _await_runner(self, pointer: Pointer, ended: str, *, replaces: bool) -> None:
         """Wait until the runner confirms the update of an ended upload, or issues another upload.
 
         The store reports a completed upload just like one that it has discarded, and a member
-        cannot read its update. Only the runner can tell.
+        cannot read its update. Only the runner can tell. Raises TooLate if the round closes first.
         """
         log.info("round %d: the multipart upload has ended; waiting for the runner", pointer.round)
         until = time.monotonic() + _CONFIRMATION_SECONDS
@@ -185,13 +238,7 @@ class InvitedAccess(SeriesAccess):
         # The receipt comes first, because this very update may have closed the round.
         if self._is_confirmed(pointer, replaces=replaces):
             return True
-        try:
-            self.require_open(pointer)
-        except TooLate:
-            raise TooLate(
-                f"round {pointer.round} has closed without confirming this site's update, "
-                "which may have counted: wait for the next round"
-            ) from None
+        self.require_open(pointer)
         return self._upload_id(pointer) != ended
 
     def _reread(self, pointer: Pointer) -> None:

@@ -1,8 +1,8 @@
-"""Recognize that an invited site has completed its multipart upload, although it got no response.
+"""Recognize that an invited site may have completed its multipart upload without a response.
 
-The site cannot read its update, and the store reports a completed upload just like a removed one.
-But an upload that ends right after a request to complete it was almost certainly completed. The
-round's manifest, or a secure round's list of survivors, later tells the site for certain.
+The site cannot read its update, and the store reports a completed upload just like an aborted one.
+So this proves no delivery. It only spares the site a PUT that its gateway would reject. The round's
+manifest, or a secure round's list of survivors, tells the site whether the update has arrived.
 """
 
 from collections.abc import Callable
