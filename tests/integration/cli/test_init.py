@@ -354,6 +354,23 @@ def test_init_rejects_mistaken_pattern_before_uploading(init, bucket, prefix, pa
     assert not Path("series.yaml").exists()
 
 
+@pytest.mark.parametrize(("pattern", "written"), [("a", ("a", "*.running_var")), ("none", None)])
+def test_init_adds_buffers_to_the_default_ones_and_can_be_repeated(init, pattern, written):
+    save_file(TENSORS | {"bn.running_var": np.ones(3, "f4")}, "first.safetensors")
+    for _ in range(2):
+        assert init("first.safetensors", "--buffers", pattern)[0] == 0
+    assert read_series().round(1, None).aggregation.buffers == written
+
+
+@pytest.mark.parametrize("pattern", ["variance", "a,b", ""])
+def test_init_rejects_mistaken_buffers_before_uploading(init, bucket, prefix, pattern):
+    status, _, err = init("first.safetensors", "--buffers", pattern)
+    assert status == 2
+    assert "--buffers" in err
+    assert not stored(bucket, prefix)
+    assert not Path("series.yaml").exists()
+
+
 def test_parameters_settings_and_patience_reach_the_file(init):
     options = shlex.split(
         "--method FedAvgM --parameter serverMomentum=0.9 --parameter nesterov=true "

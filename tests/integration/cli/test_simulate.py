@@ -519,6 +519,7 @@ def earlier_trial(desk):
         ("--sites 3", "site-0, site-1"),
         ("--sites 2 --method FedAdam", "--method FedAvg"),
         ("--sites 2 --compression Int8", "without --compression"),
+        ("--sites 2 --buffers w", "without --buffers"),
         ("--sites 2 --sample 1", "without --sample"),
         ("--sites 2 --seed 1", "without --seed"),
         ("--sites 2 --test train.py:score", "without --test"),

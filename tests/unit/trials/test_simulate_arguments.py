@@ -30,6 +30,7 @@ from gradsharding.trials.python.arguments import json_values, without_flags
         ({"min_clients": 4}, "min_clients"),
         ({"rounds": 0}, "rounds"),
         ({"workers": True}, "workers"),
+        ({"buffers": "*.variance"}, "buffers"),
         ({"exclude": "head.*"}, "exclude"),
         ({"settings": {"optimizer": object()}}, "settings"),
         ({"overwrite": "no"}, "overwrite"),
