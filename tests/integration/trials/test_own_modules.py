@@ -240,6 +240,33 @@ def test_equal_values_keep_the_connections_that_the_caller_gave_them(write, run)
     assert run(train, None) == ([[[1, 0], [1, 0], [0, 0], [1, 5]]], {})
 
 
+def test_worker_trains_the_one_of_two_equal_layers_that_the_caller_chose(write, run):
+    source = """
+    import numpy as np
+    LAYERS = {"body": np.zeros(1), "head": np.zeros(1)}
+    TRAINED = [LAYERS["body"]]
+    LISTS = [[0], [0]]
+    CHOSEN = LISTS[0]
+    FLAT = np.zeros(2)
+    VIEW = FLAT[:1]
+    MODEL = {"flat": np.zeros(2)}
+    MODEL["trained"] = MODEL["flat"][:1]
+    """
+    helpers = write("helpers", source)
+    helpers.TRAINED = [helpers.LAYERS["head"]]
+    helpers.CHOSEN = helpers.LISTS[1]
+    helpers.VIEW = helpers.FLAT[1:]
+    helpers.MODEL["trained"] = helpers.MODEL["flat"][1:]
+
+    def train(_task):
+        for layer in (*helpers.TRAINED, helpers.CHOSEN, helpers.VIEW, helpers.MODEL["trained"]):
+            layer[0] = 1
+        models = (list(helpers.LAYERS.values()), helpers.LISTS, helpers.FLAT, helpers.MODEL["flat"])
+        return [np.ravel(model).tolist() for model in models]
+
+    assert run(train, None) == ([[[0, 1]] * 4], {})
+
+
 def test_unclear_paths_are_named(write, tmp_path):
     source = """
     import os, tempfile, time, uuid

@@ -84,15 +84,17 @@ class Contents(Pickler):
         return function.__globals__.get("__name__") != "__main__"
 
 
-def connections(values: Sequence[Contents]) -> set[frozenset[int]]:
-    """Return the indexes of each group of values that share an object or memory."""
-    holders: dict[int, set[int]] = defaultdict(set)
+def connections(values: Sequence[Contents]) -> set[frozenset[tuple[int, ...]]]:
+    """Group the parts that share an object or memory, as (value's index, position, *layout)."""
+    places: dict[int, set[tuple[int, ...]]] = defaultdict(set)
     memories = {}
     for index, contents in enumerate(values):
         memories.update(contents.memories)
-        for key in (*contents.objects, *contents.memories):
-            holders[key].add(index)
-    groups = list(holders.values())
+        for position, key in enumerate(contents.objects | contents.memories):
+            places[key].add((index, position))
+    groups = list(places.values())
     for keys in arrays.overlapping(memories):
-        groups.append({index for key in keys for index in holders[key]})
+        start = min(memories[key].ctypes.data for key in keys)
+        layouts = {key: (memories[key].ctypes.data - start, *memories[key].strides) for key in keys}
+        groups.append({place + layouts[key] for key in keys for place in places[key]})
     return {frozenset(group) for group in groups if len(group) > 1}

@@ -5,7 +5,7 @@ worker keeps its own value where the two are equal, unless that would part it fr
 """
 
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
 from pathlib import PurePath
 from types import CodeType, ModuleType
 
@@ -65,9 +65,7 @@ class Merge:
         """Apply a module's state at once, because the next module's import may read it."""
         for path, copy in state:
             *parents, name = path
-            owner: object = module
-            for parent in parents:
-                owner = _member(owner, parent)
+            owner: object = reduce(_member, parents, module)
             own = _member(owner, name)
             if own is copy and issubclass(type(own), (*DEFINITIONS, ModuleType)):
                 continue
@@ -79,9 +77,7 @@ class Merge:
 
     def restore_equal(self, captured: object) -> None:
         """``captured`` is what the script has sent, which may hold parts of the modules' values."""
-        if not self._variables:
-            return
-        replaced = self._replaced(captured)
+        replaced = self._replaced(captured) if self._variables else set()
         private = []
         for index, variable in enumerate(self._variables):
             self._warn_of_emptied_files(variable)
@@ -107,8 +103,9 @@ class Merge:
         copies = [variable.copy_contents for variable in variables]
         in_caller = connections([*copies, Contents(captured)])
         in_worker = connections([variable.own_contents for variable in variables])
-        replaced.update(*(in_caller ^ in_worker))
-        while parted := [group for group in in_caller if group & replaced and group - replaced]:
+        replaced.update(index for group in in_caller ^ in_worker for index, *_ in group)
+        connected = {frozenset(index for index, *_ in group) for group in in_caller}
+        while parted := [group for group in connected if group & replaced and group - replaced]:
             replaced.update(*parted)
         return replaced
 
