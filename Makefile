@@ -4,6 +4,7 @@ BIN := .venv/bin
 ARGS ?=
 # Most locked modules are never imported, so Python compiles each on first use and caches the result.
 INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required, and $(PYTHON) is older. Use make PYTHON=python3.12 ..."; exit 1; }
 KERNELS := reducer_image/gradsharding_reducer/kernels/libkernels-x86_64.so
 QUICK := $(addprefix tests/,architecture compatibility docs fuzz golden protocol simulation unit)
 INTEGRATION := $(addprefix tests/,chaos chart contract integration upgrade)
@@ -25,8 +26,10 @@ ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTE
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
 
-demo: .venv/ready $(KERNELS)  ## Run a small federation on this machine (ARGS=--quick: a shorter one)
-	$(BIN)/gradsharding demo $(ARGS)
+# Installing the package would download a compiler for its kernels, which the demo can do without.
+demo: .venv-demo/ready  ## Let ten sites train a model on this machine
+	@cd .venv-demo/lib/python*/site-packages && printf '../../../../%s\n' operator reducer_image >checkout.pth
+	@.venv-demo/bin/python scripts/demo.py
 
 bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about 20 minutes on two cores (ARGS=--quick: three minutes)
 	$(BIN)/python -m benchmarks side_by_side $(ARGS)
@@ -113,7 +116,7 @@ format: .venv/ready  ## Apply ruff's fixes and formatting
 lock: .venv/ready  ## Upgrade the locked dependencies
 	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/dev.lock
 	$(BIN)/uv pip compile pyproject.toml --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/reducer.lock
-	for name in flower nvflare torch torch-oldest jax docs fuzz client; do \
+	for name in flower nvflare torch torch-oldest jax docs fuzz client demo; do \
 	  $(BIN)/uv pip compile requirements/$$name.in --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/$$name.lock || exit 1; \
 	done
 	for name in kernels tracking; do \
@@ -152,7 +155,7 @@ upgrade-test: .venv/ready  ## Upgrade from earlier releases in the middle of a r
 	$(BIN)/python tests/upgrade/run.py $(ARGS)
 
 clean:  ## Remove environments, caches and generated output
-	rm -rf .venv .venv-flower .venv-nvflare .venv-torch .venv-torch-oldest .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output kind-demo.safetensors
+	rm -rf .venv .venv-demo .venv-flower .venv-nvflare .venv-torch .venv-torch-oldest .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output kind-demo.safetensors
 
 # The directory is a prerequisite because removing a file changes it. Without kernels the demo still runs, and their tests fail.
 $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reducer_image/kernels/build.py .venv/ready
@@ -160,6 +163,7 @@ $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reduc
 
 # Frameworks and the documentation tools get separate environments, because their pins conflict with ours.
 .venv-%/ready: requirements/%.lock
+	@$(CHECK_PYTHON)
 	@echo "Setting up .venv-$* from its lock (once) ..."
 	@$(PYTHON) -m venv --clear .venv-$*
 	@.venv-$*/bin/python $(INSTALL) --require-hashes -r $<
@@ -167,7 +171,7 @@ $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reduc
 
 # The stamp is the last step: an interrupted setup starts again.
 .venv/ready: requirements/dev.lock pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required, and $(PYTHON) is older. Use make PYTHON=python3.12 ..."; exit 1; }
+	@$(CHECK_PYTHON)
 	@echo "Setting up .venv from the lock (once, about a minute) ..."
 	@$(PYTHON) -m venv --clear .venv
 	@$(BIN)/python $(INSTALL) --require-hashes -r requirements/dev.lock

@@ -101,7 +101,7 @@ class DemoFederation:
                 # Start the longest job first so that it does not run alone at the end.
                 centrally = pool.submit(train, central, self.train, CENTRAL)
                 by_itself = pool.submit(train, alone, self.clients[self.largest], ALONE)
-                take_part = partial(self._take_part, bucket, spec.updates.prefix, number, shared)
+                take_part = partial(self.take_part, bucket, spec.updates.prefix, number, shared)
                 updates = list(pool.map(take_part, range(len(self.clients))))
                 alone = by_itself.result()
                 central = centrally.result()
@@ -114,7 +114,7 @@ class DemoFederation:
             )
             yield FederatedRound(number, ran, trained, accuracies)
 
-    def _take_part(
+    def take_part(
         self, bucket: Bucket, prefix: str, number: int, shared: Weights, client: int
     ) -> Weights:
         """Train one client on its own data and upload the update."""

@@ -24,7 +24,7 @@ def servers_in(directory):
     return [line for line in listed.splitlines() if str(directory) in line]
 
 
-@pytest.mark.soak  # CI runs `make demo ARGS=--quick`.
+@pytest.mark.soak  # `.ci/run --full` runs `gradsharding demo --quick`.
 def test_demo_end_to_end(tmp_path, capsys):
     Demo(Interrupts(), as_json=True).run(TINY, LargeRound(2, 64, seed=1), tmp_path, 1)
     out, err = capsys.readouterr()
