@@ -1,4 +1,4 @@
-# The long tests that need a cluster or a real Ceph gateway. docs/testing.md describes them.
+# The long tests, and those that need a cluster, Ceph, gateways or the Lambda emulator. docs/testing.md describes them.
 name: Nightly
 
 on:
@@ -67,3 +67,59 @@ jobs:
         with:
           persist-credentials: false
       - run: make ceph
+
+  gateways:
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:12
+      options: --privileged  # the tests create network namespaces
+    timeout-minutes: 45
+    steps:
+      - name: Install the tools
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates iproute2 make openssl procps python3-venv
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make gateways
+      - run: make gateways ARGS='-m soak'
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # some tests export an earlier release
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - name: Install the proxy and the data set
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin dataset-fashion-mnist
+      - run: make demo soak
+        env:
+          PIP_NO_CACHE_DIR: "1"  # PyTorch's wheels would take gigabytes of the runner's disk twice
+
+  lambda:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0  # one test runs the reducer of an earlier release
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - name: Install the proxy and AWS's Lambda emulator
+        run: |
+          sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin
+          GOBIN="$RUNNER_TEMP" go install github.com/aws/aws-lambda-runtime-interface-emulator/cmd/aws-lambda-rie@bef5c4ba774d
+      - run: make kernels
+      - name: Run the tests as root, who may create memory cgroups
+        run: >-
+          sudo env CI=true LAMBDA_RIE="$RUNNER_TEMP/aws-lambda-rie"
+          .venv/bin/pytest -m cluster tests/integration/platforms/aws_lambda tests/integration/benchmarks
