@@ -8,8 +8,8 @@ from datetime import timedelta
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ResourceError
-from gradsharding.members.grants import multipart_bytes, update_of
-from gradsharding.members.issuing import part_layout
+from gradsharding.members.grants import update_of
+from gradsharding.members.upload_layout import upload_layout
 from gradsharding.store import Bucket
 from gradsharding.store.s3.multipart import upload_query
 from gradsharding.store.wire.requests import MAX_BODY
@@ -29,11 +29,11 @@ def check_document_size(series: SeriesSpec, updates: Bucket, model_bytes: int) -
     Raises ResourceError if it exceeds the limit, and StoreError.
     """
     limit = series.max_request_bytes
-    up_to = multipart_bytes(model_bytes, limit)
-    if up_to is None:
+    layout = upload_layout(model_bytes, limit)
+    if layout is None:
         return
-    part_bytes, parts = part_layout(up_to, limit)
-    if limit is not None and part_bytes * parts < model_bytes:
+    parts = layout.parts
+    if limit is not None and layout.part_bytes * parts < model_bytes:
         raise ResourceError(
             f"spec.maxRequestMiB is {series.max_request_mib}, but an upload has at most {parts:,} "
             f"parts, which cannot hold the model's {model_bytes:,} bytes: raise it"

@@ -5,8 +5,7 @@ from contextlib import suppress
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning, StoreError
-from gradsharding.members.grants import Grant, multipart_bytes
-from gradsharding.members.issuing import part_layout
+from gradsharding.members.upload_layout import upload_layout
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.inspection.site_needs import describe_site
 from gradsharding.store import Bucket
@@ -57,10 +56,8 @@ def _largest_request(series: SeriesSpec, output: Bucket) -> int | None:
         return None
     needs = describe_site(series, series.round(series.first_round, None), output, model.size)
     size = model.size if needs is None else needs["upload"]
-    up_to = multipart_bytes(model.size, series.max_request_bytes)
-    grant = Grant(up_to=up_to, max_request_bytes=series.max_request_bytes)
-    if up_to is None or grant.prefers_one_put:
+    layout = upload_layout(model.size, series.max_request_bytes)
+    if layout is None or layout.prefers_one_put:
         return size
-    issued_bytes, parts = part_layout(up_to, series.max_request_bytes)
-    wanted_bytes = max(part_size(size), math.ceil(size / parts))
-    return min(size, wanted_bytes, issued_bytes)
+    wanted_bytes = max(part_size(size), math.ceil(size / layout.parts))
+    return min(size, wanted_bytes, layout.part_bytes)

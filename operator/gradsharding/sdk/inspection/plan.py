@@ -8,8 +8,7 @@ from typing import Any
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
-from gradsharding.members.grants import Grant, multipart_bytes
-from gradsharding.members.issuing import part_layout
+from gradsharding.members.upload_layout import UploadLayout, upload_layout
 from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.platforms.aws_lambda.prices import egress_usd
 from gradsharding.reason import Reason
@@ -209,25 +208,25 @@ def _waiting_hour(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> dict[s
 
 def _multipart_rounds(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> int:
     """Return for how many rounds at once the runner watches a member's multipart upload."""
-    up_to = _upload_room(series, spec, output)
-    if not Grant(up_to=up_to, max_request_bytes=series.max_request_bytes).needs_parts:
+    layout = _member_upload(series, spec, output)
+    if layout is None or not layout.needs_parts:
         return 0
     return 1 + len(series.rounds_in_reach(series.last_round))
 
 
 def _site_part_bytes(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> int | None:
     """Return the part size that ``maxRequestMiB`` gives invited sites, if it is set."""
-    limit = series.max_request_bytes
-    if limit is None or (up_to := _upload_room(series, spec, output)) is None:
+    if series.max_request_bytes is None:
         return None
-    return part_layout(up_to, limit)[0]
+    layout = _member_upload(series, spec, output)
+    return None if layout is None else layout.part_bytes
 
 
-def _upload_room(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> int | None:
-    """Return the size that a member's multipart upload allows for, or None if it gets none."""
+def _member_upload(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> UploadLayout | None:
+    """Return the layout of a member's multipart upload, or None if it gets none."""
     model = spec.aggregation.base or spec.updates.model
     info = None if model is None else output.stat(model.key)
-    return None if info is None else multipart_bytes(info.size, series.max_request_bytes)
+    return None if info is None else upload_layout(info.size, series.max_request_bytes)
 
 
 def _default_round(series: SeriesSpec, output: Bucket) -> int:
