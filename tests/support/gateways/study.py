@@ -47,7 +47,8 @@ class Study:
         series["spec"].update(spec)
         series["spec"]["template"]["store"]["publicEndpoint"] = self.gateway.endpoint
         file.write_text(yaml.safe_dump(series))
-        self.at_coordinator("invite series.yaml --all").succeed()
+        self.invite = self.at_coordinator("invite series.yaml --all")
+        self.invite.succeed()
         self.runner = self.at_coordinator("run series.yaml")
 
     def join(self, name="north"):
