@@ -16,6 +16,8 @@ from gradsharding.joining.options import JoinOptions
 
 T = TypeVar("T")
 
+_WARNING_LABEL = "warning: "
+
 
 class Connection:
     """The requests of one site."""
@@ -26,8 +28,11 @@ class Connection:
         self._on_event = on_event
 
     def tell(self, message: str) -> None:
-        """Pass on a message of the client library."""
-        self._on_event(Notice(message))
+        """Pass on a message of the client library, which labels its warnings."""
+        if message.startswith(_WARNING_LABEL):
+            self._on_event(Problem(message.removeprefix(_WARNING_LABEL)))
+        else:
+            self._on_event(Notice(message))
 
     def with_valid_urls(self, request: Callable[[], T]) -> T:
         """Repeat a request while an invitation has expired, so that a trained update is kept."""

@@ -91,8 +91,7 @@ class Follower:
         of_runner = [("the runner", warning) for warning in runner.log.new_warnings()]
         for name, warning in (*of_runner, *sites.new_warnings()):
             message = f"{name}: {warning}"
-            # Sites that diverge alike log the same text, but each is missing from the round.
-            identity = message if has_code(warning, WarningCode.SAT_OUT) else warning
+            identity = _identity(name, warning)
             if identity not in self._warnings and not warning.endswith(self._early_warnings):
                 self._warnings.add(identity)
                 self._on_event(Warned(message))
@@ -117,6 +116,18 @@ class Follower:
             f"--min-clients, or lower minCount in {self._folder.series}"
         )
         self._on_event(Warned(message))
+
+
+def _identity(name: str, warning: str) -> str:
+    """Return what a site's warning has in common with those that only repeat it."""
+    # Sites that diverge alike log the same text, but each is missing from the round.
+    if has_code(warning, WarningCode.SAT_OUT):
+        return f"{name}: {warning}"
+    # Each site may name another tensor, but the remedy is the same.
+    for code in (WarningCode.NEGATIVE_VALUES, WarningCode.STEPS_UNDONE, WarningCode.ROWS_DRIFT):
+        if has_code(warning, code):
+            return code
+    return warning
 
 
 def _check_rejections(snapshot: Snapshot, sites: Sites) -> None:

@@ -131,6 +131,8 @@ def run_task(work: Work, task: Task) -> list[str]:
         if isinstance(error, TrainerFailed | SetupError) and error.__cause__ is not None:
             details = "".join(traceback.format_exception(error.__cause__))
             log(details)
+            # A failed task returns no warnings, but one about the model may explain the crash.
+            details += "".join(f"warning: {problem}\n" for problem in problems)
         else:
             details = read_tail(task.site.log, log_start)
         raise TaskFailed(f"{error}\n{details}".rstrip()) from error.__cause__

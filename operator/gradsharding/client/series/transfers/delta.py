@@ -25,6 +25,7 @@ from gradsharding.client.download import (
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.objects.mapping_limit import warn_if_unmappable
 from gradsharding.client.objects.options import DownloadOptions
+from gradsharding.client.series.compression_checks.checks import CompressionChecks
 from gradsharding.client.series.lineage import Lineage
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.participation import SentUpdate
@@ -42,7 +43,7 @@ from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.locating import read_header
-from gradsharding_reducer.task import DELTAS, INT4, INT8
+from gradsharding_reducer.task import DELTAS, QUANTIZATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -72,6 +73,10 @@ class DeltaTransfer(PlainTransfer):
     @cached_property
     def _state(self) -> StateFolder:
         return self._setup.state_folder()
+
+    @cached_property
+    def _checks(self) -> CompressionChecks:
+        return CompressionChecks(self._state, self._setup.last_wait.warn_once)
 
     def suits(self, pointer: Pointer) -> bool:
         """Check that the series wants deltas."""
@@ -121,7 +126,7 @@ class DeltaTransfer(PlainTransfer):
         model = lineage.model
         options = {"config": pointer.config, **options}
         with self._state.opened():
-            copy = ModelCopy(self._state)
+            copy = self._copy(pointer)
             known = self._state.read("config")
             if options.get("known_config") is None:
                 options["known_config"] = known
@@ -174,8 +179,11 @@ class DeltaTransfer(PlainTransfer):
                 sent = self._delivery.send_selected(pointer, update, header, options)
                 return self._remember(pointer, sent)
             rules = delta_rules(pointer)
-            # The errors of int1 cancel in the round's mean, so they need no feedback.
-            keeps_residual = rules.encoding in (INT8, INT4)
+            as_marked = rules._replace(holds_deltas=local.holds_deltas(pointer.content))
+            self._checks.check_update(local.tensors, tensors, as_marked)
+            keeps_residual = (
+                rules.encoding is not None and QUANTIZATIONS[rules.encoding].keeps_residual
+            )
             left = scratch / "residual.safetensors"
             with collected_warnings() as found:
                 delta = encode_delta(
@@ -226,9 +234,18 @@ class DeltaTransfer(PlainTransfer):
         )
         return feedback
 
+    def _copy(self, pointer: Pointer) -> ModelCopy:
+        """Open the copy. A sampled site thus checks the models of the rounds that it missed, too."""
+
+        def check(model: Path, is_patched: bool) -> None:
+            tensors = partial(aggregated_tensors, model, pointer)
+            self._checks.check_model(tensors, delta_rules(pointer), is_next=is_patched)
+
+        return ModelCopy(self._state, check)
+
     def _base(self, lineage: Lineage, pointer: Pointer, tell: Tell, parallel: int) -> Path:
         """Return the verified copy of the round's model, which is downloaded if necessary."""
-        copy = ModelCopy(self._state)
+        copy = self._copy(pointer)
         model = lineage.model
         settings = DownloadOptions(parallel)
         if not self._update(copy, lineage, pointer, tell, settings):

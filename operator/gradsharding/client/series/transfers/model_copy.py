@@ -1,7 +1,7 @@
 """Keep a pristine copy of a series' model, and bring it up to date with patches."""
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -30,13 +30,18 @@ class NeedsFullModel(Exception):
 class ModelCopy:
     """The copy in an opened state folder.
 
+    Args:
+        state: The folder.
+        on_change: Receives the file whenever it holds another model, and whether a patch led there.
+
     Attributes:
         path: The model file.
         bytes_received: The bytes of all patches that were downloaded, whether or not they helped.
     """
 
-    def __init__(self, state: StateFolder) -> None:
+    def __init__(self, state: StateFolder, on_change: Callable[[Path, bool], object]) -> None:
         self._state = state
+        self._on_change = on_change
         self.path = state.path / _FILE
         self._record = state.read(_RECORD)
         self.bytes_received = 0
@@ -57,6 +62,7 @@ class ModelCopy:
         with explain_full_disk(self.path, "for a copy of the model", needed=done.bytes):
             replace_file(_copy_of(done, self._state.scratch / _FILE), self.path)
         self._write(ModelVersion(key, done.etag), str(checksum_of(self.path)), done.checked)
+        self._on_change(self.path, False)
 
     def update(self, lineage: Lineage, options: DownloadOptions, patching: Progress) -> None:
         """Make the copy equal to the lineage's model, and verify it.
@@ -90,6 +96,7 @@ class ModelCopy:
                 self._verify()
                 raise NeedsFullModel(f"cannot use the patch {patch.key!r}: {error}") from None
             self._write(version, checksum, "sha256")
+            self._on_change(self.path, True)
             done += patch.size
 
     def _apply(

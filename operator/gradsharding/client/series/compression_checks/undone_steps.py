@@ -1,0 +1,90 @@
+"""Notice that each round reverses the step of the round before.
+
+A site that fits its data fully also undoes the last round's encoding error. With one bit per weight,
+that correction gets an error of its own, which can be larger than the one that it removes.
+"""
+
+from __future__ import annotations
+
+import base64
+from statistics import fmean
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from gradsharding.client.series.compression_checks.sample import sample, spread
+from gradsharding.errors import ModelWarning
+from gradsharding.formats import shown
+from gradsharding.reason import WarningCode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from gradsharding.model_files.spans import Tensor
+    from gradsharding_reducer.elements import Doubles
+
+_MAX_TENSORS = 8
+_ROUNDS = 5
+_MAX_COSINE = -0.25
+"""Successive steps have a cosine of 0 if they are unrelated, and -0.5 if all noise is undone."""
+_MIN_STEP_SHARE = 0.2
+"""A converged network also moves back and forth, but by a small share of its weights."""
+
+
+class History(NamedTuple):
+    """How the sample of a tensor has moved. All fields can be stored as JSON.
+
+    Attributes:
+        values: The latest sample, packed.
+        direction: The last step as a packed unit vector, or None if there was no step.
+        cosines: The cosines between the last few steps and their predecessors.
+        is_large: Whether the last step was large, compared with the values.
+    """
+
+    values: str
+    direction: str | None = None
+    cosines: Sequence[float] = ()
+    is_large: bool = False
+
+
+def histories(model: Mapping[str, Tensor], earlier: Mapping[str, History]) -> dict[str, History]:
+    """Extend the histories of the previous model by the step to this one."""
+    return {
+        tensor.name: _extended(earlier.get(tensor.name), sample(tensor).ravel())
+        for tensor in spread(model.values(), _MAX_TENSORS)
+    }
+
+
+def undone_steps(followed: Mapping[str, History]) -> Iterator[ModelWarning]:
+    """Warn about the tensors whose large steps keep being reversed."""
+    for name, history in followed.items():
+        cosines = history.cosines
+        if history.is_large and len(cosines) == _ROUNDS and fmean(cosines) < _MAX_COSINE:
+            yield ModelWarning(
+                WarningCode.STEPS_UNDONE,
+                f"training keeps undoing the last round's step in tensor {shown(name)}, so the "
+                "errors of Int1 may grow instead of cancelling. Start a series with Int8 or Int4, "
+                "or compare this one with an uncompressed trial",
+            )
+
+
+def _extended(history: History | None, values: Doubles) -> History:
+    packed = _packed(values)
+    if history is None or history.values == packed:
+        return History(packed)
+    step = values - _unpacked(history.values)
+    length = np.linalg.norm(step)
+    direction = step / length
+    cosines = list(history.cosines)
+    if history.direction is not None:
+        cosines.append(float(direction @ _unpacked(history.direction)))
+    is_large = bool(length > _MIN_STEP_SHARE * np.linalg.norm(values))
+    return History(packed, _packed(direction), cosines[-_ROUNDS:], is_large)
+
+
+def _packed(values: Doubles) -> str:
+    return base64.b64encode(values.astype("<f4").tobytes()).decode()
+
+
+def _unpacked(text: str) -> Doubles:
+    return np.frombuffer(base64.b64decode(text), "<f4").astype(np.float64)
