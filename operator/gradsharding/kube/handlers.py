@@ -1,4 +1,4 @@
-"""Kopf handlers for rounds: thin wrappers around RoundReconciler."""
+"""Kopf handlers for rounds: they call RoundReconciler when a step is due, and write its status."""
 
 import asyncio
 import logging
@@ -11,6 +11,7 @@ from typing import Any
 import kopf
 
 from gradsharding.kube.operator import Operator
+from gradsharding.kube.rounds.handler_state import HandlerState
 from gradsharding.kube.rounds.orphans import has_only_waited
 from gradsharding.kube.rounds.reconciler import Reconciliation, RoundReconciler
 from gradsharding.kube.rounds.status import is_terminal, must_write, project
@@ -29,46 +30,48 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
     returned, so returning earlier would lose a final status whose write hit a conflict.
     """
     operator: Operator = memo.operator
-    if memo.get("gone") or operator.stopping or body["metadata"]["uid"] in operator.released:
+    state = HandlerState.of(memo)
+    if state.is_gone or operator.stopping or body["metadata"]["uid"] in operator.released:
         return
     timing = operator.timing
     if is_terminal(body.get("status", {})):
         raise NextPass(timing.write_retry)  # Kopf is about to stop this daemon
     reconciler = operator.reconciler(body)
     reconciler.writer = asyncio.current_task() if patch.fns else None
-    if "ended" in memo:
+    if state.has_ended:
         reconciler.mark_alive()
-        await _write(reconciler, memo.status, body, patch, memo)
+        await _write(operator, reconciler, state, state.status, body, patch)
         raise NextPass(timing.write_retry)
-    wait = min(memo.get("due", 0.0) - operator.monotonic(), memo.get("longest_wait", 0.0))
-    # A new generation means that the round was suspended or resumed, or has other members.
-    if wait > 0 and memo.generation == body["metadata"]["generation"]:
+    wait = state.seconds_to_wait(operator.monotonic(), body["metadata"]["generation"])
+    if wait > 0:
         await reconciler.wait(min(wait, timing.write_retry) if patch.fns else wait)
-        if operator.monotonic() < memo.due and not reconciler.has_finished_calls:
+        if operator.monotonic() < state.due and not reconciler.has_finished_calls:
             raise NextPass(0.0)
     # Prefer the last written status, because the watched body can lag behind it.
-    old: Mapping[str, Any] = memo.get("status") or dict(body.get("status", {}))
+    old: Mapping[str, Any] = state.status or dict(body.get("status", {}))
     generation = body["metadata"]["generation"]
     done = await _step(operator, reconciler, body, old, patch)
     if is_terminal(body.get("status", {})):
         raise NextPass(timing.write_retry)  # another operator finished first: keep its status
-    memo["due"] = operator.monotonic() + done.delay
-    memo["generation"] = generation
     is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.observed.blocker is None
-    memo["longest_wait"] = math.inf if is_waiting else timing.wait
+    state.schedule(
+        due=operator.monotonic() + done.delay,
+        generation=generation,
+        longest_wait=math.inf if is_waiting else timing.wait,
+    )
     new = project(old, done.observed, body["spec"], generation, operator.clock())
     finished = done.observed.finished
-    since = operator.monotonic() - memo.get("written", -1e9)
+    since = operator.monotonic() - state.written_at
     if finished is not None or must_write(old, new, since, timing.counters):
-        await _write(reconciler, new, body, patch, memo)
+        await _write(operator, reconciler, state, new, body, patch)
         uid = reconciler.identity.uid
         rejection = done.observed.rejection
         for kind, reason, message in operator.reporter.events(uid, old, new, rejection):
             kopf.event(body, type=kind, reason=reason, message=message)
-    elif new != old:  # the next reconciliation may be minutes away
-        memo["due"] = min(memo.due, memo.written + timing.counters)
+    elif new != old:
+        state.postpone_write(timing.counters)
     if finished is not None:
-        memo["ended"] = True
+        state.end()
         _report_end(operator, reconciler, finished)
     raise NextPass(0.0 if finished is None else timing.write_retry)
 
@@ -98,11 +101,12 @@ async def _step(
 
 
 async def _write(
+    operator: Operator,
     reconciler: RoundReconciler,
+    state: HandlerState,
     status: Mapping[str, Any],
     body: kopf.Body,
     patch: kopf.Patch,
-    memo: kopf.Memo,
 ) -> None:
     """Put the status into Kopf's patch, replacing any write that hit a conflict.
 
@@ -111,12 +115,10 @@ async def _write(
     """
     reconciler.writer = asyncio.current_task()
     for _ in range(100):
-        if body["metadata"]["resourceVersion"] != memo.get("version"):
+        if body["metadata"]["resourceVersion"] != state.written_over:
             break
         await asyncio.sleep(0.01)
-    memo["status"] = status
-    memo["written"] = memo.operator.monotonic()
-    memo["version"] = body["metadata"]["resourceVersion"]
+    state.record_write(status, body["metadata"]["resourceVersion"], operator.monotonic())
     patch.fns[:] = [partial(_set_status, status=status)]
 
 
@@ -142,7 +144,8 @@ async def on_round_edit(body: kopf.Body, memo: kopf.Memo, **_: Any) -> None:
 
 async def on_round_over(type: str | None, body: kopf.Body, memo: kopf.Memo, **_: Any) -> None:  # noqa: A002 - Kopf's name
     """Stop local work for a round that was deleted, or finished by any operator."""
-    memo["gone"] = type == "DELETED"
+    state = HandlerState.of(memo)
+    state.record_over(is_gone=type == "DELETED")
     # Kopf caches the object while it exists, and managedFields make up half of its size.
     body["metadata"].pop("managedFields", None)
     operator: Operator = memo.operator
@@ -151,9 +154,9 @@ async def on_round_over(type: str | None, body: kopf.Body, memo: kopf.Memo, **_:
         guard = operator.guards[reconciler.identity.uid]
         if not guard.is_untouched(body):
             guard.allow_writes()
-            if type != "DELETED" and "ended" not in memo:
+            if type != "DELETED" and not state.has_ended:
                 await _clear_late_writes(reconciler, body, operator.timing.clean_up)
-    if not memo.get("left_nothing"):
+    if not state.left_nothing:
         operator.late.schedule(body, reconciler)
     await operator.forget(body["metadata"]["uid"])
 
@@ -173,17 +176,18 @@ async def _clear_late_writes(reconciler: RoundReconciler, body: kopf.Body, secon
 
 async def clean_up(body: kopf.Body, memo: kopf.Memo, **_: Any) -> None:
     """Clean up a deleted round. On failure, post an Event and let the deletion proceed."""
-    if memo.get("cleaned_up"):  # Kopf calls again if the daemon was slow to stop
+    state = HandlerState.of(memo)
+    if state.is_cleaned_up:  # Kopf calls again if the daemon was slow to stop
         return
     operator: Operator = memo.operator
     reconciler = operator.reconciler(body)
     guard = operator.guards[reconciler.identity.uid]
     is_untouched = guard.is_untouched(body) or has_only_waited(body)
-    memo["left_nothing"] = is_untouched or await _clean_store(
+    left_nothing = is_untouched or await _clean_store(
         reconciler, guard, body, operator.timing.clean_up
     )
-    memo["cleaned_up"] = True
-    if not memo.left_nothing:
+    state.record_cleanup(left_nothing=left_nothing)
+    if not left_nothing:
         operator.late.schedule(body, reconciler)
     await operator.forget(reconciler.identity.uid)
 

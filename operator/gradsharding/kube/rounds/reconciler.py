@@ -381,21 +381,22 @@ class RoundReconciler:
         if driver.dispatcher.store_error is not None and not calls.running:
             blocker = (Reason.STORE_DENIED, str(driver.dispatcher.store_error))
         return RoundObservation(
-            step.phase,
-            step.counts,
-            message,
-            step.plan.revision if step.plan else None,
-            step.digest or (step.plan.digest if step.plan else ""),
-            len(calls.running),
-            sum(attempt.outcome not in RESPONDED for attempt in calls.attempts),
-            intent is Intent.SUSPEND,
-            blocker,
-            step.finished,
-            warnings_of(step.plan) if step.plan else (),
-            step.rejection or _rejection(step),
-            step.awaited,
-            step.rejections or (),
-            step.committed if self.identity.is_in_series else None,  # others would gain nothing
+            phase=step.phase,
+            counts=step.counts,
+            message=message,
+            revision=step.plan.revision if step.plan else None,
+            digest=step.digest or (step.plan.digest if step.plan else ""),
+            active=len(calls.running),
+            retried=sum(attempt.outcome not in RESPONDED for attempt in calls.attempts),
+            suspended=intent is Intent.SUSPEND,
+            blocker=blocker,
+            finished=step.finished,
+            warnings=warnings_of(step.plan) if step.plan else (),
+            rejection=step.rejection or _rejection(step),
+            awaited=step.awaited,
+            rejections=step.rejections or (),
+            # A round outside a series would gain nothing.
+            committed=step.committed if self.identity.is_in_series else None,
         )
 
     def _has_progressed(self, observed: RoundObservation) -> bool:
