@@ -150,7 +150,8 @@ def check_step(world, runner):
     if is_renewed and not is_behind(position.standing) and (rankings := _rankings(world, runner)):
         best = position.standing.best
         # A runner that doubts its summary names no best model until it has replayed the history.
-        if best is not None or not runner.session.has_housekeeping:
+        # Other housekeeping, such as a backlog of deletions, is no excuse.
+        if best is not None or not runner.session._maintenance._is_replaying:
             best_model.check_best(rankings, best)
     # The other rules describe the store, which someone else may have changed during the step.
     if runner.outset.move != world.scheduler.moves or pointer is None:

@@ -53,6 +53,22 @@ def test_vector_of_earlier_revision_does_not_hide_a_lost_upload(store, bucket):
     assert finish(bucket) == 3
 
 
+@pytest.mark.parametrize("taken", [MOMENTUM, VARIANCE])
+def test_foreign_vector_that_appears_after_the_last_check_is_kept(store, bucket, taken):
+    """Only the round's own vector may be replaced, so every other Complete is conditional."""
+
+    def take_key(operation, key):
+        if (operation, key) == ("complete_upload", taken):
+            bucket.put(taken, b"foreign")
+
+    store.before = take_key
+    round_ = make_round(bucket, wait=False, clock=Clock(step=1.0), spec=asked("FedAdam"))
+    finished = run(round_, InlinePlatform(bucket.origin))
+    assert bucket.get(taken) == b"foreign"
+    assert finished.reason == "OutputExists"
+    assert bucket.stat(OUTPUT) is None
+
+
 def test_vector_of_later_revision_is_kept(store, bucket):
     """While the process is paused, an upload is lost and its twin completes revision 2's state."""
     stat, twins = bucket.stat, []
