@@ -8,6 +8,7 @@ import sys
 from support.inline_platform import InlinePlatform
 
 from gradsharding.kube.main import run
+from gradsharding.kube.runtime.allocator import release_large_blocks
 from gradsharding.kube.runtime.logs import configure
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.wiring import RETRY_POLICY, OperatorWiring
@@ -27,5 +28,7 @@ def platform(*_):
 
 configure(as_json=True)
 wiring = OperatorWiring(bucket=connect, choose_platform=lambda *_: platform, resolve=lambda _: [])
-gc.freeze()  # as ``run_until_signal`` does
+# As in ``run_until_signal``:
+release_large_blocks()
+gc.freeze()
 asyncio.run(run(read_settings(os.environ), ["default"], wiring=wiring))

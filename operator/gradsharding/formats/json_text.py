@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from gradsharding.errors import UpdateError
@@ -13,19 +14,24 @@ MAX_BRACKETS = 1_000_000
 16 MiB header has fewer, at three per tensor."""
 
 
-def read_object(text: bytes, what: str) -> dict[str, Any]:
+def read_object(
+    text: bytes, what: str, pack: Callable[[dict[str, Any]], Any] | None = None
+) -> dict[str, Any]:
     """Parse a JSON object. ``what`` names the document in error messages.
 
+    ``pack`` replaces each inner object as soon as it is parsed, to save memory.
     Raises UpdateError for invalid JSON and for duplicate keys.
     """
+    fields: dict[str, Any] = {}
 
-    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    def unique(pairs: list[tuple[str, Any]]) -> Any:
+        nonlocal fields
         fields = dict(pairs)
         if len(fields) != len(pairs):
             seen: set[str] = set()
             name = next(name for name, _ in pairs if name in seen or seen.add(name))  # type: ignore[func-returns-value]
             raise UpdateError(f"the {what} has a duplicate key {shown(name)}")
-        return fields
+        return fields if pack is None else pack(fields)
 
     def reject_constant(constant: str) -> NoReturn:
         raise UpdateError(f"the {what} is not valid JSON: {constant} is not allowed")
@@ -35,9 +41,7 @@ def read_object(text: bytes, what: str) -> dict[str, Any]:
     if text.count(b"{") + text.count(b"[") > MAX_BRACKETS:
         raise UpdateError(f"the {what} contains too many JSON arrays and objects")
     try:
-        document = json.loads(
-            text.decode(), object_pairs_hook=unique, parse_constant=reject_constant
-        )
+        json.loads(text.decode(), object_pairs_hook=unique, parse_constant=reject_constant)
     except UnicodeDecodeError:
         raise UpdateError(f"the {what} is not valid UTF-8") from None
     except json.JSONDecodeError as error:
@@ -46,8 +50,7 @@ def read_object(text: bytes, what: str) -> dict[str, Any]:
         raise UpdateError(f"the {what} is nested too deeply") from None
     except ValueError:  # from int(): more than sys.get_int_max_str_digits()
         raise UpdateError(f"the {what} contains a number with too many digits") from None
-    assert isinstance(document, dict)  # it starts with a brace
-    return document
+    return fields  # the outermost object is the last to end
 
 
 def read_versioned(text: str, key: str, version: int) -> dict[str, Any]:

@@ -192,7 +192,7 @@ def _bounded(value: Any) -> Any:
     text = encoded(value)
     if len(text) <= _MAX_VALUE:
         return value
-    beginning = re.sub(r'["\\]', "", text)[:60]
+    beginning = text.replace('"', "").replace("\\", "")[:60]
     return f"{beginning}... (SHA-256 {hashlib.sha256(text.encode()).hexdigest()[:16]})"
 
 

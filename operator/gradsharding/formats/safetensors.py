@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
@@ -99,10 +100,10 @@ def parse(header: bytes, object_size: int) -> UpdateHeader:
     data_start = header_length(header, object_size, object_size)
     if len(header) < data_start:
         raise UpdateError(f"the header is truncated after {len(header)} of {data_start} bytes")
-    document = read_object(header[_PREFIX:data_start], "header")
-    metadata = _metadata(document.pop("__metadata__", None))
+    document = read_object(header[_PREFIX:data_start], "header", _packed)
+    metadata = _metadata(_unpacked(document.pop("__metadata__", None)))
     _check_unicode(document, metadata)
-    tensors = [_tensor(name, fields) for name, fields in document.items()]
+    tensors = [_tensor(name, _unpacked(document.pop(name))) for name in list(document)]
     # Break ties between empty tensors by name, so that equal data gives equal headers.
     tensors.sort(key=lambda tensor: (tensor.start, tensor.end, tensor.name))
     end = 0
@@ -148,6 +149,28 @@ def _metadata(value: Any) -> dict[str, str]:
 _FIELDS = {"dtype", "shape", "data_offsets"}
 
 
+def _packed(fields: dict[str, Any]) -> Any:
+    """Turn a tensor's entry into a tuple, which takes far less memory than an object and lists.
+
+    Entries are validated only later: which of several faults a rejection names is part of a plan.
+    """
+    if fields.keys() != _FIELDS:
+        return fields
+    shape = fields["shape"]
+    offsets = fields["data_offsets"]
+    if not isinstance(shape, list) or not isinstance(offsets, list):
+        return fields
+    return (fields["dtype"], tuple(shape), *offsets)
+
+
+def _unpacked(value: Any) -> Any:
+    """Undo ``_packed``. JSON itself has no tuples."""
+    if not isinstance(value, tuple):
+        return value
+    dtype, shape, *offsets = value
+    return {"dtype": dtype, "shape": list(shape), "data_offsets": offsets}
+
+
 def _tensor(name: str, fields: Any) -> TensorEntry:
     if len(name) > MAX_NAME:
         raise UpdateError(
@@ -181,4 +204,4 @@ def _tensor(name: str, fields: Any) -> TensorEntry:
             f"the data_offsets of tensor {shown(name)} do not match its shape and dtype, "
             f"which require {length} bytes"
         )
-    return TensorEntry(name, dtype, tuple(shape), start, end)
+    return TensorEntry(name, sys.intern(dtype), tuple(shape), start, end)

@@ -16,6 +16,7 @@ from gradsharding.kube import handlers
 from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.orphans import SERIES_LABEL
 from gradsharding.kube.rounds.status import is_terminal
+from gradsharding.kube.runtime.allocator import release_large_blocks
 from gradsharding.kube.runtime.api import FINALIZER, GROUP, PLURAL, SERIES_PLURAL, VERSION, connect
 from gradsharding.kube.runtime.availability import Backoff
 from gradsharding.kube.runtime.settings import Settings
@@ -113,6 +114,7 @@ def operator_settings(
 
 def run_until_signal(settings: Settings, namespaces: Sequence[str] | None) -> None:
     """Run the operator until SIGTERM or SIGINT. Raises SettingsError if it cannot start."""
+    release_large_blocks()
     gc.freeze()  # or each full collection would visit the large Kubernetes client again
     asyncio.run(run(settings, namespaces))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -10,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from gradsharding.abbreviation import and_more
-from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, UpdateHeader, shown
-from gradsharding.formats.checkpoint import Index, check_complete, digest, headers_of, parse_index
+from gradsharding.formats.checkpoint import Index, check_complete, digest, headers_of
 from gradsharding.formats.header import check_header_length
-from gradsharding.formats.model_config import CONFIG_FILES, check_config_size, meaning_of
+from gradsharding.formats.model_config import CONFIG_FILES, check_config_size
 from gradsharding.formats.names import (
     has_library_name,
     incomplete_reason,
@@ -30,6 +31,7 @@ from gradsharding.planning.inputs.layout import Selection
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.rounds.collection.collected import Rejection
 from gradsharding.rounds.collection.folders import Folders, sort_out
+from gradsharding.rounds.collection.header_worker import index_in_subprocess, meaning_in_subprocess
 from gradsharding.rounds.collection.headers import Headers
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.store import Bucket, ObjectInfo
@@ -196,7 +198,7 @@ def read_meaning(bucket: Bucket, configs: Iterable[ObjectInfo]) -> dict[str, Any
         except StoreRefused as error:
             if error.code != "AccessDenied":  # a policy may allow reading only the weights
                 raise
-    return meaning_of(files)
+    return meaning_in_subprocess(files)
 
 
 def with_index(
@@ -210,7 +212,8 @@ def with_index(
     if not is_index(info.key):
         return candidate
     with room(check_header_length(info.size, info.size, limit)):
-        return candidate.restricted_to(parse_index(bucket.read(info.key, 0, info.size, info.etag)))
+        text = bucket.read(info.key, 0, info.size, info.etag)
+        return candidate.restricted_to(index_in_subprocess(text))
 
 
 class ParsedCandidate(NamedTuple):
@@ -257,9 +260,18 @@ class CandidateReader:
         info = self._stat(candidate.listed)
         check_complete(index, pieces)
         files: list[ObjectInfo] = []
+        metadata_bytes = 0
 
         def header(name: str, limit: int) -> UpdateHeader:
+            nonlocal metadata_bytes
             file, found = self._file(pieces[name], limit)
+            # Once parsed, short entries take ten times the size of their text.
+            metadata_bytes += sum(map(sys.getsizeof, [*found.metadata, *found.metadata.values()]))
+            if metadata_bytes > HEADER_LIMIT:
+                raise UpdateError(
+                    f"the __metadata__ of its files takes more than {HEADER_LIMIT >> 20} MiB of "
+                    "memory: save the checkpoint with less metadata"
+                )
             files.append(file)
             return found
 

@@ -17,11 +17,9 @@ from __future__ import annotations
 
 import hashlib
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
 from functools import cache
@@ -41,7 +39,7 @@ from gradsharding.formats.metadata.masked import reject_masked
 from gradsharding.formats.metadata.metrics import marked_metrics
 from gradsharding.formats.metadata.num_examples import read_num_examples
 from gradsharding.formats.model_config import encoded, marked_meaning
-from gradsharding.formats.names import member_of
+from gradsharding.formats.names import is_index, member_of
 from gradsharding.formats.selection import check_selected
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, passthrough
 from gradsharding.planning.inputs.participant import UpdateObject
@@ -64,6 +62,8 @@ from gradsharding.rounds.collection.folders import Folders
 from gradsharding.rounds.collection.headers import Headers, NoRoomError
 from gradsharding.rounds.collection.masked import match_masked, statement_of
 from gradsharding.rounds.collection.membership import RoundMembers
+from gradsharding.rounds.collection.memory.reading_room import ReadingRoom, room_for_index
+from gradsharding.rounds.collection.memory.tensor_limit import Tensors
 from gradsharding.secure.phases import FOLDER
 from gradsharding.secure.roster import Roster
 from gradsharding.store import Bucket, ObjectInfo
@@ -182,8 +182,20 @@ class CollectorLimits(NamedTuple):
     max_listed: int = DEFAULT.max_listed
     header_limit: int = HEADER_LIMIT
     workers: int = 64
-    header_bytes_in_flight: int = 64 * 1024**2
+    header_bytes_in_flight: int = 16 * 1024**2
     pool: type[ThreadPoolExecutor] = ThreadPoolExecutor
+
+
+@dataclass
+class _ModelTensors:
+    """The tensors of the round's base, or else of its expected model."""
+
+    expected: ExpectedModel
+    base: TensorLayout | None = None
+
+    def read(self) -> Tensors:
+        model = self.base or self.expected.header
+        return () if model is None else model.tensors
 
 
 class Collector:
@@ -209,8 +221,9 @@ class Collector:
         self.wanted = WeightRules(prefix, weighting, rules.weights or {})
         self._content = rules.content or ContentRules()
         self.expected = rules.expected or ExpectedModel(bucket)
-        self._headers = Headers(selection=rules.selection)
-        in_flight = _ByteBudget(limits.header_bytes_in_flight)
+        self._model = _ModelTensors(self.expected)
+        self._headers = Headers(selection=rules.selection, read_model=self._model.read)
+        in_flight = ReadingRoom(limits.header_bytes_in_flight)
         self._reader = CandidateReader(
             bucket, self._headers, rules.selection, limits.header_limit, in_flight.take
         )
@@ -257,6 +270,7 @@ class Collector:
         that changes or is deleted while it is read is rejected for this listing only. With
         ``members``, only their updates are inspected. ``listing`` saves listing the prefix again.
         """
+        self._model.base = layout
         if listing is None:
             listing = self._bucket.list(self._prefix, self._limits.max_listed)
         if self._rules.roster is not None:
@@ -387,6 +401,11 @@ class Collector:
 
     def _inspect(self, candidate: Candidate) -> Update | Rejection | None:
         """Validate a candidate. Return None if it changed after it was listed."""
+        index_bytes = candidate.listed.size if is_index(candidate.key) else 0
+        with room_for_index(index_bytes):
+            return self._validate(candidate)
+
+    def _validate(self, candidate: Candidate) -> Update | Rejection | None:
         try:
             if self._is_notice(candidate):
                 return Rejection(candidate.key, candidate.etag, SAT_OUT, code=RejectionCode.SAT_OUT)
@@ -452,24 +471,3 @@ def _files_left_out(folders: Folders) -> Iterator[ModelWarning]:
         clauses.append(conversion_hint(folders.convertible))
     if clauses:
         yield ModelWarning(WarningCode.FILES_LEFT_OUT, "; ".join(clauses))
-
-
-class _ByteBudget:
-    """A semaphore counted in bytes. A request above its capacity waits until it can run alone."""
-
-    def __init__(self, size: int) -> None:
-        self._size = self._free = size
-        self._changed = threading.Condition()
-
-    @contextmanager
-    def take(self, count: int) -> Iterator[None]:
-        count = min(count, self._size)
-        with self._changed:
-            self._changed.wait_for(lambda: self._free >= count)
-            self._free -= count
-        try:
-            yield
-        finally:
-            with self._changed:
-                self._free += count
-                self._changed.notify_all()

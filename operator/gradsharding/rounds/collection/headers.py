@@ -24,6 +24,7 @@ from gradsharding.formats.metadata.patch import PATCH
 from gradsharding.planning.inputs.layout import Selection
 from gradsharding.reason.rejection_code import NO_ROOM
 from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES, parse_in_subprocess
+from gradsharding.rounds.collection.memory.tensor_limit import Tensors, check_tensor_count, counted
 
 Parse = Callable[[Format, bytes, int], UpdateHeader]
 """Takes the format, the header bytes and the object size in bytes."""
@@ -74,6 +75,8 @@ class _Layout(NamedTuple):
 
     tensors: tuple[TensorEntry, ...]
     encodings: frozenset[tuple[str, str]]
+    size: int
+    """The ``counted`` tensors."""
 
 
 class Headers:
@@ -83,7 +86,8 @@ class Headers:
     bounded by what the round holds anyway.
 
     With a ``selection``, headers contain only the selected tensors. It is applied once per distinct
-    header, and clients that differ only in unselected tensors share a tuple.
+    header, and clients that differ only in unselected tensors share a tuple. ``read_model`` returns
+    the tensors of the round's model, which limit those of an update.
     """
 
     def __init__(
@@ -91,7 +95,9 @@ class Headers:
         parse: Parse = parse_in_subprocess,
         selection: Selection | None = None,
         max_tensors: int = MAX_TENSORS,
+        read_model: Callable[[], Tensors] = tuple,
     ) -> None:
+        self._read_model = read_model
         self._parse = parse
         self._max_tensors = max_tensors
         self._selection = selection
@@ -160,6 +166,8 @@ class Headers:
     def _share(self, parsed: UpdateHeader) -> UpdateHeader:
         """Deduplicate a header's tensors. Raises UpdateError if its layout does not fit."""
         tensors = parsed.tensors if self._selection is None else self._selection.of(parsed.tensors)
+        size = counted(tensors)
+        check_tensor_count(size, self._read_model)
         encodings = parsed.encodings
         if encodings and self._selection is not None:
             encodings = {
@@ -167,7 +175,7 @@ class Headers:
                 for tensor in tensors
                 if tensor.name in encodings
             }
-        own = _Layout(tensors, frozenset(encodings.items()))
+        own = _Layout(tensors, frozenset(encodings.items()), size)
         shared, encodings = self._shared.setdefault(own, (own, encodings))
         if shared is own:
             self._make_room(own)
@@ -183,10 +191,10 @@ class Headers:
 
         def tensors_per_update(layout: _Layout) -> tuple[float, bool]:
             updates = requesters if layout is new else max(1, self._holders[id(layout.tensors)])
-            return len(layout.tensors) / updates, layout is new
+            return layout.size / updates, layout is new
 
-        limit = max(self._max_tensors, len(new.tensors))
-        while sum(len(layout.tensors) for layout in self._shared) > limit:
+        limit = max(self._max_tensors, new.size)
+        while sum(layout.size for layout in self._shared) > limit:
             largest = max(self._shared, key=tensors_per_update)
             del self._shared[largest]
             if largest is new:

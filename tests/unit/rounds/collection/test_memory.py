@@ -1,0 +1,121 @@
+"""What a site uploads cannot take the memory that the operator needs for other federations."""
+
+import json
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from support import hostile_documents as hostile
+from support.memory_store import MemoryStore
+from support.sweeps import soak
+
+from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats.checkpoint import parse_index
+from gradsharding.formats.model_config import meaning_of
+from gradsharding.planning.inputs.layout import TensorLayout
+from gradsharding.rounds.collection import header_worker
+from gradsharding.rounds.collection.collect import Collector
+from gradsharding.rounds.collection.memory.tensor_limit import check_tensor_count, counted
+
+SPARE_MIB = 512 - 227
+"""The chart's limit, less the peak of 300 series in docs/benchmarks/operator.md."""
+
+EXPERT = "model.layers.10.mlp.experts.%d.up_proj.weight"
+
+
+@pytest.fixture
+def bucket():
+    with MemoryStore() as store:
+        yield store.bucket("federation")
+    header_worker.end()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the parser's memory")
+@pytest.mark.parametrize(
+    "uploads",
+    [
+        "many_keys long_config",
+        soak(3 * "many_keys many_tensors long_names long_mark long_index long_config not_json "),
+    ],
+    ids=["some", "all"],
+)
+def test_hostile_uploads_to_many_rounds_fit_beside_300_series(uploads):
+    command = [sys.executable, "-m", "support.hostile_rounds", *uploads.split()]
+    output = subprocess.check_output(command, cwd=Path(__file__).parents[3])
+    result = json.loads(output)
+    assert result["peak MiB"] < SPARE_MIB
+    for accepted in result["accepted"]:
+        assert {"u/b.safetensors", "u/c.safetensors"} <= set(accepted)
+
+
+@pytest.mark.parametrize(
+    ("name", "count", "note"),
+    [(EXPERT, 140_000, ""), soak(EXPERT, 140_000, hostile.WIDE), soak("%d", 219_000, "")],
+)
+def test_largest_model_fits_the_parser(name, count, note):
+    tensors = [(name % number, "BF16", (8, 64)) for number in range(count)]
+    header = safetensors.write_packed(tensors, {"note": "____"})
+    header = header.replace(b"____", note.encode().ljust(4))
+    assert 0.95 * HEADER_LIMIT < len(header) <= HEADER_LIMIT
+    parsed = header_worker.parse_in_subprocess(safetensors, header, len(header) + 1024 * count)
+    assert [tensor[:3] for tensor in parsed.tensors] == tensors
+
+
+def test_rounds_take_turns_to_read_the_largest_headers(bucket):
+    bucket.put("u/a.safetensors", hostile.not_json()[".safetensors"])
+    both_reading = threading.Barrier(2)
+
+    def read(*_range):
+        with suppress(threading.BrokenBarrierError):
+            both_reading.wait(0.2)
+        return b""
+
+    bucket.read = read
+    rounds = [Collector(bucket, "u/", "Uniform") for _ in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(Collector.collect, rounds))
+    assert [result.found for result in results] == [1, 1]
+    assert both_reading.broken
+
+
+def test_long_index_and_config_mean_the_same_in_the_subprocess():
+    weight_map = {EXPERT % number: hostile.PIECE for number in range(2000)}
+    index = json.dumps({"metadata": {"num_examples": 7}, "weight_map": weight_map}).encode()
+    assert header_worker.index_in_subprocess(index) == parse_index(index)
+    labels = {number: f"class {number}" for number in range(21_841)}
+    files = {"config.json": json.dumps({"id2label": labels, "norm_eps": 1e-5}).encode()}
+    assert header_worker.meaning_in_subprocess(files) == meaning_of(files)
+
+
+@pytest.mark.parametrize(
+    ("upload", "size"), [(hostile.many_tensors, 600_000), (hostile.long_names, 2_000_000)]
+)
+def test_update_far_beyond_the_model_is_not_kept(bucket, upload, size):
+    bucket.put("u/a.safetensors", upload(size)[".safetensors"])
+    assert Collector(bucket, "u/", "Uniform").collect().accepted, "it may be the model"
+    base = TensorLayout.of([("bias", "F32", (8,))])
+    (rejection,) = Collector(bucket, "u/", "Uniform").collect(base).rejected
+    assert "memory" in rejection.reason
+
+
+def test_update_may_split_the_fused_experts_of_its_model():
+    matrices = 3 * 48
+    fused = TensorLayout.of((str(number), "BF16", (128, 768, 2048)) for number in range(matrices))
+    split = TensorLayout.of(
+        (EXPERT % number, "BF16", (768, 2048)) for number in range(128 * matrices)
+    )
+    check_tensor_count(counted(split.tensors), lambda: fused.tensors)
+
+
+def test_metadata_of_many_small_files_is_limited_together(bucket):
+    metadata = hostile.entries('"%s":"ab"', 60_000)
+    weight_map = {f"w{n}": f"model-{n:05}-of-00050.safetensors" for n in range(1, 51)}
+    for name, file in weight_map.items():
+        bucket.put(f"u/a/{file}", hostile.update_file(hostile.BIAS.replace("bias", name), metadata))
+    bucket.put("u/a/model.safetensors.index.json", json.dumps({"weight_map": weight_map}).encode())
+    (rejection,) = Collector(bucket, "u/", "Uniform").collect().rejected
+    assert "__metadata__" in rejection.reason
