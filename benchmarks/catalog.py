@@ -107,6 +107,11 @@ SUITES = {
         "How many bytes does compression save, and at what loss?",
         "Up to 40 minutes; 15 GB of disk; needs `make torch`",
     ),
+    "compressed_convnet": Suite(
+        "suites.convnet.main",
+        "How much accuracy does compression cost a pretrained convolutional network?",
+        "Minutes, resumable; needs `make torch` and Fashion-MNIST",
+    ),
     "large_model": Suite(
         "suites.large.main",
         "How much memory and disk does a site need for a large model?",

@@ -43,7 +43,7 @@ NAME = "option_costs"
 def main() -> int:
     """Measure the missing runs, and publish the table once it is complete."""
     options = _parse_arguments()
-    _provide_imports()
+    provide_imports(NAME)
     from suites.options.series import SITE_SETTINGS
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up on termination too.
@@ -113,12 +113,12 @@ def _measure(runs: Sequence[Run], table: dict[str, Any], file: Path, options: Na
                 print(f"{name}: {accuracy:.1%}, {result['cpu_seconds']} CPU seconds", flush=True)
 
 
-def _provide_imports() -> None:
+def provide_imports(suite: str) -> None:
     """Make the example importable, and start again with PyTorch's packages if they are missing."""
     if find_spec("torch") is None:
         if not any(ROOT.glob(".venv-torch/lib/*/site-packages/torch")):
             raise SystemExit("PyTorch is missing: run `make torch` first.")
-        command = torch_command("-m", "benchmarks", "option_costs", *sys.argv[1:])
+        command = torch_command("-m", "benchmarks", suite, *sys.argv[1:])
         os.execvp(command[0], command)
     sys.path.append(str(ROOT / "examples" / "fashion_mnist"))
 

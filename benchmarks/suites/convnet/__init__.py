@@ -1,0 +1,1 @@
+"""The accuracy of a pretrained convolutional network under each compression."""
