@@ -173,7 +173,7 @@ def _error_json(error: BaseException) -> dict[str, object]:
     message = exits.describe_system_error(error) or str(error)
     if reason is Reason.INTERNAL_ERROR:
         message = type(error).__name__
-    elif isinstance(error, typer.TyperException) and not error.message:  # Formatted on demand.
+    elif isinstance(error, exits.CommandError) and not error.message:  # Formatted on demand.
         message = error.format_message()
     document: dict[str, object] = {"succeeded": False, "reason": str(reason), "message": message}
     # Of plan's UnplannedRound, whose module a site without the operator's packages cannot import.
@@ -189,7 +189,7 @@ def _report_error(error: BaseException, debug: bool) -> int:
     match error:
         case exits.Interrupted() | KeyboardInterrupt():
             terminal.print_error("interrupted", str(error) or "nothing was changed")
-        case typer.TyperException():
+        case exits.CommandError():
             text = error.format_message().rstrip()
             period = "" if text.endswith((".", "?", "!")) else "."
             terminal.print_error("error", f"{text}{period} See {_command_path(error)} --help.")
@@ -203,7 +203,7 @@ def _report_error(error: BaseException, debug: bool) -> int:
     return status
 
 
-def _command_path(error: typer.TyperException) -> str:
+def _command_path(error: exits.CommandError) -> str:
     context = getattr(error, "ctx", None)
     return context.command_path if context is not None else "gradsharding"
 

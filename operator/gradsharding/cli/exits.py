@@ -4,8 +4,9 @@ import errno
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
-from typer import BadParameter, TyperException
+from typer import BadParameter
 
 from gradsharding.errors import (
     DeployFailed,
@@ -21,6 +22,15 @@ from gradsharding.errors import (
     UpdateError,
 )
 from gradsharding.reason import AnyReason, Reason
+
+# The base of all usage errors. Older Typer releases, which Flower requires, take it from Click or
+# from a private copy of Click, so no import works for all of them.
+if TYPE_CHECKING:
+    from typer import TyperException
+
+    CommandError = TyperException
+else:
+    CommandError = next(base for base in BadParameter.__mro__ if Exception in base.__bases__)
 
 DONE = 0
 INTERNAL = 1
@@ -82,7 +92,7 @@ def status_and_reason(error: BaseException) -> tuple[int, AnyReason]:
             return INVALID, Reason.INVALID_SETTINGS
         case UpdateError():
             return INVALID, Reason.UPDATE_REJECTED
-        case TyperException():
+        case CommandError():
             return INVALID, Reason.INVALID_USAGE
         case RoundFailed() | DeployFailed():
             return FAILED, error.reason

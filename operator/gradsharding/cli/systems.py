@@ -10,8 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-import typer
-
+from gradsharding.cli.exits import CommandError
 from gradsharding.cli.ui.terminal import print_error
 from gradsharding.errors import UNCAPPED_WARNING
 
@@ -31,7 +30,7 @@ def unavailable_on(*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]
         @functools.wraps(command)
         def checked(*arguments: P.args, **options: P.kwargs) -> T:
             if sys.platform in platforms:
-                raise typer.TyperException(
+                raise CommandError(
                     f"gradsharding {command.__name__} is not available on {_NAMES[sys.platform]}. "
                     "Run it on Linux, for example in a container or virtual machine. "
                     "The client commands (upload, download and join) work here."

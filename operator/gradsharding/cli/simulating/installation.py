@@ -1,7 +1,6 @@
 """Check that what a trial needs is installed."""
 
-import typer
-
+from gradsharding.cli.exits import CommandError
 from gradsharding.errors import StoreRefused
 
 
@@ -12,8 +11,8 @@ def require_store(purpose: str) -> None:
 
         find_weed()
     except StoreRefused as error:  # it knows the systems on which pip installs no store
-        raise typer.TyperException(str(error)) from None
+        raise CommandError(str(error)) from None
     except ModuleNotFoundError:
-        raise typer.TyperException(
+        raise CommandError(
             f"{purpose} needs the embedded store: run pip install '.[demo]' in the checkout."
         ) from None
