@@ -115,7 +115,7 @@ format: .venv/ready  ## Apply ruff's fixes and formatting
 
 lock: .venv/ready  ## Upgrade the locked dependencies
 	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/dev.lock
-	$(BIN)/uv pip compile pyproject.toml --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/reducer.lock
+	$(BIN)/uv pip compile pyproject.toml --no-emit-package urllib3 --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/reducer.lock
 	for name in flower nvflare torch torch-oldest jax docs fuzz client demo; do \
 	  $(BIN)/uv pip compile requirements/$$name.in --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/$$name.lock || exit 1; \
 	done

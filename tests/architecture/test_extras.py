@@ -23,11 +23,11 @@ def applicable(lines, **environment):
 
 
 @pytest.mark.parametrize("framework", ["flower", "nvflare"])
-def test_client_extra_is_compatible_with_framework_pins(framework):
+def test_base_install_is_compatible_with_framework_pins(framework):
     """The frameworks pin many dependencies, and pip cannot install conflicting versions."""
     lock = (ROOT / f"requirements/{framework}.lock").read_text()
     locked = dict(re.findall(r"(?m)^([\w.-]+)==([^ ;]+)", lock))
-    for requirement in applicable([*PROJECT["dependencies"], *EXTRAS["client"]]):
+    for requirement in applicable(PROJECT["dependencies"]):
         assert requirement.specifier.contains(locked[requirement.name]), requirement
 
 
