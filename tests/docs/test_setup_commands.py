@@ -30,6 +30,6 @@ def notices_failure(wait, folder):
 
 def test_no_page_or_message_installs_the_project_by_name():
     """The project is not on PyPI, where anyone could publish a package with its name."""
-    by_name = re.compile(r"pip install .*\bgradsharding(\\*\[|['\"\s]*$)", re.MULTILINE)
+    by_name = re.compile(r"(?m)pip install (?!--no-index).*\bgradsharding(\\*\[|['\"\s]*$)")
     files = [*PAGES, *(ROOT / "operator" / "gradsharding").rglob("*.py")]
     assert_none(relative(file) for file in files if by_name.search(file.read_text()))

@@ -1,6 +1,6 @@
 """Client API for uploading updates and downloading models.
 
-Install it with ``pip install '.[client]'`` in the checkout. It does not use Kubernetes, Kopf or
+Install it with ``pip install .`` in the checkout. It does not use Kubernetes, Kopf or
 minio-py. Importing it loads only the standard library; urllib3 and numpy are imported on first use.
 
     from gradsharding.client import Store, download, load, upload
