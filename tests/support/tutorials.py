@@ -26,18 +26,28 @@ def _with_shared_steps(text):
     return text
 
 
-def run_page(page, folder, start=""):
-    """Run every block from the heading ``start`` on but the installation, and return the output."""
+def script_of(page, start=""):
+    """Join every block from the heading ``start`` on but the installation."""
     text = (ROOT / page).read_text()
     text = _with_shared_steps(text[text.index(start) :])
     blocks = re.findall(r"(?<!<!-- install -->\n)^```sh\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    return "".join(blocks)
+
+
+def run_page(page, folder, start=""):
+    """Run a page's commands in the tests' own environment, and return the output."""
     with callers_proxy():  # some pages download a model or a data set
         environment = without_aws()
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+    return run_script(script_of(page, start), folder, environment)
+
+
+def run_script(script, folder, environment):
+    """Run shell commands, stop what they leave running, and return the output."""
     log = folder / "log"
     with log.open("w") as output:
         shell = subprocess.Popen(
-            ["bash", "-ec", "".join(blocks) + "wait\n"],
+            ["bash", "-ec", f"{script}\nwait\n"],
             cwd=folder,
             env=environment,
             stdout=output,
