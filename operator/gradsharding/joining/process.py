@@ -13,6 +13,7 @@ from pathlib import Path
 
 from gradsharding.joining import process_tree
 from gradsharding.joining.errors import SetupError
+from gradsharding.joining.process_job import CREATION_FLAGS, in_job
 from gradsharding.joining.process_tree import RUN_VARIABLE, ProcessTree
 
 GRACE_SECONDS = 10.0
@@ -61,7 +62,7 @@ def run_trainer(
     run_id = secrets.token_hex(16)
     deadline = time.monotonic() + timeout_seconds
     process = _start(command, {**environment, RUN_VARIABLE: run_id}, option)
-    with guarding(process.pid, run_id) as dismiss_guard:
+    with in_job(process), guarding(process.pid, run_id) as dismiss_guard:
         try:
             while True:
                 with suppress(subprocess.TimeoutExpired):
@@ -92,7 +93,10 @@ def _start(
 ) -> subprocess.Popen[bytes]:
     try:
         return subprocess.Popen(  # noqa: S603 - the command is the user's own
-            command, env={**os.environ, **environment}, start_new_session=sys.platform != "win32"
+            command,
+            env={**os.environ, **environment},
+            start_new_session=sys.platform != "win32",
+            creationflags=CREATION_FLAGS,
         )
     except OSError as error:
         message = f"{option}: {command[0]}: {error.strerror}"
@@ -139,6 +143,7 @@ def guarding(
 def _stop(process: subprocess.Popen[bytes], run_id: str, grace_seconds: float) -> None:
     if sys.platform == "win32":
         if process.poll() is None:
+            # Closing the job ends the workers too, but Windows may have refused us a job.
             taskkill = Path(os.environ.get("SYSTEMROOT", "C:/Windows"), "System32", "taskkill.exe")
             with suppress(OSError):
                 arguments = [str(taskkill), "/T", "/F", "/PID", str(process.pid)]
