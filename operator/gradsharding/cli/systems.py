@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import shlex
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import ParamSpec, TypeVar
 
 from gradsharding.cli.exits import CommandError
@@ -18,6 +19,9 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _NAMES = {"win32": "Windows", "darwin": "macOS"}
+
+_QUOTATION_OR_APOSTROPHE = re.compile(r""" "[^"]*" | (?<=\w)' | '[^']*' """, re.VERBOSE)
+_SPECIAL_IN_DOUBLE_QUOTES = frozenset('"$`\\!')
 
 
 def unavailable_on(*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
@@ -32,7 +36,7 @@ def unavailable_on(*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]
             if sys.platform in platforms:
                 raise CommandError(
                     f"gradsharding {command.__name__} is not available on {_NAMES[sys.platform]}. "
-                    "Run it on Linux, for example in a container or virtual machine. "
+                    "Run it on Linux, for example in WSL 2 or a container. "
                     "The client commands (upload, download and join) work here."
                 )
             return command(*arguments, **options)
@@ -58,11 +62,14 @@ def split_command(text: str) -> list[str]:
     """Split a command line into arguments and look the program up in ``PATH``.
 
     Single and double quotes group words on every system. A backslash escapes the next character,
-    except on Windows, where it separates directories.
+    except on Windows, where it separates directories. There, an apostrophe after a letter or digit
+    is part of a name, such as O'Neil.
 
     Raises:
         ValueError: A quotation is not closed.
     """
+    if sys.platform == "win32":
+        text = _QUOTATION_OR_APOSTROPHE.sub(_quote_apostrophe, text)
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace_split = True
     lexer.commenters = ""
@@ -74,3 +81,25 @@ def split_command(text: str) -> list[str]:
         # start outside the active virtual environment.
         words[0] = shutil.which(words[0]) or words[0]
     return words
+
+
+def _quote_apostrophe(match: re.Match[str]) -> str:
+    text = match[0]
+    return f'"{text}"' if text == "'" else text
+
+
+def join_command(words: Iterable[str]) -> str:
+    """Spell a command for the user to paste, with double quotes where possible.
+
+    cmd.exe knows no single quotes, and a coordinator on Linux passes commands on to Windows sites.
+    """
+    return " ".join(map(_quote_word, words))
+
+
+def _quote_word(word: str) -> str:
+    for_posix = shlex.quote(word)
+    if for_posix == word:
+        return word
+    if sys.platform == "win32" or _SPECIAL_IN_DOUBLE_QUOTES.isdisjoint(word):
+        return f'"{word}"'
+    return for_posix

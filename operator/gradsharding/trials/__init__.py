@@ -1,5 +1,6 @@
 """Run a whole federation on this machine, with its own store and sites, all in one folder."""
 
+import sys
 from typing import TYPE_CHECKING
 
 from gradsharding.trials.errors import TrialFailed
@@ -20,6 +21,8 @@ if not TYPE_CHECKING:  # a type checker would accept any name
             from gradsharding.joining.functions import Site
 
             return Site
+        if sys.platform == "win32":
+            raise ModuleNotFoundError("trials do not run on Windows: use WSL 2, Linux or macOS")
         try:
             from gradsharding.trials.python import simulation
         except ModuleNotFoundError as error:

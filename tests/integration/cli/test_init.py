@@ -276,8 +276,8 @@ def test_init_adds_evaluators(init_with):
     assert series.evaluators == ("lab",)
     assert series.round(1, None).updates.min_count == 1
     assert [line for line in out.splitlines() if line.startswith("gradsharding join")] == [
-        "gradsharding join --urls north.json --exec 'python train.py'",
-        "gradsharding join --urls lab.json --evaluate 'python evaluate.py'",
+        'gradsharding join --urls north.json --exec "python train.py"',
+        'gradsharding join --urls lab.json --evaluate "python evaluate.py"',
     ]
 
 

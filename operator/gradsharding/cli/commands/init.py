@@ -1,6 +1,5 @@
 """``gradsharding init``: upload an initial model and write the series that trains it."""
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -20,6 +19,7 @@ from gradsharding.cli.options import (
     bucket_and_key,
 )
 from gradsharding.cli.results import print_result
+from gradsharding.cli.systems import join_command
 from gradsharding.cli.ui.terminal import format_bytes, print_message, printable
 from gradsharding.cli.ui.transfer import transfer_bar
 
@@ -208,7 +208,7 @@ def init(
             ] or [commands[step]]
             if step == "invite":
                 arguments = next_commands.invite_all_arguments(output, profile)
-                lines = [shlex.join(["gradsharding", step, *arguments])]
+                lines = [join_command(["gradsharding", step, *arguments])]
             typer.echo("\n".join([f"# {comment}", *map(printable, lines)]))
         return DONE
 
@@ -233,4 +233,4 @@ def _parse_members(
 
 
 def _command_lines(arguments: next_commands.Arguments) -> dict[str, str]:
-    return {name: shlex.join(["gradsharding", name, *words]) for name, words in arguments.items()}
+    return {name: join_command(["gradsharding", name, *words]) for name, words in arguments.items()}

@@ -1,7 +1,6 @@
 """``gradsharding roster``: show the members of a secure series and the fingerprint to pin."""
 
 import math
-import shlex
 import textwrap
 from collections import defaultdict
 from dataclasses import asdict, dataclass
@@ -13,6 +12,7 @@ import typer
 from gradsharding.cli.exits import DONE
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import AllowOrigins, Json
+from gradsharding.cli.systems import join_command
 from gradsharding.cli.ui.terminal import format_bytes, print_error, print_json, print_table
 from gradsharding.cli.wiring import Wiring
 from gradsharding.errors import ResourceError, StoreError
@@ -154,7 +154,7 @@ def _model_rows(found: "Roster", contents: "ModelContents | None", urls: Path | 
         verdict = "the tensors and config files below do NOT match it"
     files = [f"{file.sha256}  {file.name}  {format_bytes(file.bytes)}" for file in contents.config]
     if files:
-        download = shlex.join(["gradsharding", "download", "--urls", str(urls), "inspect/"])
+        download = join_command(["gradsharding", "download", "--urls", str(urls), "inspect/"])
         files.append(f"to read them: {download}, then compare their SHA-256 with this list")
     return [
         *_rows("model digest", [pinned, verdict]),

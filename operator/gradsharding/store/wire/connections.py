@@ -21,6 +21,7 @@ from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS, UNRESOLVED, 
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
 from gradsharding.store.wire.web_pages import KnownStores
+from gradsharding_reducer.network.addresses import is_loopback
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
 from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES
 
@@ -49,7 +50,7 @@ class NoResponse(Exception):
     Attributes:
         cause: A short description without the URL.
         origin: ``scheme://host[:port]`` of the request.
-        route: A sentence that names the proxy, or empty.
+        route: A sentence that names the proxy or suggests one, or empty.
         was_sent: The request may have reached the store.
     """
 
@@ -174,6 +175,10 @@ class Connections:
                 limit = 0
             content = _read_body(raw, limit)
         except urllib3.exceptions.HTTPError as error:
+            # urllib3 also counts a refused connection and an unknown name as this error.
+            is_blocked = isinstance(error, urllib3.exceptions.ConnectTimeoutError)
+            if is_blocked and proxy is None and self._environment is os.environ:
+                route = _suggest_proxy(origin)
             raise _translate(error, origin, route) from None
         finally:
             if is_relayed:
@@ -256,6 +261,17 @@ def _describe_route(proxy: Proxy | None, origin: str) -> str:
     return (
         f" The request went through the proxy {proxy.origin} ({proxy.variable}). "
         f"To connect directly, add {urlsplit(origin).hostname} to NO_PROXY."
+    )
+
+
+def _suggest_proxy(origin: str) -> str:
+    """Name the variable to set. Following the system's proxy could cut off a site that works."""
+    url = urlsplit(origin)
+    if is_loopback(url.hostname or ""):
+        return ""
+    return (
+        f" If this network requires a proxy, name it in {url.scheme.upper()}_PROXY: "
+        "the proxy settings of the system and the browser are not used."
     )
 
 
