@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
 from gradsharding_reducer.kernels import records
+from gradsharding_reducer.network.certificates import trust_ca
 from gradsharding_reducer.network.connections import (
     AddressPolicy,
     CheckedConnection,
@@ -200,7 +201,7 @@ def _load_tls_context(ca_file: str | None, ca_pem: str | None) -> ssl.SSLContext
         # ssl rejects non-ASCII text, which can occur only in a PEM file's comments.
         pem = ca_pem and ca_pem.encode("ascii", "ignore").decode()
         try:
-            context.load_verify_locations(ca_file, cadata=pem)
+            trust_ca(context, file=ca_file, pem=pem)
         except OSError as error:  # includes SSLError
             reason = error.strerror or type(error).__name__
             variable = CA_VARIABLE if ca_file else CA_PEM_VARIABLE

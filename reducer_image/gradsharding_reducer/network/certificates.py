@@ -1,4 +1,4 @@
-"""Explain why a store's TLS certificate failed verification."""
+"""Trust a CA that the user names, and explain why a store's certificate failed verification."""
 
 from __future__ import annotations
 
@@ -15,6 +15,19 @@ _STRICT_PROFILE = frozenset({32, *range(78, 94)})
 """Violations of RFC 5280, such as a CA without keyUsage. Python 3.13+ checks most of them."""
 
 
+def trust_ca(context: ssl.SSLContext, *, file: str | None = None, pem: str | None = None) -> None:
+    """Add the user's CA certificates, and tolerate older ones as Python 3.12 and curl do.
+
+    Python 3.13 also demands the exact extensions of RFC 5280, but a site cannot have its company's
+    CA reissued. Signatures, host names, dates and an issuer's right to sign are checked either way.
+    See https://docs.python.org/3/library/ssl.html#ssl.create_default_context.
+    """
+    import ssl
+
+    context.load_verify_locations(file, cadata=pem)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+
+
 def certificate_advice(error: ssl.SSLCertVerificationError, how_to_trust: str) -> str:
     """Return the fix for a verification error.
 
@@ -29,8 +42,8 @@ def certificate_advice(error: ssl.SSLCertVerificationError, how_to_trust: str) -
         return "use a host name that the certificate lists"
     if code in _STRICT_PROFILE:
         return (
-            "reissue the certificates with the extensions that RFC 5280 requires (a CA needs keyUsage, "
-            "critical basicConstraints and key identifiers), which Python enforces from 3.13 on"
+            f"Python 3.13 and later accept an older CA only if you name it, so {how_to_trust}. "
+            "If you have, its owner must reissue it with the keyUsage and basicConstraints of a CA"
         )
     if _lacks_macos_root_certificates():
         folder = f"/Applications/Python {sys.version_info.major}.{sys.version_info.minor}"

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreRefused
-from gradsharding_reducer.network.certificates import certificate_advice
+from gradsharding_reducer.network.certificates import certificate_advice, trust_ca
 
 if TYPE_CHECKING:
     import ssl
@@ -32,7 +32,7 @@ def context_from_pem(ca_pem: str | None) -> ssl.SSLContext:
     context = ssl.create_default_context()
     if ca_pem is not None:
         try:
-            context.load_verify_locations(cadata=ascii_of(ca_pem))
+            trust_ca(context, pem=ascii_of(ca_pem))
         except (ssl.SSLError, ValueError):
             raise StoreRefused(
                 "The store's CA certificate is not PEM: provide the text of a ca.crt file.",
@@ -65,7 +65,7 @@ def _shared_context(ca_file: str, _version: object) -> ssl.SSLContext:
     import ssl
 
     context = ssl.create_default_context()
-    context.load_verify_locations(ca_file)
+    trust_ca(context, file=ca_file)
     return context
 
 

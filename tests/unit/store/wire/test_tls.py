@@ -1,7 +1,9 @@
 """A failed TLS handshake is reported with OpenSSL's reason and the matching fix."""
 
 import ipaddress
+import socket
 import ssl
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -12,6 +14,14 @@ from support.scripted_server import Reply, serving
 
 from gradsharding.client import RetryPolicy, Store
 from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.store.wire.tls import context_from_file, context_from_pem
+from gradsharding_reducer.network.allowed_origins import (
+    CA_PEM_VARIABLE,
+    ORIGINS_VARIABLE,
+    AllowedOrigins,
+    parse_address,
+)
+from gradsharding_reducer.network.certificates import certificate_advice
 
 PEM = serialization.Encoding.PEM
 CERT_SIGN = x509.KeyUsage(
@@ -21,8 +31,11 @@ CERT_SIGN = x509.KeyUsage(
 )  # fmt: skip
 
 
-def issue(folder, *, address="127.0.0.1", days=1, has_key_usage=True):
-    """Write a CA and a server certificate, and return their paths."""
+def issue(folder, *, address="127.0.0.1", days=1, is_old=False, is_ca=True):
+    """Write a CA and a server certificate, and return their paths.
+
+    An old CA has no keyUsage, and its basicConstraints is not critical.
+    """
     ca_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     now = datetime.now(UTC)
 
@@ -41,12 +54,12 @@ def issue(folder, *, address="127.0.0.1", days=1, has_key_usage=True):
             *extensions,
         ):
             is_critical = isinstance(extension, x509.BasicConstraints | x509.KeyUsage)
-            builder = builder.add_extension(extension, is_critical)
+            builder = builder.add_extension(extension, is_critical and not is_old)
         return builder.sign(ca_key, hashes.SHA256()).public_bytes(PEM)
 
     names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
     ca, server = folder / "ca.pem", folder / "server.pem"
-    extensions = [x509.BasicConstraints(True, None), *([CERT_SIGN] if has_key_usage else [])]
+    extensions = [x509.BasicConstraints(is_ca, None), *([] if is_old else [CERT_SIGN])]
     ca.write_bytes(certificate("test CA", ca_key.public_key(), 1, *extensions))
     server.write_bytes(
         certificate("store", key.public_key(), days, names)
@@ -88,7 +101,8 @@ def test_faulty_certificate_does_not_ask_for_the_ca(tmp_path, fault, reason):
     assert "AWS_CA_BUNDLE" not in message
 
 
-def test_ca_without_key_usage_under_strict_verification(tmp_path, monkeypatch):
+@pytest.fixture
+def strict_python(monkeypatch):
     """Python sets this flag by default from 3.13 on."""
     create = ssl.create_default_context
 
@@ -98,11 +112,65 @@ def test_ca_without_key_usage_under_strict_verification(tmp_path, monkeypatch):
         return context
 
     monkeypatch.setattr(ssl, "create_default_context", create_strict)
-    ca, server = issue(tmp_path, has_key_usage=False)
-    message = rejection(server, ca)
-    assert "key usage" in message
-    assert "keyUsage" in message
-    assert "AWS_CA_BUNDLE" not in message
+
+
+def handshake(endpoint, context):
+    address = parse_address(endpoint)
+    with socket.create_connection((address.host, address.port)) as plain:
+        context.wrap_socket(plain, server_hostname=address.host).close()
+
+
+def as_site(endpoint, ca):
+    handshake(endpoint, context_from_file(str(ca)))
+
+
+def as_operator(endpoint, ca):
+    handshake(endpoint, context_from_pem(ca.read_text()))
+
+
+def as_reducer(endpoint, ca):
+    environment = {ORIGINS_VARIABLE: endpoint, CA_PEM_VARIABLE: ca.read_text()}
+    origins = AllowedOrigins.from_environment(environment)
+    with closing(origins.connect(parse_address(endpoint), 60)) as connection:
+        connection.connect()
+
+
+@pytest.mark.usefixtures("strict_python")
+@pytest.mark.parametrize("connect", [as_site, as_operator, as_reducer])
+def test_older_ca_is_trusted_only_if_it_is_the_named_one(tmp_path, connect):
+    ca, server = issue(tmp_path, is_old=True)
+    (tmp_path / "other").mkdir()
+    other, _ = issue(tmp_path / "other", is_old=True)
+    with serving(lambda _: Reply(200), server) as (endpoint, _):
+        connect(endpoint, ca)
+        with pytest.raises(ssl.SSLCertVerificationError):
+            connect(endpoint, other)
+
+
+@pytest.mark.usefixtures("strict_python")
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ({"days": -1}, "expired"),
+        ({"address": "127.0.0.2"}, "mismatch"),
+        ({"is_ca": False}, "invalid CA"),
+    ],
+)
+def test_older_ca_excuses_no_other_fault(tmp_path, fault, reason):
+    ca, server = issue(tmp_path, is_old=True, **fault)
+    assert reason in rejection(server, ca)
+
+
+@pytest.mark.usefixtures("strict_python")
+def test_older_ca_of_the_system_must_be_named(tmp_path, monkeypatch):
+    ca, server = issue(tmp_path, is_old=True)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+    with (
+        serving(lambda _: Reply(200), server) as (endpoint, _),
+        pytest.raises(ssl.SSLCertVerificationError) as raised,
+    ):
+        handshake(endpoint, context_from_pem.__wrapped__(None))
+    assert "set the variable" in certificate_advice(raised.value, "set the variable")
 
 
 def test_handshake_with_plain_http_includes_the_reason():
