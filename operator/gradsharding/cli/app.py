@@ -147,12 +147,13 @@ def execute(arguments: list[str], wiring: Wiring | None = None) -> int:
             status = _parser()(
                 arguments, prog_name="gradsharding", standalone_mode=False, obj=wiring or Wiring()
             )
-    except BrokenPipeError:  # The reader closed the pipe.
-        terminal.discard_output(sys.stdout)
-        return exits.INTERNAL
     except ModuleNotFoundError:
         raise
     except (Exception, exits.Interrupted, KeyboardInterrupt) as error:  # noqa: BLE001 - reported below
+        # The reader closed the pipe. With a path, it is a file system's ESHUTDOWN instead.
+        if isinstance(error, BrokenPipeError) and not error.filename:
+            terminal.discard_output(sys.stdout)
+            return exits.INTERNAL
         if debug:
             terminal.show_traceback(error)
         status = _report_error(error, debug)

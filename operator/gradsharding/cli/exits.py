@@ -1,7 +1,5 @@
 """Map errors to exit statuses and to the reason codes that ``--json`` prints."""
 
-import errno
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -63,24 +61,20 @@ def usage_errors() -> Iterator[None]:
         raise BadParameter(str(error)) from None
 
 
-_SYSTEM_ERRNOS = {
-    errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EIO,
-    errno.EEXIST, errno.ENOTDIR, errno.EISDIR, errno.ENAMETOOLONG, errno.EFBIG,
-}  # fmt: skip
-
-
 def describe_system_error(error: BaseException) -> str:
-    """Describe a local resource or permission error; return "" for any other error."""
+    """Describe an error of this machine or its file systems; return "" for any other error."""
     if isinstance(error, MemoryError):
         return "out of memory: free some memory or raise the memory limit of this process"
-    if not isinstance(error, OSError):
+    if not isinstance(error, OSError) or not error.errno:
         return ""
-    # Windows reports an invalid or overlong path as EINVAL or ENOENT.
-    is_bad_path = error.errno in (errno.EINVAL, errno.ENOENT) and bool(error.filename)
-    if error.errno not in _SYSTEM_ERRNOS and not (is_bad_path and sys.platform == "win32"):
-        return ""
+    if not error.filename and _is_of_network(error):
+        return ""  # the transport should have reported it as an error of the store
     where = f": {error.filename}" if error.filename else ""
     return f"{error.strerror}{where}"
+
+
+def _is_of_network(error: OSError) -> bool:
+    return isinstance(error, ConnectionError) or type(error).__module__ in ("ssl", "socket")
 
 
 def status_and_reason(error: BaseException) -> tuple[int, AnyReason]:

@@ -31,7 +31,7 @@ from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, StoreUnreachable
 from gradsharding.formats.header import listed
 from gradsharding.formats.names import INDEX_NAMES, is_config_path
-from gradsharding.model_files.filesystem import sha256_of
+from gradsharding.model_files.filesystem import remove_file, sha256_of
 from gradsharding.reason import WarningCode
 from gradsharding.store.wire.response import Response
 from gradsharding.transfer_sizes import PIECE_BYTES
@@ -454,7 +454,7 @@ def _download_folder(request: DownloadRequest, main: Source, folder: Path) -> Do
             with transfer.locked():
                 received += transfer.run()
                 if is_split:
-                    (folder / main_name).unlink(missing_ok=True)
+                    remove_file(folder / main_name)
                 checked = transfer.finish()
         if name in pieces or (not is_split and name == main_name):
             checks.add(checked)

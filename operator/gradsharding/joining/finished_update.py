@@ -10,10 +10,14 @@ from pathlib import Path
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.series.participation import UNREADABLE_ETAG
 from gradsharding.client.sources.checksums import checksum_of
+from gradsharding.joining.reserved_file import ReservedFile
 from gradsharding.joining.workspace import Workspace
-from gradsharding.model_files.filesystem import remove_path, replacing, sha256_of
+from gradsharding.model_files.file_errors import retry_if_stale
+from gradsharding.model_files.filesystem import remove_path, sha256_of
 
 _RECORD = ".gradsharding-update"
+_RESULT_BYTES = 3 << 10
+"""Room for what the trainer's result adds to a record: a name, a checksum and the metrics."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +48,13 @@ class UpdateRecord:
 
     def __init__(self, workspace: Workspace) -> None:
         self._workspace = workspace
-        self._file = workspace.folder / _RECORD
+        self._file = ReservedFile(workspace.folder / _RECORD)
+
+    def reserve(self, current: Pointer) -> None:
+        """Set space aside before the training, so that ``save`` works on a disk that is then full."""
+        if current.roster is None:
+            known = json.dumps([self._task(current), list(current.unusable)])
+            self._file.reserve(len(known) + _RESULT_BYTES)
 
     def save(self, current: Pointer, update: FinishedUpdate) -> None:
         """Record an update for the pointer's round, unless that is a secure round."""
@@ -54,7 +64,7 @@ class UpdateRecord:
             record = _Record(
                 task=self._task(current),
                 name=update.path.name,
-                sha256=_digest(update.path, checksum_of),
+                sha256=retry_if_stale(lambda: _digest(update.path, checksum_of), update.path),
                 metrics=update.metrics,
                 unusable=list(current.unusable),
             )
@@ -77,7 +87,8 @@ class UpdateRecord:
 
     def forget(self) -> None:
         """Delete the record, but not the update."""
-        remove_path(self._file)
+        remove_path(self._file.path)
+        self._file.release()
 
     def reusable(self, current: Pointer, options: list[object]) -> FinishedUpdate | None:
         """Return the recorded update if it is unchanged, and the pointer's round can use it."""
@@ -108,15 +119,15 @@ class UpdateRecord:
         return task
 
     def _read(self) -> _Record | None:
+        path = self._file.path
         try:
-            return _Record(**json.loads(self._file.read_bytes()))
+            return _Record(**json.loads(retry_if_stale(path.read_bytes, path)))
         except (OSError, ValueError, TypeError):
             return None
 
     def _write(self, record: _Record) -> None:
         # Not synced: a damaged record does not parse, and a damaged update has another hash.
-        with replacing(self._file, sync=False) as file:
-            file.write(json.dumps(asdict(record)).encode())
+        self._file.write(json.dumps(asdict(record)).encode(), sync=False)
 
 
 def forget_update(folder: Path) -> None:

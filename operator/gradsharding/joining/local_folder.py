@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
-from gradsharding.model_files.filesystem import flush_folder, replace_file, replacing
+from gradsharding.joining.reserved_file import ReservedFile
+from gradsharding.model_files.filesystem import flush_folder, remove_file, replace_file, replacing
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.overlay import write_tensors
 from gradsharding.model_files.reading import stored_tensors
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 LOCAL = ".gradsharding-local"
 """The subfolder of the working directory. Unlike the state folder, it outlasts the series."""
+
+_NAME_BYTES = 255
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,7 @@ class LocalFolder:
 
     def __init__(self, working_directory: Path) -> None:
         self.path = working_directory / LOCAL
-        self._record = self.path / "training.json"
+        self._record = ReservedFile(self.path / "training.json")
         self._kept = self.path / "tensors.safetensors"
         self._unconfirmed = self.path / "unconfirmed.safetensors"
         """The values from a secure round, until the site has confirmed that round."""
@@ -66,15 +69,18 @@ class LocalFolder:
     def training(self) -> Training | None:
         """Read the record. Returns None if it is missing or damaged."""
         try:
-            return Training(**json.loads(self._record.read_bytes()))
+            return Training(**json.loads(self._record.path.read_bytes()))
         except (FileNotFoundError, ValueError, TypeError):
             return None
+
+    def reserve(self, training: Training) -> None:
+        """Set space aside for this record, with the name of any update added."""
+        self._record.reserve(len(json.dumps(asdict(training))) + _NAME_BYTES)
 
     def record(self, training: Training) -> None:
         """Replace the record."""
         self.path.mkdir(exist_ok=True)
-        with replacing(self._record) as file:
-            file.write(json.dumps(asdict(training)).encode())
+        self._record.write(json.dumps(asdict(training)).encode(), sync=True)
         flush_folder(self.path)
 
     def forget_update(self) -> None:
@@ -93,7 +99,7 @@ class LocalFolder:
         file = self._before(number)
         if not file.exists():
             for earlier in self.path.glob("before-*"):
-                earlier.unlink()
+                remove_file(earlier)
             try:
                 os.link(self._kept, file)  # New values replace the other name's file.
             except OSError:  # FAT and some network file systems have no hard links
@@ -124,7 +130,7 @@ class LocalFolder:
     def discard_unconfirmed(self) -> None:
         """Return to the values from before an unconfirmed round."""
         self.forget_update()
-        self._unconfirmed.unlink(missing_ok=True)
+        remove_file(self._unconfirmed)
         flush_folder(self.path)
 
     def move_aside(self) -> Path:
@@ -132,7 +138,7 @@ class LocalFolder:
         parents = (self.path.with_name(f"previous-{number}") for number in count(1))
         parent = next(path for path in parents if not path.exists())
         parent.mkdir()
-        return self.path.rename(parent / "local")
+        return replace_file(self.path, parent / "local")
 
 
 def _read(file: Path) -> dict[str, StoredTensor]:

@@ -140,18 +140,16 @@ class LocalTensors:
         added = overlay(self._model, values, self._workspace.shard_size)
         return replace(done, files=(*added, *done.files))
 
-    def forget_update(self) -> None:
-        """Call this before the trainer's last update is deleted."""
+    def prepare_training(self, pointer: Pointer) -> None:
+        """Forget the trainer's last update before it is deleted, and make room to note the next."""
         self._folder.forget_update()
+        if self._notes_updates(pointer):
+            self._folder.reserve(self._training(pointer))
 
     def note_update(self, pointer: Pointer, update: Path) -> None:
         """Record a finished update at once, so that a restart can still store its values."""
-        rules = pointer.validation or Validation()
-        if not (rules.include or rules.exclude) or pointer.content == DELTAS:
-            return
-        if not self._keeps and self._folder.has_values:
-            return  # this trainer did not get them, so its values must never replace them
-        self._record(pointer.round, rules, update.name)
+        if self._notes_updates(pointer):
+            self._folder.record(self._training(pointer, update.name))
 
     def take_update(self, pointer: Pointer, update: Path) -> None:
         """Store the values of the noted update, or warn that they are lost. Raises UpdateError."""
@@ -178,7 +176,7 @@ class LocalTensors:
             return folder.values()
         if not folder.has_values:
             initial = stored_tensors(locate(self._initial_values, safetensors).headers)
-            self._record(pointer.round, pointer.validation or Validation(), None)
+            folder.record(self._training(pointer))
             folder.store(initial.values(), is_confirmed=True)
         return folder.values() if pointer.has_ended else folder.values_before(pointer.round)
 
@@ -245,10 +243,18 @@ class LocalTensors:
                 f"those tensors from now on, delete {self._folder.path}"
             )
 
-    def _record(self, number: int, rules: Validation, update: str | None) -> None:
+    def _notes_updates(self, pointer: Pointer) -> bool:
+        rules = pointer.validation or Validation()
+        if not (rules.include or rules.exclude) or pointer.content == DELTAS:
+            return False
+        # A trainer that did not get the stored values must never replace them with its own.
+        return self._keeps or not self._folder.has_values
+
+    def _training(self, pointer: Pointer, update: str | None = None) -> Training:
+        rules = pointer.validation or Validation()
         include = list(rules.include)
         exclude = list(rules.exclude)
-        self._folder.record(Training(self._workspace.series, number, include, exclude, update))
+        return Training(self._workspace.series, pointer.round, include, exclude, update)
 
     def _store_initial(self, pointer: Pointer) -> None:
         """Keep the model's own values, which later models lack, in case this training is lost."""
@@ -260,7 +266,7 @@ class LocalTensors:
         tensors = self._model_tensors()
         initial = [tensor for name, tensor in tensors.items() if not patterns.takes(name)]
         if any(tensor.bytes for tensor in initial):
-            self._record(pointer.round, rules, None)
+            self._folder.record(self._training(pointer))
             self._folder.store(initial, is_confirmed=True)
         elif pointer.round > 1:
             self._warn_once(_NONE_YET)

@@ -1,14 +1,17 @@
 """One site's round: download and score the model, run the trainer, and upload its update."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
+from typing import TypeVar
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.errors import TooLate
 from gradsharding.client.series.assignment import Assignment
+from gradsharding.client.series.diverged_rounds import DivergedRounds
 from gradsharding.client.series.federation import Federation
 from gradsharding.client.sources.conversion import SEPARATOR
 from gradsharding.documents.site_failure import Cause, record_failure
@@ -25,12 +28,12 @@ from gradsharding.joining.scoring import Scoring
 from gradsharding.joining.trainer import NoUpdate, Task
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.deltas import NonFiniteDelta
+from gradsharding.model_files.file_errors import retry_if_stale
 from gradsharding.model_files.filesystem import explain_full_disk
 from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import ProtocolError
 
-_MAX_DIVERGED_ROUNDS = 3
-"""Each secure round that a site leaves on a NaN tells the coordinator one bit about its data."""
+T = TypeVar("T")
 
 
 class Outcome(Enum):
@@ -77,16 +80,17 @@ class SiteRound:
         self._warnings: set[str] = set()
         """The warnings of the last download, which are not repeated in every round."""
         self._hashing_seconds = 0.0
-        self._diverged_rounds = 0
-        """Counts since the last upload, so that abandoning a round in between does not reset it."""
+        self._diverged_rounds = DivergedRounds()
         self.scoring = Scoring(federation, workspace, options, on_event)
         self.bytes_received = 0
         self.bytes_sent = 0
 
     def take_part(self, current: Pointer) -> Outcome:
         """Make one attempt to deliver an update. Raises TrainerFailed, and the client's errors."""
-        self._local.begin(current, resets=self._assignment.reset_state)
-        finished = self._record.reusable(current, self._options.for_upload)
+        resets = self._assignment.reset_state
+        self._retry_if_stale(partial(self._local.begin, current, resets=resets))
+        find_finished = partial(self._record.reusable, current, self._options.for_upload)
+        finished = self._retry_if_stale(find_finished)
         if finished is not None and self._federation.rejection is None:
             # The model was downloaded and evaluated before that update was trained.
             self._on_event(events.UpdateReused(current.round, finished.path))
@@ -105,13 +109,13 @@ class SiteRound:
             return Outcome.MISSED
         if update is NoUpdate.NO_EXAMPLES:
             return self._sit_out(current)
-        self._keep(current, update)
+        self._retry_if_stale(partial(self._keep, current, update))
         return self._upload(current, update)
 
     def finish(self, current: Pointer) -> None:
         """Download and score the model of a finished series."""
         self._record.forget()
-        self._local.begin(current)
+        self._retry_if_stale(partial(self._local.begin, current))
         if current.model is None:
             return
         if self.download(current):
@@ -123,6 +127,13 @@ class SiteRound:
 
         Raises TooLate if the series has moved on to a round that does not sample the site.
         """
+        return self._retry_if_stale(partial(self._download, current))
+
+    def _retry_if_stale(self, step: Callable[[], T]) -> T:
+        # Step by step, because repeating the whole round could run the trainer again.
+        return retry_if_stale(step, self._workspace.folder)
+
+    def _download(self, current: Pointer) -> bool:
         model = current.model
         assert model is not None
         files = self._workspace
@@ -179,7 +190,8 @@ class SiteRound:
         trainer = self._options.trainer
         assert trainer is not None
         self._record.forget()
-        self._local.forget_update()
+        self._record.reserve(current)
+        self._retry_if_stale(partial(self._local.prepare_training, current))
         self._on_event(events.TrainingStarted(current.round, current.rounds, str(trainer)))
         is_open = partial(self.connection.is_open, current, is_training=True)
         poll_seconds = self._options.poll_seconds
@@ -218,7 +230,7 @@ class SiteRound:
         if current.roster is not None:
             self._on_event(Reached(Step.MASKING, current))
         try:
-            sent = self.connection.transfer(upload, "uploading")
+            sent = self._retry_if_stale(partial(self.connection.transfer, upload, "uploading"))
         except TooLate as error:
             self._on_event(Notice(str(error)))
             return Outcome.MISSED
@@ -241,7 +253,7 @@ class SiteRound:
             self._record.forget()  # the site may have examples when the round is retried
             self._on_event(Reached(Step.SAT_OUT, current))
             return Outcome.SAT_OUT
-        self._diverged_rounds = 0
+        self._diverged_rounds.record_upload()
         self._local.confirm()
         self._record.save_etag(sent.etag)
         for warning in sent.warnings:
@@ -252,12 +264,7 @@ class SiteRound:
 
     def _count_divergence(self) -> None:
         """Raise TrainerFailed once too many secure rounds in a row had an invalid value."""
-        self._diverged_rounds += 1
-        if self._diverged_rounds >= _MAX_DIVERGED_ROUNDS:
-            message = (
-                f"the update had a NaN or a value out of range in {self._diverged_rounds} rounds "
-                "in a row. The coordinator sees each dropout, and crafted models could use that "
-                "to probe this site's data: find the cause before joining again"
-            )
+        message = self._diverged_rounds.record_divergence()
+        if message is not None:
             record_failure(Cause.INVALID, message)  # a restarted pod would let the probing go on
             raise TrainerFailed(message)

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING
 
 from gradsharding.documents.keys import INDEX_SUFFIX, MODELS
 from gradsharding.joining.errors import SetupError
+from gradsharding.joining.events import OnEvent, Problem, ignore
 from gradsharding.model_files.filesystem import (
     LockHeld,
-    exclusive_lock,
+    best_available_lock,
     explain_full_disk,
     remove_path,
+    replace_file,
     sha256_of,
 )
 from gradsharding.model_files.libraries import library_stem
@@ -75,7 +77,9 @@ class Workspace:
         self.model_folder = other if is_foreign else usual
 
     @contextmanager
-    def claimed(self, poll: Callable[[], Pointer | None]) -> Iterator[None]:
+    def claimed(
+        self, poll: Callable[[], Pointer | None], on_event: OnEvent = ignore
+    ) -> Iterator[None]:
         """Lock the folder. ``poll`` reads the pointer, if that is needed to recognize a model.
 
         Raises:
@@ -83,12 +87,18 @@ class Workspace:
         """
         with ExitStack() as stack:
             try:
-                stack.enter_context(exclusive_lock(self.folder / _LOCK))
+                has_locks = stack.enter_context(best_available_lock(self.folder / _LOCK))
             except LockHeld:
                 raise SetupError(
                     f"another gradsharding join is using the working directory {self.folder}. "
                     "Give each client of each series its own with --dir."
                 ) from None
+            if not has_locks:
+                message = (
+                    f"the file system of {self.folder} has no locks: make sure that no join on "
+                    "another machine uses this directory"
+                )
+                on_event(Problem(message))
             # The first release wrote no marker. It left an update, unless it was stopped while
             # training on the series' model.
             is_unknown = os.path.lexists(self.model) and not self._marks()
@@ -178,7 +188,7 @@ class Workspace:
         kept = next(name for name in names if not os.path.lexists(name))
         kept.mkdir()
         for path in earlier:
-            path.rename(kept / path.name)
+            replace_file(path, kept / path.name)
         return kept
 
     def _marks(self) -> dict[Path, bytes]:

@@ -8,17 +8,16 @@ import hashlib
 import os
 import re
 import shutil
+import socket
 import stat
 import sys
 import threading
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-_REPLACE_PAUSES = (0.05, 0.15, 0.3, 0.5, 1.0)
-"""Seconds between attempts. Virus scanners and indexers briefly open files that were just written."""
+from gradsharding.model_files.file_errors import naming, retry_if_in_use, retry_if_stale
 
 _SHARED_PARTIAL = re.compile(r"(.+)\.[0-9a-f]{8}\.partial")
 
@@ -26,7 +25,7 @@ _LINUX_ENOTSUPP = 524
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, _LINUX_ENOTSUPP)
 """How network and cluster file systems report that they have no locks."""
 
-_lock_files: set[BinaryIO] = set()
+_lock_files: set[BinaryIO | socket.socket] = set()
 _no_fork = threading.RLock()
 """Keeps other threads from forking between the opening of a lock file and its registration."""
 
@@ -71,14 +70,14 @@ else:
                 raise
             raise OSError(
                 error.errno,
-                "The file system does not support locks. Use a folder on a local disk, or have "
+                "The file system does not support locks. Use a folder on one that does, or have "
                 "this one mounted with flock support",
                 str(Path(file.name).parent),
             ) from None
 
     def _release(file: BinaryIO, path: Path) -> None:
         # Delete while locked, or this could delete the file of the next holder.
-        path.unlink(missing_ok=True)
+        remove_file(path)
         file.close()
 
     def _close_inherited_locks() -> None:
@@ -136,6 +135,55 @@ def exclusive_lock(path: Path) -> Iterator[None]:
 
 
 @contextmanager
+def best_available_lock(path: Path) -> Iterator[bool]:
+    """Hold an ``exclusive_lock``, and yield whether the file system has locks.
+
+    If it has none, Linux still excludes the other processes of this machine.
+
+    Raises:
+        LockHeld: Another process or thread holds the lock.
+        OSError: The file cannot be created.
+    """
+    with ExitStack() as stack:
+        has_locks = True
+        try:
+            retry_if_stale(lambda: stack.enter_context(exclusive_lock(path)), path)
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise
+            has_locks = False
+            remove_file(path)
+            if sys.platform == "linux":
+                stack.enter_context(_machine_lock(path))
+        yield has_locks
+
+
+@contextmanager
+def _machine_lock(path: Path) -> Iterator[None]:
+    """Occupy a name among Linux's abstract sockets, without accepting connections.
+
+    Unlike a marker file, the name is free again once its process is killed, as Slurm's jobs are.
+    See https://man7.org/linux/man-pages/man7/unix.7.html.
+    """
+    folder = path.parent.stat()
+    identity = os.fsencode(f"{folder.st_dev} {folder.st_ino} {path.name}")
+    with _no_fork:
+        holder = socket.socket(socket.AF_UNIX)
+        _lock_files.add(holder)
+    try:
+        try:
+            holder.bind(f"\0gradsharding-{hashlib.sha256(identity).hexdigest()}")
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise LockHeld from None
+            raise
+        yield
+    finally:
+        holder.close()
+        _lock_files.discard(holder)
+
+
+@contextmanager
 def replacing(
     path: Path, *, sync: bool = True, spare: Path | None = None, is_shared: bool = False
 ) -> Iterator[BinaryIO]:
@@ -162,7 +210,7 @@ def replacing(
         partial = path.with_name(f"{path.name}.partial")
         file = partial.open("wb")
     try:
-        with file:
+        with naming(path), file:
             yield file
             file.flush()
             if spare is not None:
@@ -196,7 +244,7 @@ def flush_folder(folder: Path) -> None:
 def explain_full_disk(
     path: Path, purpose: str, remedy: str = "Free some space", needed: int = 0
 ) -> Iterator[None]:
-    """Explain the error of a full disk, which otherwise names no file.
+    """Explain the error of a full disk, and name the path in any error that names no file.
 
     Args:
         path: The file or folder that the block writes.
@@ -208,7 +256,8 @@ def explain_full_disk(
         DiskFull: The block failed with ENOSPC or EDQUOT.
     """
     try:
-        yield
+        with naming(path):
+            yield
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
@@ -239,41 +288,39 @@ def allow_deletion(path: Path) -> None:
 
 
 def remove_path(path: Path) -> None:
-    """Delete a file, link or folder if it exists, even if it is read-only."""
+    """Delete a file, link or folder if it exists, even if it is read-only or briefly in use."""
+    retry_if_in_use(lambda: remove_at_once(path), "delete", path)
+
+
+def remove_at_once(path: Path) -> None:
+    """Make one attempt at ``remove_path``, for a file that is not worth waiting for."""
     allow_deletion(path)
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
     path.unlink(missing_ok=True)
 
 
+def remove_file(path: Path) -> None:
+    """Delete a file or link like ``remove_path``, but never a folder."""
+    allow_deletion(path)
+    retry_if_in_use(lambda: path.unlink(missing_ok=True), "delete", path)
+
+
 def replace_file(source: Path, target: Path) -> Path:
-    """Rename a closed file over ``target`` atomically, and return ``target``.
+    """Rename a closed file over ``target`` atomically, or move a folder, and return ``target``.
 
     Raises:
-        PermissionError: On Windows, one of the files stayed open for about two seconds.
+        PermissionError: On Windows, one of the files stayed open for 30 seconds.
     """
-    pauses = iter(_REPLACE_PAUSES)
-    while True:
-        try:
-            return source.replace(target)
-        except PermissionError as error:
-            if sys.platform == "win32":
-                if (pause := next(pauses, None)) is None:
-                    raise PermissionError(
-                        errno.EACCES,
-                        "Cannot replace a file that is open, memory-mapped or read-only. "
-                        "Close it in every program and retry",
-                        str(target),
-                    ) from error
-                time.sleep(pause)
-            else:
-                raise
+    if sys.platform == "win32" and target.is_dir():
+        return source.replace(target)  # fails like a file in use, but waiting would not help
+    return retry_if_in_use(lambda: source.replace(target), "replace", target)
 
 
 def sha256_of(file: Path) -> str | None:
     """Hash a file. Returns None if it does not exist."""
     try:
-        with file.open("rb") as opened:
+        with naming(file), file.open("rb") as opened:
             return hashlib.file_digest(opened, "sha256").hexdigest()
     except FileNotFoundError:
         return None

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import sys
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import IN_MEMORY
+from gradsharding.model_files.file_errors import retry_if_stale
 from gradsharding.model_files.locating import locate
 
 if TYPE_CHECKING:
@@ -18,12 +21,16 @@ if TYPE_CHECKING:
 POSITION = re.compile(r"(arr_)?[0-9]{1,9}(\.[0-9]{1,9})*")
 """The name of an array in a list or in nested lists, from ``save_update`` or ``numpy.savez``."""
 
+NO_MAPPING = (errno.ENODEV, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL)
+"""How network, cluster and FUSE file systems report that they cannot map a file."""
+
 
 def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     """Load the tensors of a model file as read-only, memory-mapped arrays.
 
     On Windows they are read into memory, because a mapped file could not be replaced by the next
-    download while any tensor is alive. The encoded tensors of a delta are decoded into memory.
+    download while any tensor is alive. So are those on a file system that cannot map files.
+    The encoded tensors of a delta are decoded into memory.
 
     Args:
         path: A ``.safetensors`` or ``.npy`` file, an index, or a folder with one of these.
@@ -35,6 +42,10 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
         UpdateError: The file is invalid or a patch, or uses bfloat16 and ml_dtypes is not
             installed.
     """
+    return retry_if_stale(lambda: _load(path), Path(path))
+
+
+def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     import numpy as np
 
     from gradsharding.model_files.reading import decoded_tensors
@@ -43,7 +54,8 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     arrays: dict[str, NDArray[Any]] = {}
     decoded = decoded_tensors(model.headers)
     for path, header in model.headers.items():
-        data: NDArray[Any] = np.memmap(path, np.uint8, "r", header.data_start)
+        with Path(path).open("rb") as file:
+            data = map_or_read(file, header.data_start)
         if sys.platform == "win32":
             data = np.array(data)
             data.flags.writeable = False
@@ -55,6 +67,19 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
         # Files are ordered by dtype and by name as text, which puts 10 before 2.
         return {name: arrays[name] for name in sorted(arrays, key=_indexes)}
     return arrays
+
+
+def map_or_read(file: IO[bytes], start: int = 0) -> NDArray[Any]:
+    """Return a file's bytes from ``start`` on. They are read only if they cannot be mapped."""
+    import numpy as np
+
+    try:
+        return np.memmap(file, np.uint8, "r", start)
+    except OSError as error:
+        if error.errno not in NO_MAPPING:
+            raise
+    file.seek(start)
+    return np.frombuffer(file.read(), np.uint8)
 
 
 def _indexes(name: str) -> list[int]:

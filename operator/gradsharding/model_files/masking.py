@@ -21,7 +21,7 @@ from gradsharding.model_files import floats, spans
 from gradsharding.model_files.carried import carried_tensors
 from gradsharding.model_files.compressing import DeltaRules, check_fit
 from gradsharding.model_files.deltas import Difference, NonFiniteDelta, start_of
-from gradsharding.model_files.filesystem import explain_full_disk
+from gradsharding.model_files.filesystem import explain_full_disk, remove_file
 from gradsharding.model_files.left_out import warn
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.reading import StoredTensor, stored_tensors
@@ -186,7 +186,7 @@ def write_masked(
                 progress(file.tell(), size)
         rounding.warn_if_coarse(scale)
     except BaseException:
-        target.unlink(missing_ok=True)
+        remove_file(target)
         raise
     return target
 

@@ -16,6 +16,7 @@ from gradsharding.api.pointer import SeriesState
 from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.connection.waiting import POLL_SECONDS
 from gradsharding.client.errors import TooLate
+from gradsharding.client.series.diverged_rounds import DivergedRounds
 from gradsharding.client.series.transfers.delta import delta_rules
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import (
@@ -27,6 +28,7 @@ from gradsharding.errors import (
 )
 from gradsharding.model_files.compressing import encode_delta
 from gradsharding.model_files.deltas import NonFiniteDelta
+from gradsharding.model_files.file_errors import retry_if_stale
 from gradsharding.model_files.filesystem import explain_full_disk
 from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import ProtocolError
@@ -47,8 +49,6 @@ T = TypeVar("T")
 
 _TRANSFER_POLL_SECONDS = 15.0
 """How often a long transfer checks whether the series has failed, or the site was removed."""
-_MAX_DIVERGED_ROUNDS = 3
-"""Each secure round that a site leaves on a NaN tells the coordinator one bit about its data."""
 
 
 class Stopped(Exception):
@@ -82,8 +82,7 @@ class Participant:
         self._model: Path | None = None
         self._skipped: tuple[int, float | None] | None = None
         """The round that the site sits out, and its deadline. A retry has another deadline."""
-        self._diverged_rounds = 0
-        """Counts since the last upload, so that abandoning a round in between does not reset it."""
+        self._diverged_rounds = DivergedRounds()
         self._transfer_poll = threading.Lock()
         self._last_poll = -inf
 
@@ -240,7 +239,7 @@ class Participant:
         if sent.sat_out:
             tell(f"this site has no examples, so it sits round {number} out")
             return False
-        self._diverged_rounds = 0
+        self._diverged_rounds.record_upload()
         log.info("round %d: uploaded %d bytes", number, sent.bytes_sent)
         return True
 
@@ -260,13 +259,9 @@ class Participant:
         return files.delta
 
     def _count_divergence(self) -> None:
-        self._diverged_rounds += 1
-        if self._diverged_rounds >= _MAX_DIVERGED_ROUNDS:
-            raise UpdateError(
-                f"the update had a NaN or a value out of range in {self._diverged_rounds} rounds "
-                "in a row. The coordinator sees each dropout, and crafted models could use that "
-                "to probe this site's data: find the cause before joining again"
-            )
+        message = self._diverged_rounds.record_divergence()
+        if message is not None:
+            raise UpdateError(message)
 
     def evaluate(self, metrics: Mapping[str, Any], num_examples: float | None) -> None:
         """Send scores of the last fetched model. A failure is reported, and costs no update."""
@@ -277,7 +272,8 @@ class Participant:
 
     def _transfer(self, request: Callable[..., T]) -> T:
         self._last_poll = time.monotonic()
-        return self._retry(partial(request, progress=self._check_transfer))
+        transfer = partial(request, progress=self._check_transfer)
+        return self._retry(partial(retry_if_stale, transfer, self._federation.state_folder))
 
     def _check_transfer(self, _done: int, _total: int) -> None:
         """End a transfer that has lost its purpose. Each of its threads calls this."""

@@ -1,11 +1,15 @@
 """Lock, read and replace files on this system."""
 
 import errno
+import mmap
 import os
 import random
 import subprocess
 import sys
+import time
+from contextlib import contextmanager
 from datetime import timedelta
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,12 +19,21 @@ from support.memory_store import MemoryStore
 from gradsharding.client import UrlAccess, UrlSet, download, load
 from gradsharding.client.connection.parallel import run_all
 from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
+from gradsharding.client.secure.ledger import Ledger
 from gradsharding.client.series.state_folder import StateFolder
 from gradsharding.client.sources.content import FileContent
 from gradsharding.client.sources.model_folder import find_model
+from gradsharding.client.sources.npz import convert_npz
 from gradsharding.documents.urls import Read
-from gradsharding.errors import StoreRefused
-from gradsharding.model_files.filesystem import LockHeld, exclusive_lock
+from gradsharding.errors import ResourceError, StoreRefused
+from gradsharding.model_files.filesystem import (
+    LockHeld,
+    best_available_lock,
+    exclusive_lock,
+    remove_file,
+    remove_path,
+    replace_file,
+)
 
 FORKING_HOLDER = """
 import os, pathlib, sys
@@ -72,19 +85,96 @@ def test_forked_child_neither_releases_nor_keeps_the_lock(tmp_path):
             pass
 
 
-@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
-def test_file_system_without_locks_is_explained(tmp_path, monkeypatch, code):
+@pytest.fixture(params=[errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def no_locks(request, monkeypatch):
     fcntl = pytest.importorskip("fcntl", reason="Windows has no flock")
 
     def unsupported(_file, _operation):
-        raise OSError(code, os.strerror(code))
+        raise OSError(request.param, os.strerror(request.param))
 
     monkeypatch.setattr(fcntl, "flock", unsupported)
-    for lock in (exclusive_lock(tmp_path / "lock"), StateFolder(tmp_path / "state").opened()):
-        with pytest.raises(OSError, match=r"local disk.*flock") as caught, lock:
+    return request.param
+
+
+def test_file_system_without_locks_is_explained(tmp_path, no_locks):
+    with pytest.raises(OSError, match="flock") as caught, exclusive_lock(tmp_path / "lock"):
+        pass
+    assert caught.value.errno == no_locks
+    assert caught.value.filename == str(tmp_path)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
+@pytest.mark.usefixtures("no_locks")
+def test_one_machine_is_excluded_without_locks(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path)
+    same = StateFolder(tmp_path / "link/state")
+    with StateFolder(tmp_path / "state").opened(), best_available_lock(tmp_path / "other.lock"):
+        with pytest.raises(StoreRefused) as raised, same.opened():
             pass
-        assert caught.value.errno == code
-        assert caught.value.filename.startswith(str(tmp_path))
+        assert raised.value.code == "Busy"
+    with same.opened():
+        pass
+    assert list(tmp_path.glob("*.lock")) == []
+
+
+@pytest.mark.usefixtures("no_locks")
+def test_secure_site_enters_no_round_without_locks(tmp_path):
+    with pytest.raises(ResourceError, match="does not support locks"):
+        Ledger(tmp_path / "site.key").enter(SimpleNamespace(id="series"), 1)
+
+
+def test_files_that_cannot_be_mapped_are_read(tmp_path, monkeypatch):
+    def unsupported(*_, **__):
+        raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
+
+    arrays = {"w": np.arange(6.0).reshape(2, 3).T, "steps": np.array([7])}
+    np.savez(tmp_path / "update.npz", **arrays)
+    monkeypatch.setattr(mmap, "mmap", unsupported)
+    convert_npz(tmp_path / "update.npz", tmp_path / "update.safetensors", 1)
+    np.testing.assert_equal(load(tmp_path / "update.safetensors"), arrays)
+
+
+@contextmanager
+def scanner(seconds):
+    """Deny deletions and renames as Windows does, until the caller has slept this long."""
+    slept = []
+
+    def held(change):
+        def attempt(*arguments, **options):
+            if sum(slept) < seconds:
+                raise PermissionError(errno.EACCES, "Sharing violation")
+            return change(*arguments, **options)
+
+        return attempt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "platform", "win32")
+        patch.setattr(time, "sleep", slept.append)
+        patch.setattr(os, "unlink", held(os.unlink))
+        patch.setattr(os, "replace", held(os.replace))
+        yield
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        remove_file,
+        remove_path,
+        lambda file: remove_path(file.parent),
+        lambda file: replace_file(file, file.with_name("other")),
+    ],
+    ids=["file", "path", "folder", "rename"],
+)
+def test_change_outlasts_a_scanner_but_not_a_file_that_stays_open(tmp_path, change):
+    file = tmp_path / "model/weights"
+    file.parent.mkdir()
+    file.touch()
+    with pytest.raises(PermissionError, match="Close it") as raised, scanner(3600):
+        change(file)
+    assert raised.value.filename.startswith(str(file.parent))
+    with scanner(20):
+        change(file)
+    assert not file.exists()
 
 
 def test_concurrent_reads_return_their_own_ranges(tmp_path):

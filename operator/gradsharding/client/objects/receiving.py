@@ -19,8 +19,9 @@ from gradsharding.client.connection.parallel import is_cancelled, run_all, stop_
 from gradsharding.errors import StoreRefused
 from gradsharding.model_files.filesystem import (
     LockHeld,
-    exclusive_lock,
+    best_available_lock,
     explain_full_disk,
+    remove_file,
     remove_path,
     replace_file,
 )
@@ -205,7 +206,7 @@ class PartialDownload:
         lock_file = self._journal.with_suffix(".lock")
         with ExitStack() as stack, self._writing():
             try:
-                stack.enter_context(exclusive_lock(lock_file))
+                stack.enter_context(best_available_lock(lock_file))
             except LockHeld:
                 raise StoreRefused(
                     f"Another process is already downloading to {self._path}: "
@@ -275,18 +276,18 @@ class PartialDownload:
                 "DigestMismatch",
             )
         self._partial.publish()
-        self._journal.unlink(missing_ok=True)
+        remove_file(self._journal)
         return checked
 
     def copy_from(self, source: Path) -> None:
         """Move a copy of a verified local file into place, instead of ``run`` and ``finish``."""
-        self._journal.unlink(missing_ok=True)
+        remove_file(self._journal)
         self._partial.fill_from(source)
         self._partial.publish()
 
     def discard(self) -> None:
         """Delete what an unfinished download has left."""
-        self._journal.unlink(missing_ok=True)
+        remove_file(self._journal)
         remove_path(self._partial.path)
 
     def _finished_pieces(self) -> set[int]:

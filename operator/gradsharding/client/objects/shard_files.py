@@ -18,7 +18,7 @@ from gradsharding.client.objects.shard_layout import Shard, ShardLayout
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import StoreRefused
 from gradsharding.formats import safetensors
-from gradsharding.model_files.filesystem import remove_path, replace_file, replacing
+from gradsharding.model_files.filesystem import remove_file, remove_path, replace_file, replacing
 from gradsharding.model_files.libraries import SHARDED_STEMS
 from gradsharding.model_files.locating import read_header
 
@@ -152,7 +152,7 @@ class PartialShards(Partial):
         self.path.mkdir()
         for file in self._single_files():  # an interrupted download without shards
             for suffix in (".partial", ".partial.journal"):
-                file.with_name(file.name + suffix).unlink(missing_ok=True)
+                remove_file(file.with_name(file.name + suffix))
 
 
 def _are_intact(files: Mapping[Shard, Path]) -> bool:

@@ -94,6 +94,7 @@ class Ledger:
         try:
             with ExitStack() as locks:
                 paths = [folder / path.name for folder in self._writable_folders()]
+                # A lock of this machine alone would let another machine enter the same round.
                 for path in paths:
                     locks.enter_context(exclusive_lock(path.with_suffix(".lock")))
                 yield paths

@@ -22,8 +22,9 @@ from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.model_files.filesystem import (
     LockHeld,
     allow_deletion,
-    exclusive_lock,
+    best_available_lock,
     explain_full_disk,
+    remove_file,
     remove_path,
     replace_file,
 )
@@ -132,7 +133,7 @@ class StateFolder:
             with suppress(OSError):
                 link.replace(self._spare)
         finally:
-            link.unlink(missing_ok=True)
+            remove_file(link)
 
     def take_spare(self) -> Path | None:
         """Move any spare file among the temporary files, and return it to be overwritten."""
@@ -147,11 +148,11 @@ class StateFolder:
 
     def free_spare(self) -> None:
         """Delete any spare file, to make room for a download."""
-        self._spare.unlink(missing_ok=True)
+        remove_file(self._spare)
 
-    def _lock(self) -> AbstractContextManager[None]:
+    def _lock(self) -> AbstractContextManager[bool]:
         # Outside the folder, so that it can be held while the folder is deleted.
-        return exclusive_lock(self.path.with_suffix(".lock"))
+        return best_available_lock(self.path.with_suffix(".lock"))
 
     def _clear_scratch(self, *, keep_downloads: bool) -> None:
         with suppress(OSError):  # Windows cannot delete a file that a traceback keeps mapped

@@ -21,6 +21,7 @@ from gradsharding.formats.metadata.num_examples import (
     read_num_examples,
 )
 from gradsharding.formats.names import incomplete_reason
+from gradsharding.model_files.file_errors import naming
 from gradsharding.store.s3.multipart import joined_etag
 from gradsharding_reducer.task import DTYPES
 
@@ -124,7 +125,7 @@ class FileContent(Content):
     def read(self, start: int, end: int) -> bytes:
         """Read a range. Raises UpdateError if the file was truncated."""
         found = []
-        with self._position_lock:  # Windows has no pread
+        with naming(self._path), self._position_lock:  # Windows has no pread
             self._file.seek(start)
             while start < end:
                 if not (block := self._file.read(end - start)):

@@ -4,6 +4,8 @@ Rounds never parse pickle. Here it is read only by the restricted loader of PyTo
 versions where that loader cannot be made to run code (CVE-2025-32434).
 """
 
+import errno
+import mmap
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +20,9 @@ from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import HEADER_LIMIT, foreign, shown
 from gradsharding.formats.checkpoint import Index, check_complete, index_document
 from gradsharding.formats.header import check_header_length
+from gradsharding.model_files.file_errors import naming
 from gradsharding.model_files.filesystem import explain_full_disk
+from gradsharding.model_files.mapped import NO_MAPPING
 from gradsharding.reason import WarningCode
 
 CONVERTED_SUFFIXES = (".pt", ".pth", ".pth.tar", ".bin", ".ckpt", ".npz")
@@ -228,8 +232,12 @@ def _load(path: Path) -> Mapping[str, Any]:
     from gradsharding.client.sources.unpickling import load_restricted
 
     try:
-        loaded = load_restricted(path, mmap=is_zip)
-    except Exception as error:  # noqa: BLE001 - a damaged pickle raises almost any type
+        with naming(path):
+            loaded = load_restricted(path, mmap=is_zip and _can_map(path))
+    except Exception as error:  # a damaged pickle raises almost any type
+        # A truncated archive makes PyTorch seek to an invalid position.
+        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
+            raise
         raise _unloadable(path, error) from None
     if isinstance(loaded, torch.Tensor):
         return {"array": loaded}
@@ -239,6 +247,18 @@ def _load(path: Path) -> Mapping[str, Any]:
             f"save model.state_dict(), or call {_SAVE_UPDATE}"
         )
     return loaded
+
+
+def _can_map(path: Path) -> bool:
+    """Try the private mapping that PyTorch makes, whose own error has no error number."""
+    with path.open("rb") as file:
+        try:
+            mmap.mmap(file.fileno(), 1, access=mmap.ACCESS_COPY).close()
+        except OSError as error:
+            if error.errno not in NO_MAPPING:
+                raise
+            return False
+    return True
 
 
 def _check_pytorch_file(path: Path) -> bool:

@@ -15,6 +15,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import shown
 from gradsharding.formats.header import IN_FILES
 from gradsharding.formats.serialize import bytes_of
+from gradsharding.model_files.mapped import map_or_read
 from gradsharding.model_files.writing import TensorToWrite, write_update
 
 _CHUNK_BYTES = 4 << 20
@@ -87,7 +88,8 @@ def _chunks(
         with tempfile.TemporaryFile(dir=scratch) as copy:
             shutil.copyfileobj(file, copy)
             copy.flush()
-            array = np.memmap(copy, dtype, "r", shape=shape, order="F")
+            values = np.frombuffer(map_or_read(copy), dtype, math.prod(shape))
+            array = values.reshape(shape, order="F")
             step = _CHUNK_BYTES // dtype.itemsize
             for start in range(0, array.size, step):
                 yield bytes_of(array.flat[start : start + step])

@@ -4,15 +4,25 @@
 machine. Such a worker writes to the names of its own run, which nothing reads any more.
 """
 
+import os
 import re
 import secrets
+import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from gradsharding.client import Assignment
 from gradsharding.joining.command.trainer_output import SUFFIXES, TrainerOutput
 from gradsharding.joining.workspace import Workspace
-from gradsharding.model_files.filesystem import intended_name, remove_path, replace_file, replacing
+from gradsharding.model_files.file_errors import retry_if_stale
+from gradsharding.model_files.filesystem import (
+    intended_name,
+    remove_at_once,
+    remove_path,
+    replace_file,
+    replacing,
+)
 
 _RUN_FILE = re.compile(r"update\.run-[0-9a-f]{8}(\..+)")
 _OWN_ENDINGS = {
@@ -24,6 +34,9 @@ _OWN_ENDINGS = {
     *(f".safetensors{suffix}" for suffix in SUFFIXES),
 }
 """What may be deleted. A trainer may name other files, such as its log, after the update."""
+
+_CACHE_SECONDS = 90
+"""How long a mount may hide a new file. NFS's default is at most 60 (``acdirmax`` in nfs(5))."""
 
 
 class RunFiles:
@@ -50,7 +63,7 @@ class RunFiles:
             match = _RUN_FILE.fullmatch(intended or path.name)
             if (match and match[1] in _OWN_ENDINGS) or intended == workspace.update.name:
                 with suppress(OSError):  # its writer may still be running, or be another user
-                    remove_path(path)
+                    remove_at_once(path)
 
     def write_settings(self, assignment: Assignment) -> None:
         """Write the round's settings. Each run gets a new file, since the last may have changed it."""
@@ -59,10 +72,20 @@ class RunFiles:
 
     def collect_metrics(self) -> Path:
         """Move any metrics of this run to the workspace's fixed path, and return that."""
-        if self.metrics.exists():
+        self._await_listed([self.metrics, self._workspace.metrics])
+        if retry_if_stale(self.metrics.exists, self.metrics):
             remove_path(self._workspace.metrics)
             replace_file(self.metrics, self._workspace.metrics)
         return self._workspace.metrics
+
+    def _await_listed(self, paths: list[Path]) -> None:
+        """Wait while the folder lists one of these paths, but the mount remembers it as absent."""
+        folder = self._workspace.folder
+        for _ in range(_CACHE_SECONDS):
+            names = retry_if_stale(partial(os.listdir, folder), folder)
+            if all(os.path.lexists(path) for path in paths if path.name in names):
+                return
+            time.sleep(1)
 
 
 class TrainingFiles(RunFiles):
@@ -70,11 +93,15 @@ class TrainingFiles(RunFiles):
 
     def __init__(self, workspace: Workspace) -> None:
         super().__init__(workspace)
-        self._own = TrainerOutput(self.update)
+        self._own = TrainerOutput(self.update, is_fresh=True)
         self._fixed = TrainerOutput(workspace.update)
 
     def collect_updates(self) -> list[Path]:
         """Return what the trainer wrote. A single update is first moved to the fixed path."""
+        self._await_listed(self._own.paths + self._fixed.paths)
+        return retry_if_stale(self._collect_updates, self.update)
+
+    def _collect_updates(self) -> list[Path]:
         fixed = self._workspace.update
         written = self._own.written()
         if not written or fixed.exists():

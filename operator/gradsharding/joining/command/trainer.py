@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from gradsharding.abbreviation import format_bytes
@@ -15,6 +16,7 @@ from gradsharding.joining.events import Problem
 from gradsharding.joining.finished_update import FinishedUpdate
 from gradsharding.joining.process import describe_status, run_trainer
 from gradsharding.joining.trainer import NoUpdate, Scores, Task
+from gradsharding.model_files.file_errors import retry_if_stale
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +31,8 @@ class CommandTrainer:
 
     def train(self, task: Task) -> FinishedUpdate | NoUpdate:
         """Run the command until it exits or the round closes."""
-        files = TrainingFiles(task.workspace)
-        files.write_settings(task.assignment)
+        files = retry_if_stale(partial(TrainingFiles, task.workspace), task.workspace.folder)
+        retry_if_stale(partial(files.write_settings, task.assignment), files.settings)
         environment = trainer_environment(task.assignment, files)
         status = run_trainer(self.arguments, environment, task.is_needed, task.poll_seconds)
         if status is None:
@@ -52,8 +54,8 @@ class CommandScorer:
 
     def score(self, task: Task, timeout_seconds: float) -> Scores | None:
         """Run the command until it exits or the timeout expires."""
-        files = RunFiles(task.workspace)
-        files.write_settings(task.assignment)
+        files = retry_if_stale(partial(RunFiles, task.workspace), task.workspace.folder)
+        retry_if_stale(partial(files.write_settings, task.assignment), files.settings)
         status = run_trainer(
             self.arguments,
             trainer_environment(task.assignment, files),

@@ -8,7 +8,8 @@ from typing import Any
 
 from gradsharding.formats.metadata.metrics import validated
 from gradsharding.formats.metadata.num_examples import is_like_num_examples, split_num_examples
-from gradsharding.model_files.filesystem import remove_path
+from gradsharding.model_files.file_errors import retry_if_stale
+from gradsharding.model_files.filesystem import remove_path, replace_file
 
 SUFFIXES = (".pt", ".pth", ".bin", ".ckpt", ".npz", ".npy")
 
@@ -24,14 +25,22 @@ class TrainerOutput:
     That is ``path``, or ``path`` with another suffix appended (as ``numpy.savez`` does) or in
     place of its own. The constructor deletes the previous update at ``path``. Files with other
     suffixes may be the user's own, so they are kept and count only if they change.
+
+    A path that ``is_fresh`` was never used, and is not looked up before the run. NFS would remember
+    that it is absent, even after a trainer on another machine has written it.
+
+    Attributes:
+        paths: All of these places.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_fresh: bool = False) -> None:
         self._path = path
-        remove_path(path)
+        if not is_fresh:
+            remove_path(path)
         stems = (path.name, path.stem)
-        others = (path.with_name(stem + suffix) for stem in stems for suffix in SUFFIXES)
-        self._before = {other: _state(other) for other in others}
+        others = [path.with_name(stem + suffix) for stem in stems for suffix in SUFFIXES]
+        self._before = {other: None if is_fresh else _state(other) for other in others}
+        self.paths = [path, *others]
 
     def written(self) -> list[Path]:
         """Return the update at ``path``, or else the files that the trainer wrote instead."""
@@ -58,7 +67,7 @@ class TrainerOutput:
             return self._path
         target = self._path.with_name(self._path.name + suffix)
         remove_path(target)
-        return self._path.replace(target)
+        return replace_file(self._path, target)
 
 
 def _state(path: Path) -> tuple[int, ...] | None:
@@ -111,7 +120,7 @@ def _read_object(path: Path) -> tuple[dict[str, Any], list[str]]:
     document = None
     try:
         if path.is_file() and path.stat().st_size <= _MAX_BYTES:
-            document = json.loads(path.read_bytes())
+            document = json.loads(retry_if_stale(path.read_bytes, path))
     except OSError as error:
         return {}, [f"ignoring the metrics in {path}: {error.strerror}"]
     except (ValueError, RecursionError):

@@ -333,7 +333,7 @@ def join(
                 keeps_local=keep_local,
                 on_event=display,
             )
-            with workspace.claimed(federation.poll):
+            with workspace.claimed(federation.poll, display):
                 print_message(f"waiting for a round of {source}")
                 return _run(JoinLoop(federation, workspace, options, display, preflight))
 

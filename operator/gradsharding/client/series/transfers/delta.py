@@ -40,6 +40,7 @@ from gradsharding.errors import ResourceError
 from gradsharding.formats import safetensors
 from gradsharding.formats.names import is_of
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
+from gradsharding.model_files.filesystem import remove_file
 from gradsharding.model_files.growing import GrowingFile
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.locating import read_header
@@ -253,7 +254,7 @@ class DeltaTransfer(PlainTransfer):
             file = self._state.scratch / f"{RESUMABLE}.safetensors"
             done = download_copy(lineage.store, model, file, settings, self._access.manifests)
             copy.keep(model.key, done)
-            file.unlink()
+            remove_file(file)
         return copy.path
 
     def _update(

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.client.series.lineage import ModelVersion
 from gradsharding.client.sources.checksums import checksum_of
-from gradsharding.model_files.filesystem import replace_file, sha256_of
+from gradsharding.model_files.filesystem import remove_file, replace_file, sha256_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,9 +69,9 @@ class ErrorFeedback:
                 current = pending["sha256"]
                 with suppress(FileNotFoundError):  # an interrupted call has moved it
                     self._state.replace(self._pending, self._current)
-        self._pending.unlink(missing_ok=True)
+        remove_file(self._pending)
         if current is None:
-            self._current.unlink(missing_ok=True)
+            remove_file(self._current)
         self._write(version=lineage.latest, current=current, pending=None)
 
     def residual(self) -> Path | None:

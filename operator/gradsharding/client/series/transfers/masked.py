@@ -36,6 +36,7 @@ from gradsharding.errors import ObjectGone, ResourceError, StoreError, StoreRefu
 from gradsharding.formats.checkpoint import joined
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.formats.metadata.metrics import marked_metrics, metrics_mark, validated
+from gradsharding.model_files.filesystem import remove_file
 from gradsharding.model_files.left_out import collected_warnings
 from gradsharding.model_files.masking import Scale, TensorToMask, pair_tensors, write_masked
 from gradsharding.secure.context import assignment_digest, context_digest
@@ -145,7 +146,7 @@ class MaskedTransfer(Transfer):
         if pointer.state is SeriesState.FINISHED and self._files.base.exists():
             with suppress(StoreRefused, OSError), self._state.opened():
                 self._files.remove()
-                self._file.unlink(missing_ok=True)
+                remove_file(self._file)
 
     def download(
         self,
@@ -218,7 +219,7 @@ class MaskedTransfer(Transfer):
             try:
                 if self._sent is None:
                     self._sent = self._deliver(entered.pointer, options)
-                    self._file.unlink()
+                    remove_file(self._file)
                 entered.confirm()
                 self._site.record_confirmation()
                 entered.reveal()
@@ -226,7 +227,7 @@ class MaskedTransfer(Transfer):
                 raise
             except Exception:
                 self._site.leave()
-                self._file.unlink(missing_ok=True)
+                remove_file(self._file)
                 raise
         entered.close()
         return replace(self._sent, warnings=(*self._warnings, *self._sent.warnings))
@@ -300,7 +301,7 @@ class MaskedTransfer(Transfer):
                 raise
             except BaseException:
                 self._site.leave()  # a site masks once, so it is now a dropout
-                self._file.unlink(missing_ok=True)
+                remove_file(self._file)
                 raise
         self._masked_for = entered
         self._sent = None

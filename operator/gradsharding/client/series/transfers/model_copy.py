@@ -15,7 +15,12 @@ from gradsharding.client.series.state_folder import RESUMABLE, StateFolder
 from gradsharding.client.sources.checksums import checksum_of, new_checksum
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
-from gradsharding.model_files.filesystem import explain_full_disk, replace_file, replacing
+from gradsharding.model_files.filesystem import (
+    explain_full_disk,
+    remove_file,
+    replace_file,
+    replacing,
+)
 from gradsharding.model_files.patching import apply_patch
 from gradsharding.transfer_sizes import patch_piece_size
 
@@ -58,7 +63,7 @@ class ModelCopy:
 
     def keep(self, key: str, done: Downloaded) -> None:
         """Replace the copy with a model that was just downloaded in full."""
-        self.path.unlink(missing_ok=True)
+        remove_file(self.path)
         with explain_full_disk(self.path, "for a copy of the model", needed=done.bytes):
             replace_file(_copy_of(done, self._state.scratch / _FILE), self.path)
         self._write(ModelVersion(key, done.etag), str(checksum_of(self.path)), done.checked)
@@ -129,7 +134,7 @@ class ModelCopy:
         rebuilding.result()
         transfer.finish()  # a patch has no checksum: the rebuilt model is verified instead
         if not verifier.matches():
-            rebuilt.unlink()
+            remove_file(rebuilt)
             raise UpdateError("the rebuilt model does not have the checksums in the manifest")
         self._state.replace(rebuilt, self.path)
         return checksum.finish().hex()

@@ -25,7 +25,7 @@ from gradsharding.client.objects.shard_layout import plan_shards, read_stored_he
 from gradsharding.client.series.state_folder import RESUMABLE
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats import safetensors
-from gradsharding.model_files.filesystem import replace_file, replacing, sha256_of
+from gradsharding.model_files.filesystem import remove_file, replace_file, replacing, sha256_of
 from gradsharding.model_files.locating import read_header
 from gradsharding.secure.model_digest import model_digest
 
@@ -147,7 +147,7 @@ class ReceivedFiles:
     def remove(self) -> None:
         """Delete the copies."""
         shutil.rmtree(self._config, ignore_errors=True)
-        self.base.unlink(missing_ok=True)
+        remove_file(self.base)
 
     def _check_pin(self, model: Model, config: dict[str, str], roster: Roster) -> None:
         if roster.model_digest is None:
@@ -178,11 +178,11 @@ class ReceivedFiles:
                 )
         names = [*config, weights] if weights else [*config]
         for name in earlier - set(names):
-            (folder / name).unlink(missing_ok=True)
+            remove_file(folder / name)
         self._record(folder, names)
         for name in config:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).unlink(missing_ok=True)  # it may be a link into a cache
+            remove_file(folder / name)  # it may be a link into a cache
             shutil.copyfile(self._config / name, folder / name)
 
     def _record(self, folder: Path, names: list[str]) -> None:
