@@ -83,6 +83,9 @@ def values(seed, dtype, shape):
     exact = np.ldexp(
         random.randint(-(2**40), 2**40, drawn).astype(np.float64), random.randint(-60, -26, drawn)
     )
+    if dtype == "BF16":  # the ml_dtypes for NumPy 1.26 would round twice, through float32
+        fractions, exponents = np.frexp(exact)
+        exact = np.ldexp(np.rint(fractions * 2**8), exponents - 8)
     return np.resize(exact.astype(NUMPY[dtype]), shape)
 
 

@@ -32,9 +32,9 @@ def table(random, dtype, style, sources, length):
     bits = from_floats(dtype, random.standard_normal(shape))
     source, at = random.integers(sources), random.choice([0, length - 1, random.integers(length)])
     if style == "shared infinity":
-        bits[:, at] = signs[0, 0] | infinity
+        bits[:, at] = int(signs[0, 0]) | infinity
     elif style != "normal":
-        bits[source, at] = signs[0, 0] | (infinity + (style == "nan"))
+        bits[source, at] = int(signs[0, 0]) | (infinity + (style == "nan"))
     return bits
 
 

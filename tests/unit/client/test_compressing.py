@@ -103,7 +103,8 @@ def test_loaders_decode(saved, out, encoding):
     # ml_dtypes rounds float64 through float32, which can be one step off.
     tolerance = 2**-7 if encoding == "bf16" else 0
     expected = decoded(minus(weights, base), encoding).astype("f4")
-    np.testing.assert_allclose(delta, expected, rtol=tolerance, strict=True)
+    np.testing.assert_allclose(delta, expected, rtol=tolerance)
+    assert (delta.dtype, delta.shape) == (expected.dtype, expected.shape)
     assert np.mean(delta == expected) > 0.999
     assert (load_aggregate(base, out, as_delta=True)["w"] == base["w"] + delta).all()
     with pytest.raises(UpdateError, match="holds Deltas"):
