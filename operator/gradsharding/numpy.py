@@ -226,8 +226,14 @@ def arrays_by_name(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
             continue
         if name in arrays:
             raise UpdateError(f"duplicate array name {shown(name)} in the tree: rename a key")
-        arrays[name] = leaf if hasattr(leaf, "dtype") else np.asarray(leaf)
+        arrays[name] = leaf if hasattr(leaf, "dtype") else _number_array(leaf)
     return arrays
+
+
+def _number_array(number: complex) -> NDArray[Any]:
+    array = np.asarray(number)
+    # NumPy 1 on Windows chooses int32, which would not match the other sites' updates.
+    return array.astype(np.int64) if array.dtype == np.int32 else array
 
 
 def _list_prefix(in_tree: Iterable[str], in_file: Iterable[str]) -> str:
