@@ -118,10 +118,11 @@ class UpdateReused:
 
 @dataclass(frozen=True, slots=True)
 class UpdateUploaded:
-    """The update is stored. ``bytes_sent`` is 0 if it already was."""
+    """The update is stored, unless it is ``unconfirmed``. ``bytes_sent`` is 0 if it already was."""
 
     round: int
     bytes_sent: int
+    unconfirmed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -259,7 +259,7 @@ class SiteRound:
         for warning in sent.warnings:
             self._on_event(Problem(warning.message))
         self.bytes_sent += sent.bytes_sent
-        self._on_event(events.UpdateUploaded(current.round, sent.bytes_sent))
+        self._on_event(events.UpdateUploaded(current.round, sent.bytes_sent, sent.unconfirmed))
         return Outcome.UPLOADED
 
     def _count_divergence(self) -> None:

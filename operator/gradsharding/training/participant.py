@@ -240,7 +240,8 @@ class Participant:
             tell(f"this site has no examples, so it sits round {number} out")
             return False
         self._diverged_rounds.record_upload()
-        log.info("round %d: uploaded %d bytes", number, sent.bytes_sent)
+        if not sent.unconfirmed:
+            log.info("round %d: uploaded %d bytes", number, sent.bytes_sent)
         return True
 
     def _file_to_upload(self, pointer: Pointer) -> Path:

@@ -1,10 +1,10 @@
-"""What ``join`` prints when it ends."""
+"""What ``join`` prints about its updates."""
 
 import pytest
 
 from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client.series.participation import RoundCounts
-from gradsharding.joining.events import Totals
+from gradsharding.joining.events import Totals, UpdateUploaded
 
 
 @pytest.mark.parametrize("is_evaluator", [False, True])
@@ -13,3 +13,9 @@ def test_only_a_trainer_is_told_how_many_rounds_used_its_update(capsys, is_evalu
     counts.rounds = 12
     SiteDisplay()(Totals(100, 0, counts, is_evaluator))
     assert ("0 of 12 rounds" in capsys.readouterr().err) is not is_evaluator
+
+
+@pytest.mark.parametrize("unconfirmed", [False, True])
+def test_only_a_confirmed_update_is_called_uploaded(capsys, unconfirmed):
+    SiteDisplay()(UpdateUploaded(1, 0, unconfirmed))
+    assert ("uploaded" in capsys.readouterr().err) is not unconfirmed

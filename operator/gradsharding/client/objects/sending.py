@@ -29,6 +29,7 @@ class Uploaded:
         bytes_sent: Sent by this call: less than ``bytes`` after a resume, 0 if the object existed.
         warnings: What may be wrong with the update, such as weights that were left out.
         sat_out: The site had no examples, so it gave notice instead of sending an update.
+        unconfirmed: The store's last response was lost, so the update may not have arrived.
     """
 
     key: str
@@ -37,6 +38,7 @@ class Uploaded:
     bytes_sent: int
     warnings: tuple[ModelWarning, ...] = ()
     sat_out: bool = False
+    unconfirmed: bool = False
 
 
 def send(

@@ -85,14 +85,15 @@ def series(gateway, tmp_path):
 def deliver(series, **options):
     site = series.client()
     site.wait(poll_seconds=0.01, tell=series.messages.append)
-    site.upload(UPDATE, num_examples=1, **options)
+    sent = site.upload(UPDATE, num_examples=1, **options)
     stored = safetensors.numpy.load(series.bucket.get(KEY))
     assert np.array_equal(stored["w"], UPDATE["w"])
+    return sent
 
 
 @pytest.mark.parametrize(("replaces", "whole_puts"), [(False, 1), (True, 2)])
 def test_update_is_delivered_without_a_receipt(gateway, series, replaces, whole_puts):
-    deliver(series, replace=replaces)
+    assert deliver(series, replace=replaces).unconfirmed
     assert gateway.lost == 1
     assert gateway.rejected == whole_puts
     assert any("unknown" in message for message in series.messages)
@@ -118,9 +119,36 @@ def test_update_that_closes_its_round_is_not_too_late(gateway, series):
         series.bucket.store.before = end_round_after_some_reads
 
     gateway.on_completion = close_round
-    deliver(series)
+    assert not deliver(series).unconfirmed
     assert gateway.lost == 1
     assert series.round == 2
+
+
+def test_site_that_awaits_a_result_serves_the_round_when_it_reopens(gateway, series):
+    reads = count(1)
+
+    def reopen_and_later_give_up(operation, key):
+        if (operation, key) != ("http GET", POINTER):
+            return
+        read = next(reads)
+        if read == 3:
+            series.publish(compression=None)
+        elif read == 30:
+            publish_result(series, "b")
+
+    def close_round_without_update():
+        series.bucket.delete([KEY])
+        series.publish(SeriesState.AGGREGATING, compression=None)
+        series.bucket.store.before = reopen_and_later_give_up
+
+    gateway.on_completion = close_round_without_update
+    site = series.client()
+    site.wait(poll_seconds=0.01)
+    with pytest.raises(TooLate):
+        site.upload(UPDATE, num_examples=1)
+    assert site.wait(poll_seconds=0.01).round == 1
+    site.upload(UPDATE, num_examples=1)
+    assert series.bucket.get(KEY) is not None
 
 
 @pytest.mark.parametrize("replaces", [False, True])

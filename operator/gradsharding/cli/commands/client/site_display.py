@@ -90,6 +90,8 @@ def _describe(event: events.Event) -> str:
             return f"round {number} of {rounds}: {trainer}"
         case events.UpdateReused(number, path):
             return f"round {number}: reusing the finished update {path}"
+        case events.UpdateUploaded(number, unconfirmed=True):
+            return f"round {number}: update sent, but not confirmed"
         case events.UpdateUploaded(number, 0):
             return f"round {number}: update already uploaded"
         case events.UpdateUploaded(number, sent):

@@ -137,9 +137,8 @@ class SeriesAccess:
     ) -> Uploaded | None:
         """Run ``send`` on the bucket of the round's updates.
 
-        Returns None if there is nothing left to send: the runner confirms that an update is stored,
-        or the site was told that only the round's result can. With ``replaces``, an unusable update
-        does not count.
+        Returns None if the runner confirms that an update is stored, or if a secure round's list of
+        survivors will decide that. With ``replaces``, an unusable update does not count.
         """
         return send(self.store.other(pointer.bucket))
 

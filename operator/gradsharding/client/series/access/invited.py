@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client.errors import TooLate
+from gradsharding.client.objects.sending import Uploaded
 from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.client.series.access.lost_completion import PresumedComplete
 from gradsharding.client.series.access.origins import delivered_origin
 from gradsharding.client.series.access.renewal import InvitationRenewal, MemberBucket
-from gradsharding.client.series.participation import RoundCounts
+from gradsharding.client.series.participation import UNREADABLE_ETAG, RoundCounts
 from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.update_key import update_key
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 
     from gradsharding.api.pointer import Pointer
     from gradsharding.client.connection.access import Access
-    from gradsharding.client.objects.sending import Uploaded
     from gradsharding.client.series.last_wait import LastWait
     from gradsharding.documents.invitation import Invitation, Receipt, UnscoredModel
     from gradsharding.documents.urls import UpdateUrls
@@ -145,14 +145,12 @@ class InvitedAccess(SeriesAccess):
                 current = self._upload_id(pointer)
                 # A replacement tries one PUT: only its ETag tells it from the rejected update.
                 if current is None or (current == completed and not replaces):
-                    self._check_delivery(pointer, replaces=replaces)
-                    return None
+                    return self._check_delivery(pointer, replaces=replaces)
             except StoreRefused as error:
                 if upload is None or error.code == "KeyExists":
                     raise
                 if error.code == "NoSuchUpload" and upload == completed:
-                    self._check_delivery(pointer, replaces=replaces)
-                    return None
+                    return self._check_delivery(pointer, replaces=replaces)
                 self.estimate.record_unfinished_upload(started)
                 if error.code == "NoSuchUpload":
                     try:
@@ -170,25 +168,27 @@ class InvitedAccess(SeriesAccess):
         """Stop the thread that renews the invitation."""
         self._renewal.close()
 
-    def _check_delivery(self, pointer: Pointer, *, replaces: bool) -> None:
-        """Find out whether an upload was completed or aborted, or tell the site that it is unknown.
+    def _check_delivery(self, pointer: Pointer, *, replaces: bool) -> Uploaded | None:
+        """Find out whether an upload was completed or aborted, and return as ``store_update`` does.
 
         Raises TooLate if the round has closed, unless its result includes the update.
         """
         if pointer.roster is not None:
-            return  # the site's next step is to look for itself in the list of survivors
+            return None  # the site's next step is to look for itself in the list of survivors
         if self._is_confirmed(pointer, replaces=replaces):
-            return
+            return None
         try:
             self.require_open(pointer)
         except TooLate:
             self._await_result(pointer)
             self._require_counted(pointer)
-        else:
-            self._last_wait.tell(
-                f"it is unknown whether the update for round {pointer.round} has arrived, because "
-                "the store's last response was lost: the round's result will show it"
-            )
+            return None
+        self._last_wait.warn_once(
+            f"it is unknown whether the update for round {pointer.round} has arrived, because "
+            "the store's last response was lost: the round's result will show it"
+        )
+        key = update_key(pointer.prefix, self.client)
+        return Uploaded(key, 0, UNREADABLE_ETAG, 0, unconfirmed=True)
 
     def _await_result(self, pointer: Pointer) -> None:
         """Wait for a closed round to end, since this very update may have closed it."""
@@ -198,6 +198,8 @@ class InvitedAccess(SeriesAccess):
             latest = self.read_pointer()
             if latest is None or latest.has_ended or latest.round != pointer.round:
                 return
+            if latest.collects(pointer.round) and self._urls_for(pointer) is not None:
+                return  # the round has reopened, and may be waiting for this site
             time.sleep(self._last_wait.poll_seconds)
 
     def _require_counted(self, pointer: Pointer) -> None:

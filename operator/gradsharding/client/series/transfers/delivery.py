@@ -8,6 +8,7 @@ round has rejected it, or could not use it in an earlier attempt.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -160,6 +161,8 @@ class Delivery:
             sent = None
         if sent is None:
             sent = Uploaded(key, 0, UNREADABLE_ETAG, 0, tuple(found))
+        elif sent.unconfirmed:
+            sent = replace(sent, warnings=tuple(found))
         self._record(pointer, sent.etag)
         return sent
 
