@@ -1,4 +1,4 @@
-"""The ranking by evaluations, without a store."""
+"""The rankings by evaluations and by updates, without a store."""
 
 import json
 
@@ -12,6 +12,8 @@ from gradsharding.series.ranking.evaluations import (
     EvaluationRanking,
     evaluated_from,
 )
+from gradsharding.series.ranking.updates import Reported, UpdateRanking
+from gradsharding.series.ranking.value import Best
 
 
 def model(number, absent=(), **scores):
@@ -162,3 +164,13 @@ def test_steady_progress_on_a_growing_test_set_keeps_one_model():
 def test_patience_runs_out_on_a_noisy_plateau_although_the_test_set_grows():
     plateau = [model(number, lab=(2 + number % 2, 1000 + number)) for number in range(1, 21)]
     assert ranked(model(0, lab=(1, 1000)), *plateau).unimproved.count == 20
+
+
+def test_sampled_series_on_a_plateau_gets_no_new_warning_in_every_round():
+    ranking = UpdateRanking(MIN, max_groups=100)
+    messages = []
+    for number in range(1, 50):
+        value = Best(number, 1 + number / 1000, f"model-{number}")
+        ranking.add(Reported(value, 100, f"sample-{number}", is_discarded=False))
+        messages.extend(ranking.doubts("loss"))
+    assert len(set(messages[5:])) == 1

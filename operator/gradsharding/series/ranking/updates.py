@@ -16,6 +16,8 @@ Rounds that sample their clients never have the same ones, and retention must st
 MAX_RUNNERS_UP = 8
 """Likewise for models that never led. They are counted apart, so that they evict no former best."""
 
+_MAX_NAMED = 3
+
 
 class _RunnerUp(NamedTuple):
     """The best value of a group of clients, and the last round in which that group reported."""
@@ -42,6 +44,13 @@ def _reported_from(state: Mapping[str, Any] | None) -> Reported | None:
         return None
     best = best_from(state["best"])
     return Reported(best, state["weight"], state["reporters"], state["is_discarded"])
+
+
+def _name_runners_up(models: list[Best]) -> str:
+    # With sampling they change in every round, and each new message is printed and causes an Event.
+    if len(models) > _MAX_NAMED:
+        return f"up to {MAX_RUNNERS_UP} more models"
+    return list_models(sorted(models, key=lambda best: best.round))
 
 
 class UpdateRanking:
@@ -206,9 +215,8 @@ class UpdateRanking:
             )
         others = [best for best, _ in self._runners_up.values() if best.model != leader.best.model]
         if others:
-            others.sort(key=lambda best: best.round)
             yield (
-                f"retention spares {list_models(others)}, whose {metric!r} comes from other "
+                f"retention spares {_name_runners_up(others)}, whose {metric!r} comes from other "
                 "clients or fewer examples than the best value"
             )
 
