@@ -65,7 +65,9 @@ class Merge:
         """Apply a module's state at once, because the next module's import may read it."""
         for path, copy in state:
             *parents, name = path
-            owner: object = reduce(_member, parents, module)
+            owner: object = module
+            for parent in parents:
+                owner = _member(owner, parent)
             own = _member(owner, name)
             if own is copy and issubclass(type(own), (*DEFINITIONS, ModuleType)):
                 continue
