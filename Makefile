@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration ceph gateways benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper bench-workers test integration ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -53,6 +53,9 @@ ceph: .venv/ready $(KERNELS)  ## Run the store contract, interrupted rounds and 
 # These tests mostly wait for a slow link.
 gateways: .venv/ready $(KERNELS)  ## Run invited series through real nginx and Traefik, over slow and failing links (needs Debian 12, micromamba and root)
 	$(BIN)/python tests/gateways/run.py tests/gateways -n 6 --dist worksteal $(ARGS)
+
+windows: .venv/ready $(KERNELS)  ## Run the sites' tests and a compressed series under Wine (needs Debian 12, micromamba and root; installs Wine)
+	$(BIN)/python tests/windows/run.py $(ARGS)
 
 benchmark-tests: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Test the benchmarks on tiny inputs
 	$(BIN)/pytest $(PER_CORE) $(BENCHMARKS) $(ARGS)

@@ -1,4 +1,4 @@
-# The long tests, and those that need a cluster, Ceph, gateways or the Lambda emulator. docs/testing.md describes them.
+# The long tests, and those that need a cluster, Ceph, gateways, Wine or the Lambda emulator. docs/testing.md describes them.
 name: Nightly
 
 on:
@@ -85,6 +85,23 @@ jobs:
           init-shell: none
       - run: make gateways
       - run: make gateways ARGS='-m soak'
+
+  windows:
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:12
+      options: --privileged  # the tests create a network namespace and a FUSE mount
+    timeout-minutes: 45
+    steps:
+      - name: Install the tools
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates make python3-venv
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: make windows
 
   soak:
     runs-on: ubuntu-24.04

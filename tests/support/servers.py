@@ -1,6 +1,7 @@
 """Base classes for the servers of tests, whose threads end when the server is closed."""
 
 import socket
+import sys
 from contextlib import suppress
 from http.server import ThreadingHTTPServer
 from socketserver import TCPServer
@@ -47,3 +48,7 @@ def hang_up(connection):
     with suppress(OSError):
         # An SSLSocket's own method would discard the TLS state under the thread that uses it.
         socket.socket.shutdown(connection, socket.SHUT_RDWR)
+    if sys.platform == "win32":
+        # Under Wine only closing wakes a reader, and `close` would wait for the reader's file.
+        with suppress(OSError):
+            socket.close(connection.detach())
