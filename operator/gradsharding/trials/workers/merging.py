@@ -5,7 +5,7 @@ worker keeps its own value where the two are equal, unless that would part it fr
 """
 
 from dataclasses import dataclass
-from functools import cached_property, reduce
+from functools import cached_property
 from pathlib import PurePath
 from types import CodeType, ModuleType
 
