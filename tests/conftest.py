@@ -12,7 +12,7 @@ import uuid
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from support.environment import isolate
 from support.process_check import ProcessCheck
 from support.thread_check import ThreadCheck
@@ -131,8 +131,15 @@ def pytest_collection_modifyitems(config, items):
 
 # No deadlines, because timing is noisy. Examples are fixed, so that every run gives the same
 # result. `make soak` selects "explore", which draws more and new ones to find more bugs.
-settings.register_profile("project", deadline=None, derandomize=True, max_examples=35)
 settings.register_profile(
-    "explore", deadline=None, derandomize=False, max_examples=100, print_blob=True
+    "project",
+    deadline=None,
+    derandomize=True,
+    max_examples=35,
+    # In a fresh clone, the first draw builds Hypothesis's caches, which takes seconds of CPU time.
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.register_profile(
+    "explore", settings.get_profile("project"), derandomize=False, max_examples=100, print_blob=True
 )
 settings.load_profile("project")

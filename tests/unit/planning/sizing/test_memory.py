@@ -144,7 +144,8 @@ def test_more_memory_or_time_never_causes_rejection(memory_mib, params):
 
 
 @given(memories, rounds)
-@settings(suppress_health_check=[HealthCheck.filter_too_much])  # few rounds are rejected
+# Few rounds are rejected.
+@settings(suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow])
 def test_error_suggests_minimal_working_setting(memory_mib, params):
     error = sizing_or_error(memory_mib, params)
     assume(isinstance(error, RoundFailed))

@@ -64,7 +64,7 @@ def federations(draw):
 @settings(
     max_examples=examples(40),
     deadline=None,
-    suppress_health_check=[HealthCheck.function_scoped_fixture],
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 def test_any_partitioning_matches_reference(case):
     # The reducer rejects ranges under 4 KiB. The parts here are even smaller, so that boundaries
