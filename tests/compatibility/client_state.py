@@ -42,13 +42,15 @@ def take_part(python, store, folder, seed):
     return int(subprocess.check_output(command, env=CREDENTIALS))
 
 
-def record(release):
+def record(release, compression="Int8"):
     """Save the folder and the store after round 1, and what the release does in round 2."""
-    folder, resource = release.scratch / "client", release.scratch / "resource.yaml"
+    folder = release.scratch / f"client-{compression}"
+    resource = release.scratch / "resource.yaml"
+    series = compressed_series(2, clients=1, compression=compression)
     folder.mkdir()
     with ReplayStore() as store:
         store.put("base.safetensors", update(9, ELEMENTS))
-        resource.write_text(on_store(compressed_series(2, clients=1), store.endpoint))
+        resource.write_text(on_store(series, store.endpoint))
         command = [release.python, "-m", "gradsharding", "run", resource]
         with subprocess.Popen(command, env=CREDENTIALS) as runner:
             take_part(release.python, store, folder, 1)

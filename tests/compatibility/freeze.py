@@ -214,6 +214,7 @@ def recordings(release):
         yield f"scenarios/{name}.json", record(release, scenario)
     yield "url-files.json", url_files(release)
     yield "client-state.json", client_state.record(release)
+    yield "client-state-int1.json", client_state.record(release, "Int1")
     yield "site-pod.json", site_pod.record(release)
     yield "federations/late.json", federations.record_late(release)
     yield "federations/secure.json", federations.record_secure(release)

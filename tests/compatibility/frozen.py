@@ -25,6 +25,7 @@ RELEASES = (
     "1c6ed214",
     "46e23b21",
     "bfc6f79a",
+    "32e41800",
 )
 LATEST = RELEASES[-1]
 

@@ -4,6 +4,7 @@ import json
 from dataclasses import dataclass, field
 
 import numpy as np
+import safetensors.numpy
 from compatibility.replay_store import BUCKET
 
 CREDENTIALS = {
@@ -29,6 +30,12 @@ def update(seed, elements=64, poisoned=False, **metadata):
         }
     ).encode()
     return len(header).to_bytes(8, "little") + header + values.tobytes()
+
+
+def half_precision_update(seed, **metadata):
+    """Return an F16 file whose tensor ends in a partial block."""
+    values = (np.arange(5000) % (11 + seed) / 7 - 1).astype("<f2")
+    return safetensors.numpy.save({"weight": values}, {"num_examples": "10", **metadata})
 
 
 def tensor_data(body):
@@ -86,9 +93,9 @@ def series_of(rounds):
     }
 
 
-def compressed_series(rounds, clients=2):
+def compressed_series(rounds, clients=2, compression="Int8"):
     series = series_of(rounds)
-    series["spec"]["compression"] = "Int8"
+    series["spec"]["compression"] = compression
     series["spec"]["template"]["updates"] |= {"minCount": clients, "maxCount": clients}
     return series
 
@@ -122,6 +129,7 @@ class Scenario:
 
 BASE = {"base.safetensors": update(9)}
 FROM_BASE = {"base": {"key": "base.safetensors"}}
+DELTAS = {"gradsharding.content": "Deltas"}
 POISONED = {"updates/nan.safetensors": update(3, poisoned=True)}
 REJECTED = {
     "updates/garbage.safetensors": b"this is not a safetensors file",
@@ -185,11 +193,22 @@ SCENARIOS = {
     "compressed-series": Scenario(
         compressed_series(2),
         {
-            f"updates/{number}/{n}.safetensors": update(n, **{"gradsharding.content": "Deltas"})
+            f"updates/{number}/{n}.safetensors": update(n, **DELTAS)
             for number in (1, 2)
             for n in range(2)
         }
         | BASE,
+        {"patch-written": r"^out/1/.*patch", "second-round-planned": r"^out/2/.*/plan\.json$"},
+    ),
+    # With Int1, a round keeps a residual only for a 16-bit model.
+    "int1-series": Scenario(
+        compressed_series(2, compression="Int1"),
+        {
+            f"updates/{number}/{n}.safetensors": half_precision_update(n, **DELTAS)
+            for number in (1, 2)
+            for n in range(2)
+        }
+        | {"base.safetensors": half_precision_update(9)},
         {"patch-written": r"^out/1/.*patch", "second-round-planned": r"^out/2/.*/plan\.json$"},
     ),
 }

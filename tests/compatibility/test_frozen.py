@@ -9,6 +9,7 @@ from compatibility.frozen import HERE, RELEASES, digest_of
 # Add a line for each new release. Never change one.
 DIGESTS = {
     "1c6ed214": "1253bb0e7223ed3dc686ed537bf5fb3302122df718d524816e2140d015f6ed6b",
+    "32e41800": "71f0a7b0634c0cd4c4caf60640d57e06c3e995f63589b38291fd8a6da7104be4",
     "46e23b21": "04d79a71ec0bd844f0bb3cf347da6ab36ba8e21a6bbd6562bd119ffeb9f25421",
     "68a5aed1": "1be9610cc8b038b63bb71c6cb64e71a697c63f9f762ffca54cbf0cd28bd3b078",
     "7756355": "c193a0ca8909d7d14c0e77d34f74c69d4d226b1f508a105f7b55152477bc4d22",

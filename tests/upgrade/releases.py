@@ -34,5 +34,6 @@ RELEASES = {
         EarlierRelease("1c6ed214", "0.3.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("46e23b21", "0.4.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("bfc6f79a", "0.5.0", has_invitations=True, has_outdated_reducer=False),
+        EarlierRelease("32e41800", "0.6.0", has_invitations=True, has_outdated_reducer=False),
     )
 }
