@@ -13,11 +13,13 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support.address_check import AddressCheck
 from support.environment import isolate
 from support.process_check import ProcessCheck
 from support.thread_check import ThreadCheck
 
 QUICK_FOLDERS = ("architecture", "docs", "fuzz", "golden", "protocol", "simulation", "unit")
+CLUSTER_FOLDERS = ("crd", "e2e", "nodes")
 
 isolate()
 # boto3 would otherwise query the instance metadata service when a test has no credentials.
@@ -45,6 +47,8 @@ def pytest_configure(config):
     config.pluginmanager.register(ThreadCheck())
     quick = [Path(__file__).with_name(name) for name in QUICK_FOLDERS]
     config.pluginmanager.register(ProcessCheck(quick))
+    on_cluster = [Path(__file__).with_name(name) for name in CLUSTER_FOLDERS]
+    config.pluginmanager.register(AddressCheck(on_cluster))
     # A false alarm on Python 3.14: Hypothesis cannot see references from frozen objects.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 

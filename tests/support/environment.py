@@ -42,6 +42,8 @@ NO_AWS_DEFAULTS = {
 }
 # A variable, because the workers of pytest-xdist inherit an environment that is already isolated.
 _SAVED_PROXY = "TESTS_CALLER_PROXY_SETTINGS"
+# While this is set, `support.address_check` refuses connections to other machines.
+REFUSED_HOSTS = "TESTS_REFUSED_HOSTS"
 
 
 def isolate():
@@ -78,10 +80,11 @@ def without_aws():
 
 @contextmanager
 def callers_proxy():
-    """Restore the caller's proxy for a download. Servers on this machine are reached directly."""
+    """Allow a download, through the caller's proxy. Servers on this machine are reached directly."""
     saved = json.loads(os.environ.get(_SAVED_PROXY, "{}"))
     direct = saved.get("no_proxy", saved.get("NO_PROXY", ""))
     with pytest.MonkeyPatch.context() as patch:
+        patch.delenv(REFUSED_HOSTS, raising=False)
         for name, value in saved.items():
             patch.setenv(name, value)
         if saved and direct != "*":
