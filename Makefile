@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper bench-workers test integration install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -46,6 +46,12 @@ test: .venv/ready $(KERNELS)  ## Run the quick tests, and one real round, series
 # These tests often wait for a process, so four workers keep two cores busy.
 integration: .venv/ready $(KERNELS)  ## Run the tests with real stores and processes, the guides' commands and all earlier releases
 	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) --ignore=$(BENCHMARKS) $(ARGS)
+
+install-test: .venv/ready $(KERNELS)  ## Run the manual's install commands in empty environments, and test the oldest libraries that we allow
+	TESTS_INSTALL=1 $(BIN)/pytest -n 2 --dist loadfile -m "not framework" tests/install $(ARGS)
+
+install-test-large: .venv/ready $(KERNELS)  ## Do the same for the commands that install a framework (downloads several gigabytes)
+	TESTS_INSTALL=1 $(BIN)/pytest -m framework tests/install $(ARGS)
 
 ceph: .venv/ready $(KERNELS)  ## Run the store contract, interrupted rounds and an invited series on a real Ceph gateway (needs Debian 12, but not root)
 	$(BIN)/python tests/ceph/run.py $(ON_CEPH) -m "not cluster" -k "external or interrupted_rounds or resumes or (invited_parts and current) or removed_upload" $(ARGS)

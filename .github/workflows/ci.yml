@@ -65,6 +65,18 @@ jobs:
         env:
           PIP_NO_CACHE_DIR: "1"  # PyTorch's wheels would take gigabytes of the runner's disk twice
 
+  install:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - run: make install-test
+
   kernels:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

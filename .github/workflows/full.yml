@@ -70,6 +70,18 @@ jobs:
           python-version: "3.11"
       - run: make jax flower nvflare tracking
 
+  install:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - run: make install-test-large
+
   helm4:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

@@ -4,6 +4,7 @@ import re
 import subprocess
 
 from support.doc_pages import PAGES, ROOT
+from support.install_commands import RECIPES, commands_of
 from support.offenders import assert_none, relative
 
 
@@ -26,6 +27,19 @@ def notices_failure(wait, folder):
     except subprocess.TimeoutExpired:
         return False
     return b"kill" in done.stderr
+
+
+def test_every_install_command_is_tested():
+    assert_none(f"{name} has no command" for name, recipe in RECIPES.items() if not recipe)
+    tested = {arguments for recipe in RECIPES.values() for arguments in recipe}
+    patterns = ("README.md", "docs/*.md", "docs/guides/*.md", "examples/*/README.md")
+    assert_none(
+        f"{relative(page)}: add {arguments} to tests/support/install_commands.py"
+        for pattern in patterns
+        for page in ROOT.glob(pattern)
+        for arguments in commands_of(page)
+        if arguments not in tested
+    )
 
 
 def test_no_page_or_message_installs_the_project_by_name():
