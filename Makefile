@@ -48,7 +48,7 @@ integration: .venv/ready $(KERNELS)  ## Run the tests with real stores and proce
 	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) --ignore=$(BENCHMARKS) $(ARGS)
 
 install-test: .venv/ready $(KERNELS)  ## Run the manual's install commands in empty environments, and test the oldest libraries that we allow
-	TESTS_INSTALL=1 $(BIN)/pytest -n 2 --dist loadfile -m "not framework" tests/install $(ARGS)
+	TESTS_INSTALL=1 $(BIN)/pytest -n 2 --dist worksteal -m "not framework" tests/install $(ARGS)
 
 install-test-large: .venv/ready $(KERNELS)  ## Do the same for the commands that install a framework (downloads several gigabytes)
 	TESTS_INSTALL=1 $(BIN)/pytest -m framework tests/install $(ARGS)

@@ -97,7 +97,7 @@ def aws_account(monkeypatch):
     monkeypatch.setenv("AWS_REGION", "eu-west-1")
     monkeypatch.setenv("ACCOUNT", "123456789012")
     monkeypatch.setenv("BUCKET", "federation")
-    iam = boto3.client("iam", endpoint_url=f"http://{host}:{port}")
+    iam = boto3.client("iam", "eu-west-1", endpoint_url=f"http://{host}:{port}")
     iam.create_role(RoleName="gradsharding-reducer", AssumeRolePolicyDocument="{}")
     iam.close()
     yield
