@@ -291,6 +291,18 @@ def test_former_best_from_a_summary_is_pruned_after_its_test_set_has_doubled():
         assert not world.ledger.has_model(1)
 
 
+def test_best_model_is_named_during_a_backlog_of_deletions():
+    """The invariants check each step. Seeds are too short to leave such a backlog."""
+    spec = series_spec(rounds=6, best={"metric": "loss"})
+    with simulated("run", spec, limits=HistoryLimits(prune_batch=1)) as world:
+        world.losses[1:6] = [2, 1, 9, 9, 9]
+        world.reach(6)
+        world.edit(retention=KEEP_TWO)
+        assert world.settle() is Reason.FINISHED
+        assert world.status.standing.best.model == model_key(2)
+        assert not world.ledger.has_model(3)
+
+
 def test_late_start_of_a_pruned_round_keeps_its_manifest():
     with simulated("run", series_spec(rounds=4, retention={"rounds": 2})) as world:
         world.reach(1)
