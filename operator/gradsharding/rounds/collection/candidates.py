@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -33,6 +32,7 @@ from gradsharding.rounds.collection.collected import Rejection
 from gradsharding.rounds.collection.folders import Folders, sort_out
 from gradsharding.rounds.collection.header_worker import index_in_subprocess, meaning_in_subprocess
 from gradsharding.rounds.collection.headers import Headers
+from gradsharding.rounds.collection.memory.tensor_limit import text_bytes
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.store import Bucket, ObjectInfo
 
@@ -266,7 +266,7 @@ class CandidateReader:
             nonlocal metadata_bytes
             file, found = self._file(pieces[name], limit)
             # Once parsed, short entries take ten times the size of their text.
-            metadata_bytes += sum(map(sys.getsizeof, [*found.metadata, *found.metadata.values()]))
+            metadata_bytes += sum(map(text_bytes, [*found.metadata, *found.metadata.values()]))
             if metadata_bytes > HEADER_LIMIT:
                 raise UpdateError(
                     f"the __metadata__ of its files takes more than {HEADER_LIMIT >> 20} MiB of "

@@ -33,7 +33,7 @@ from gradsharding.documents.sit_out import NOTICE_BYTES, is_notice
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, shown
 from gradsharding.formats.metadata.content import marked_content
-from gradsharding.formats.metadata.encoding import check_marked
+from gradsharding.formats.metadata.encoding import check_marked, not_a_model
 from gradsharding.formats.metadata.frozen import marked_frozen
 from gradsharding.formats.metadata.masked import reject_masked
 from gradsharding.formats.metadata.metrics import marked_metrics
@@ -62,7 +62,7 @@ from gradsharding.rounds.collection.folders import Folders
 from gradsharding.rounds.collection.headers import Headers, NoRoomError
 from gradsharding.rounds.collection.masked import match_masked, statement_of
 from gradsharding.rounds.collection.membership import RoundMembers
-from gradsharding.rounds.collection.memory.reading_room import ReadingRoom, room_for_index
+from gradsharding.rounds.collection.memory.reading_room import ReadingRoom
 from gradsharding.rounds.collection.memory.tensor_limit import Tensors
 from gradsharding.secure.phases import FOLDER
 from gradsharding.secure.roster import Roster
@@ -194,8 +194,10 @@ class _ModelTensors:
     base: TensorLayout | None = None
 
     def read(self) -> Tensors:
-        model = self.base or self.expected.header
-        return () if model is None else model.tensors
+        if self.base is not None:
+            return self.base.tensors
+        header = self.expected.header
+        return () if header is None or not_a_model(header) else header.tensors
 
 
 class Collector:
@@ -223,9 +225,9 @@ class Collector:
         self.expected = rules.expected or ExpectedModel(bucket)
         self._model = _ModelTensors(self.expected)
         self._headers = Headers(selection=rules.selection, read_model=self._model.read)
-        in_flight = ReadingRoom(limits.header_bytes_in_flight)
+        self._room = ReadingRoom(limits.header_bytes_in_flight)
         self._reader = CandidateReader(
-            bucket, self._headers, rules.selection, limits.header_limit, in_flight.take
+            bucket, self._headers, rules.selection, limits.header_limit, self._room.take
         )
         self._cache: dict[str, _Inspected] = {}
         self._last: tuple[list[Update | Rejection], TensorLayout | None, Collected] | None = None
@@ -402,7 +404,7 @@ class Collector:
     def _inspect(self, candidate: Candidate) -> Update | Rejection | None:
         """Validate a candidate. Return None if it changed after it was listed."""
         index_bytes = candidate.listed.size if is_index(candidate.key) else 0
-        with room_for_index(index_bytes):
+        with self._room.keep_index(index_bytes):
             return self._validate(candidate)
 
     def _validate(self, candidate: Candidate) -> Update | Rejection | None:

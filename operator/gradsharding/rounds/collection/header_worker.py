@@ -79,6 +79,9 @@ class _Process:
                 return _read(child.stdout)
             except (OSError, EOFError):
                 self.end()
+            except BaseException:
+                self.end()  # after Ctrl-C, the next request would get this one's response
+                raise
         raise UpdateError(
             f"the parser process crashed on its {kind}, probably because it ran out of memory"
         )
@@ -219,5 +222,6 @@ def _limit_memory() -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     if sys.platform == "linux":
-        _limit_memory()
+        with suppress(OSError):  # a sandbox may hide /proc
+            _limit_memory()
     serve(sys.stdin.buffer, sys.stdout.buffer)

@@ -1,8 +1,9 @@
 """Limit the bytes of sites' documents that one round, and all rounds together, read at a time."""
 
 import threading
+from collections import deque
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 
 from gradsharding.formats import HEADER_LIMIT
 
@@ -12,17 +13,27 @@ federation's slow store does not delay them."""
 
 
 class _ByteBudget:
-    """A semaphore counted in bytes. A request above its capacity waits until it can run alone."""
+    """A semaphore counted in bytes. A request above its capacity waits until it can run alone.
+
+    Requests are served in order. Otherwise a stream of small ones would starve a large one.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = self._free = size
         self._changed = threading.Condition()
+        self._queue: deque[object] = deque()
 
     @contextmanager
     def take(self, count: int) -> Iterator[None]:
         count = min(count, self._size)
+        ticket = object()
         with self._changed:
-            self._changed.wait_for(lambda: self._free >= count)
+            self._queue.append(ticket)
+            try:
+                self._changed.wait_for(lambda: self._queue[0] is ticket and self._free >= count)
+            finally:
+                self._queue.remove(ticket)
+                self._changed.notify_all()
             self._free -= count
         try:
             yield
@@ -32,25 +43,36 @@ class _ByteBudget:
                 self._changed.notify_all()
 
 
-# To avoid a deadlock, a thread takes these in this order, and its round's own budget last.
 _large_indexes = _ByteBudget(HEADER_LIMIT)
 _large_documents = _ByteBudget(HEADER_LIMIT)
 
 
-def room_for_index(size: int) -> AbstractContextManager[None]:
-    """Reserve room for an index, which stays in memory while the headers of its files are read."""
-    return _large_indexes.take(size) if size > LARGE_BYTES else nullcontext()
-
-
 class ReadingRoom:
-    """The room of one round, which reads at most ``size`` bytes at a time."""
+    """The room of one round, which reads at most ``size`` bytes at a time.
+
+    A thread takes its round's budget before the shared one, so that a round with many updates
+    cannot fill the shared queue.
+    """
 
     def __init__(self, size: int) -> None:
-        self._own = _ByteBudget(size)
+        self._indexes = _ByteBudget(size)
+        self._documents = _ByteBudget(size)
 
     @contextmanager
     def take(self, count: int) -> Iterator[None]:
         """Reserve room to read and parse a document of ``count`` bytes."""
         shared = _large_documents.take(count) if count > LARGE_BYTES else nullcontext()
-        with shared, self._own.take(count):
+        with self._documents.take(count), shared:
+            yield
+
+    @contextmanager
+    def keep_index(self, size: int) -> Iterator[None]:
+        """Reserve room for an index, which stays in memory while its files' headers are read.
+
+        Call it before ``take``, because the opposite order could deadlock.
+        """
+        if size <= LARGE_BYTES:
+            yield
+            return
+        with self._indexes.take(size), _large_indexes.take(size):
             yield

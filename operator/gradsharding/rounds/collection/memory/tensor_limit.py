@@ -4,7 +4,6 @@ A valid header can list 300,000 empty tensors. Without this limit, a site could 
 rounds hold them until the deadline, however small the federation's model is.
 """
 
-import sys
 from collections.abc import Callable, Sequence
 
 from gradsharding.errors import UpdateError
@@ -22,13 +21,25 @@ _PER_MODEL_TENSOR = 8
 _SPLIT_BYTES = 1 << 20
 """An update may split the model into tensors of this size, as some libraries do with experts."""
 
+_STRING_BYTES = 50
+_DIMENSION_BYTES = 8
+
 _ORDINARY_BYTES = 400
-"""The memory of a name of about 250 characters, together with a shape."""
+"""The memory of a name of about 300 characters, together with a shape."""
+
+
+def text_bytes(text: str) -> int:
+    """Estimate the memory of a string.
+
+    ``sys.getsizeof`` differs between Python versions, and a rejection is part of a plan's digest.
+    """
+    character_bytes = 1 if text.isascii() else 4
+    return _STRING_BYTES + character_bytes * len(text)
 
 
 def counted(tensors: Tensors) -> int:
     """Count tensors by their memory: one with a very long name or shape counts several times."""
-    sizes = (sys.getsizeof(tensor.name) + sys.getsizeof(tensor.shape) for tensor in tensors)
+    sizes = (text_bytes(tensor.name) + _DIMENSION_BYTES * len(tensor.shape) for tensor in tensors)
     return len(tensors) + sum(size // _ORDINARY_BYTES for size in sizes)
 
 
