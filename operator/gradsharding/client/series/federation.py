@@ -298,7 +298,8 @@ class Federation:
                 while the next round is due. After five minutes without a change, the default grows
                 slowly to 10 s. With secure aggregation, it also limits the pauses in an open phase.
             tell: Callback receiving one message per outage, the reason if a round did not use this
-                client's update, and warnings about its URLs. By default they are logged.
+                client's update, and warnings, such as about its URLs or about damage from
+                compression. By default they are logged.
             more_rounds: If the series has finished, keep waiting until ``spec.rounds`` is raised.
 
         Returns:

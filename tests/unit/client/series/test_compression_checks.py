@@ -67,6 +67,17 @@ def test_buffers_repair_negative_values(tmp_path, workload, encoding, buffers):
     assert run(workload(), encoding, 10, tmp_path, buffers=buffers) == (exact.score, [])
 
 
+def test_exact_variances_repair_naive_bayes_with_int4_but_not_with_int1(tmp_path):
+    fit = partial(run, workloads.naive_bayes(), rounds=10, folder=tmp_path)
+    exact = fit(None)
+    assert fit("int4").score < exact.score - 0.1
+    assert fit("int4", buffers=["variances"]).score > exact.score - 0.01
+
+    still_damaged = fit("int1", buffers=["variances"])
+    assert still_damaged.score < exact.score - 0.1
+    assert ("StepsUndone", "means") in still_damaged.warnings
+
+
 @pytest.mark.parametrize(
     ("workload", "diloco"),
     [
