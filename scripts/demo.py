@@ -4,6 +4,8 @@ This is the first part of `gradsharding demo` without its baselines and plots, s
 packages.
 """
 
+# ruff: noqa: T201
+
 import asyncio
 import sys
 import tempfile

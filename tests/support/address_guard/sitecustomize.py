@@ -27,7 +27,7 @@ def check(host):
     log = os.environ.get("TESTS_REFUSED_HOSTS")
     if not log or is_this_machine(host):
         return
-    with open(log, "a", encoding="utf-8") as file:
+    with open(log, "a", encoding="utf-8") as file:  # noqa: PTH123 - every process would import pathlib
         file.write(f"{host}\n")
     raise PermissionError(f"a test may not contact {host}")
 
