@@ -2,6 +2,7 @@
 
 import argparse
 import datetime
+import errno
 import json
 import os
 import re
@@ -9,6 +10,7 @@ import sys
 import uuid
 import warnings
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import safetensors.torch
@@ -60,6 +62,15 @@ def case_every_suffix_equals_save_update(folder):
     for suffix in (".pt", ".pth", ".bin", ".ckpt", ".pth.tar"):
         assert send(saved(STATE, folder / f"a{suffix}")) == (expected, ())
     assert_state(expected)
+
+
+def case_file_system_without_mapping(folder):
+    path = saved(STATE, folder / "a.pt")
+    with (
+        patch("mmap.mmap", side_effect=OSError(errno.ENODEV, "No such device")),
+        patch("torch.UntypedStorage.from_file", side_effect=RuntimeError("unable to mmap")),
+    ):
+        assert_state(send(path)[0])
 
 
 def case_legacy_format(folder):
