@@ -10,10 +10,10 @@ from pathlib import Path
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.series.participation import UNREADABLE_ETAG
 from gradsharding.client.sources.checksums import checksum_of
-from gradsharding.joining.reserved_file import ReservedFile
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.file_errors import retry_if_stale
 from gradsharding.model_files.filesystem import remove_path, sha256_of
+from gradsharding.model_files.reserved_file import ReservedFile
 
 _RECORD = ".gradsharding-update"
 _RESULT_BYTES = 3 << 10

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
-from gradsharding.joining.reserved_file import ReservedFile
 from gradsharding.model_files.filesystem import flush_folder, remove_file, replace_file, replacing
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.overlay import write_tensors
 from gradsharding.model_files.reading import stored_tensors
+from gradsharding.model_files.reserved_file import ReservedFile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
