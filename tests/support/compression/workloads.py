@@ -5,7 +5,7 @@ from functools import cache
 from typing import NamedTuple
 
 import numpy as np
-from sklearn.datasets import load_digits
+import pytest
 
 CLASSES = 10
 HELD_OUT = 400
@@ -22,7 +22,8 @@ class Workload(NamedTuple):
 
 @cache
 def _digits():
-    pixels, labels = load_digits(return_X_y=True)
+    datasets = pytest.importorskip("sklearn.datasets", reason="client.lock has no scikit-learn")
+    pixels, labels = datasets.load_digits(return_X_y=True)
     order = np.random.default_rng(0).permutation(len(labels))
     return (pixels[order] / 16).astype("f4"), labels[order]
 
