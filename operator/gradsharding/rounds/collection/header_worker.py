@@ -5,25 +5,27 @@ That would stall every other round in the operator, or get its container killed.
 starts on first use, and exits when it is idle or its parent has exited for any reason.
 
 There is only one subprocess, because several would multiply the memory that hostile headers take.
-The pipes carry plain values in ``marshal``'s format, because JSON can make a string six times as
-long. Only this module writes that format; a site's bytes are never interpreted as it.
+It responds with tables, as JSON in small batches of rows. One JSON text for a whole table could
+take four times its size in both processes, because a single wide character widens a whole string.
 """
 
 import atexit
-import marshal
+import json
 import select
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FORMATS, Format, TensorEntry, UpdateHeader
 from gradsharding.formats.checkpoint import INTERPRETED, Index, parse_index
+from gradsharding.formats.header import MAX_NAME
 from gradsharding.formats.metadata.encoding import as_update
 from gradsharding.formats.metadata.frozen import FROZEN
 from gradsharding.formats.metadata.masked import MASKED
@@ -39,6 +41,7 @@ tensors, and fits beside 300 series in the operator's default of 512 MiB."""
 
 IDLE_SECONDS = 60.0
 _LENGTH_BYTES = 8
+_BATCH_ROWS = 500
 _RESTART_BYTES = 4 << 20
 """The subprocess ends after a longer document, so that its memory is free for the result."""
 _MAX_MARK = 2 * IN_PLACE_BYTES
@@ -49,6 +52,9 @@ _READERS = dict(FORMATS)
 """Formats registered at import time, which the subprocess also knows. Formats registered later
 are parsed in process."""
 
+_Documents = Mapping[str, bytes]
+_Tables = list[Iterable[Any]]
+
 
 class _Process:
     """Handle to the worker subprocess, which serves one request at a time."""
@@ -57,26 +63,28 @@ class _Process:
         self.lock = threading.Lock()
         self._child: subprocess.Popen[bytes] | None = None
 
-    def parse(self, kind: str, size: int, *arguments: Any) -> Any:
-        """Run one of ``_PARSERS`` on a document of ``size`` bytes. Raises UpdateError."""
+    def parse(self, kind: str, documents: _Documents, *arguments: str | int) -> _Tables:
+        """Run one of ``_PARSERS``. Raises UpdateError."""
+        request = [_encode([kind, list(documents), arguments]), *documents.values()]
         with self.lock:
-            response = self._send(kind, arguments)
-            if size > _RESTART_BYTES:
+            error, tables = self._send(kind, request)
+            if sum(map(len, request)) > _RESTART_BYTES:
                 self.end()
-        error, result = marshal.loads(response)  # noqa: S302 - written by _respond
         if error:
             raise UpdateError(error)
-        return result
+        return [_rows(batches) for batches in tables]
 
-    def _send(self, kind: str, arguments: tuple[Any, ...]) -> bytes:
+    def _send(self, kind: str, request: list[bytes]) -> tuple[str, list[list[bytes]]]:
         """Send a request, retrying once if the worker exits. Raises UpdateError the second time."""
         for _ in range(2):
             child = self._running()
             assert child.stdin is not None
             assert child.stdout is not None
             try:
-                _write(child.stdin, marshal.dumps((kind, arguments)))
-                return _read(child.stdout)
+                for message in request:
+                    _write(child.stdin, message)
+                error, count = json.loads(_read(child.stdout))
+                return error, [_read_table(child.stdout) for _ in range(count)]
             except (OSError, EOFError):
                 self.end()
             except BaseException:
@@ -127,17 +135,22 @@ def parse_in_subprocess(reader: Format, header: bytes, object_size: int) -> Upda
     format_ = next((name for name, known in _READERS.items() if known is reader), None)
     if len(header) <= IN_PLACE_BYTES or format_ is None:
         return as_update(reader.parse(header, object_size))
-    fields = _process.parse("header", len(header), format_, header, object_size)
-    data_start, columns, metadata, encodings = fields
-    tensors = tuple(map(TensorEntry, *columns))
-    return UpdateHeader(data_start, tensors, metadata, (), encodings)
+    tables = _process.parse("header", {"header": header}, format_, object_size)
+    (data_start,), rows, metadata, encodings = tables
+    tensors = tuple(
+        TensorEntry(name, sys.intern(dtype), tuple(shape), start, end)
+        for name, dtype, shape, start, end in rows
+    )
+    return UpdateHeader(data_start, tensors, dict(metadata), (), dict(encodings))
 
 
 def index_in_subprocess(text: bytes) -> Index:
     """Parse an index with ``parse_index``. Raises UpdateError."""
     if len(text) <= IN_PLACE_BYTES:
         return parse_index(text)
-    return Index(*_process.parse("index", len(text), text))
+    metadata, files, *names = _process.parse("index", {"index": text})
+    tensors = dict(zip(files, map(frozenset, names), strict=True))
+    return Index(tensors, dict(metadata))
 
 
 def meaning_in_subprocess(files: Mapping[str, bytes]) -> dict[str, Any]:
@@ -145,44 +158,52 @@ def meaning_in_subprocess(files: Mapping[str, bytes]) -> dict[str, Any]:
     size = sum(map(len, files.values()))
     if size <= IN_PLACE_BYTES:
         return meaning_of(files)
-    return dict(_process.parse("config", size, dict(files)))
+    (fields,) = _process.parse("config", files)
+    return dict(fields)
 
 
-def _header_fields(format_: str, header: bytes, object_size: int) -> tuple[Any, ...]:
-    parsed = as_update(_READERS[format_].parse(header, object_size))
+def _header_tables(documents: _Documents, format_: str, object_size: int) -> _Tables:
+    parsed = as_update(_READERS[format_].parse(documents["header"], object_size))
     metadata = passthrough(parsed.metadata) | _marks(parsed.metadata)
-    columns = list(zip(*parsed.tensors, strict=True))
-    return parsed.data_start, columns, metadata, parsed.encodings
+    return [[parsed.data_start], parsed.tensors, metadata.items(), parsed.encodings.items()]
 
 
-def _index_fields(text: bytes) -> tuple[Any, ...]:
-    index = parse_index(text)
-    return index.tensors, _marks(index.metadata)
+def _index_tables(documents: _Documents) -> _Tables:
+    index = parse_index(documents["index"])
+    tables: _Tables = [_marks(index.metadata).items(), index.tensors.keys()]
+    for names in index.tensors.values():
+        # A longer name matches no tensor, whether it is cut or not.
+        tables.append([name[: MAX_NAME + 1] for name in names])
+    return tables
+
+
+def _config_tables(documents: _Documents) -> _Tables:
+    return [meaning_of(documents).items()]
 
 
 def _marks(metadata: Mapping[str, str]) -> dict[str, str]:
     return {key: metadata[key][:_MAX_MARK] for key in _KEPT if key in metadata}
 
 
-_PARSERS: dict[str, Callable[..., Any]] = {
-    "header": _header_fields,
-    "index": _index_fields,
-    "config": meaning_of,
+_PARSERS: dict[str, Callable[..., _Tables]] = {
+    "header": _header_tables,
+    "index": _index_tables,
+    "config": _config_tables,
 }
 
 
-def _respond(kind: str, arguments: tuple[Any, ...]) -> bytes:
-    """Serialize the message of an UpdateError, which is empty on success, and the result."""
+def _parse(kind: str, documents: _Documents, arguments: list[Any]) -> tuple[str, _Tables]:
+    """Return the message of an UpdateError, which is empty on success, and the result."""
     try:
         with suppress(MemoryError):
-            return marshal.dumps(("", _PARSERS[kind](*arguments)))
+            return "", _PARSERS[kind](documents, *arguments)
         message = (
             f"its {kind} takes more than {MEMORY_BYTES >> 20} MiB of memory to parse: "
             "save it with fewer or shorter entries"
         )
     except UpdateError as error:
         message = str(error)
-    return marshal.dumps((message, None))
+    return message, []
 
 
 def serve(requests: IO[bytes], responses: IO[bytes], idle_seconds: float = IDLE_SECONDS) -> None:
@@ -190,8 +211,41 @@ def serve(requests: IO[bytes], responses: IO[bytes], idle_seconds: float = IDLE_
     with suppress(EOFError):
         # On Windows, select() does not work on pipes.
         while sys.platform == "win32" or select.select([requests], [], [], idle_seconds)[0]:
-            kind, arguments = marshal.loads(_read(requests))  # noqa: S302 - written by _send
-            _write(responses, _respond(kind, arguments))
+            _respond(requests, responses)
+
+
+def _respond(requests: IO[bytes], responses: IO[bytes]) -> None:
+    kind, names, arguments = json.loads(_read(requests))
+    documents = {name: _read(requests) for name in names}
+    error, tables = _parse(kind, documents, arguments)
+    _write(responses, _encode([error, len(tables)]))
+    for table in tables:
+        _write_table(responses, table)
+
+
+def _write_table(pipe: IO[bytes], table: Iterable[Any]) -> None:
+    """Write batches of rows, and then an empty message."""
+    rows = iter(table)
+    while batch := list(islice(rows, _BATCH_ROWS)):
+        _write(pipe, _encode(batch))
+    _write(pipe, b"")
+
+
+def _read_table(pipe: IO[bytes]) -> list[bytes]:
+    batches = []
+    while batch := _read(pipe):
+        batches.append(batch)
+    return batches
+
+
+def _rows(batches: list[bytes]) -> Iterator[Any]:
+    for batch in batches:
+        yield from json.loads(batch)
+
+
+def _encode(value: object) -> bytes:
+    """Serialize without the escapes that would triple the size of non-ASCII text."""
+    return json.dumps(value, ensure_ascii=False).encode(errors="surrogatepass")
 
 
 def _write(pipe: IO[bytes], message: bytes) -> None:
@@ -202,9 +256,10 @@ def _write(pipe: IO[bytes], message: bytes) -> None:
 
 def _read(pipe: IO[bytes]) -> bytes:
     """Read one message. Raises EOFError if the other process has ended."""
-    length = int.from_bytes(pipe.read(_LENGTH_BYTES))
+    prefix = pipe.read(_LENGTH_BYTES)
+    length = int.from_bytes(prefix)
     message = pipe.read(length)
-    if not message or len(message) < length:
+    if len(prefix) < _LENGTH_BYTES or len(message) < length:
         raise EOFError
     return message
 

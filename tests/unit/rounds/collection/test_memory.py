@@ -28,7 +28,7 @@ from gradsharding.rounds.collection.memory import reading_room
 from gradsharding.rounds.collection.memory.tensor_limit import check_tensor_count, counted
 
 SPARE_MIB = 512 - 227
-"""The chart's limit, less the peak of 300 series in docs/benchmarks/operator.md."""
+"""The chart's limit, less the peak of 300 series in the benchmarks."""
 
 EXPERT = "model.layers.10.mlp.experts.%d.up_proj.weight"
 
