@@ -70,7 +70,9 @@ def _is_ours(namespace):
     name = namespace.get("__name__", "")
     if name == "__main__":  # some of our files are run by their path
         return "gradsharding" in namespace.get("__file__", "")
-    if name == "gradsharding.joining.process_job":  # it calls Windows itself: see `make windows`
+    if (
+        name == "gradsharding.joining.command.process_job"
+    ):  # it calls Windows itself: see `make windows`
         return False
     return name.startswith("gradsharding")
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from gradsharding.joining.process import guarding
-from gradsharding.joining.process_tree import ProcessTree
+from gradsharding.joining.command.process import guarding
+from gradsharding.joining.command.process_tree import ProcessTree
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials import wrapper
 from gradsharding.trials.logs import Log

@@ -27,10 +27,10 @@ from gradsharding.client import Downloaded, Federation, UrlSet, load
 from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ObjectGone
+from gradsharding.joining.command.process import describe_status, run_trainer
+from gradsharding.joining.command.process_tree import parse_ps
 from gradsharding.joining.command.trainer_output import read_evaluation, read_metrics
 from gradsharding.joining.finished_update import FinishedUpdate, UpdateRecord
-from gradsharding.joining.process import describe_status, run_trainer
-from gradsharding.joining.process_tree import parse_ps
 from gradsharding.joining.workspace import Workspace
 from gradsharding.model_files.filesystem import sha256_of
 
@@ -220,7 +220,7 @@ def test_trainer_that_ignores_sigterm_is_killed(tmp_path):
 def test_trainer_does_not_outlive_killed_join(tmp_path):
     program = """
 import os, pathlib, signal
-from gradsharding.joining.process import run_trainer
+from gradsharding.joining.command.process import run_trainer
 def die():
     return not pathlib.Path("pid").exists() or os.kill(os.getpid(), signal.SIGKILL)
 run_trainer(["sh", "-c", "sleep 60 & echo $! > new; mv new pid; wait"], {}, die, 0.02)
@@ -268,7 +268,7 @@ def test_worker_without_the_environment_is_stopped_with_its_launcher(tmp_path, l
 def test_workers_in_other_sessions_do_not_outlive_killed_join(tmp_path, launcher):
     program = """
 import os, pathlib, signal, sys
-from gradsharding.joining.process import run_trainer
+from gradsharding.joining.command.process import run_trainer
 def die():
     return not pathlib.Path("pid").exists() or os.kill(os.getpid(), signal.SIGKILL)
 run_trainer(sys.argv[1:], {}, die, 0.02)

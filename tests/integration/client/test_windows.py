@@ -17,7 +17,7 @@ PATIENCE_SECONDS = 120
 
 JOIN = """
 import os, sys
-from gradsharding.joining.process import run_trainer
+from gradsharding.joining.command.process import run_trainer
 run_trainer([sys.executable, *sys.argv[1:]], {}, lambda: not os.path.exists("closed"), 0.05)
 """
 

@@ -1,1 +1,1 @@
-"""Train and score with a command: its environment, its files and what it wrote."""
+"""Train and score with a command: its processes, its environment, its files and what it wrote."""

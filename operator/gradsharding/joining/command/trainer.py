@@ -9,12 +9,12 @@ from pathlib import Path
 from gradsharding.abbreviation import format_bytes
 from gradsharding.api.pointer import Model
 from gradsharding.joining.command.environment import trainer_environment
+from gradsharding.joining.command.process import describe_status, run_trainer
 from gradsharding.joining.command.run_files import RunFiles, TrainingFiles
 from gradsharding.joining.command.trainer_output import read_evaluation, read_metrics
 from gradsharding.joining.errors import TrainerCrashed, TrainerFailed
 from gradsharding.joining.events import Problem
 from gradsharding.joining.finished_update import FinishedUpdate
-from gradsharding.joining.process import describe_status, run_trainer
 from gradsharding.joining.trainer import NoUpdate, Scores, Task
 from gradsharding.model_files.file_errors import retry_if_stale
 

@@ -7,7 +7,7 @@ from threading import Event
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ResourceError
-from gradsharding.joining.process import describe_status
+from gradsharding.joining.command.process import describe_status
 from gradsharding.rounds.participation import ABSENT
 from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.sdk.session.resources import read_series

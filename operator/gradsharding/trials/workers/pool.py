@@ -16,8 +16,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from gradsharding.joining.process import describe_status, guarding
-from gradsharding.joining.process_tree import ProcessTree
+from gradsharding.joining.command.process import describe_status, guarding
+from gradsharding.joining.command.process_tree import ProcessTree
 from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.merging import shared_name_warning
 from gradsharding.trials.workers.packing import pack

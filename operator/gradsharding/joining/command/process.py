@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
 
-from gradsharding.joining import process_tree
+from gradsharding.joining.command import process_tree
+from gradsharding.joining.command.process_job import CREATION_FLAGS, in_job
+from gradsharding.joining.command.process_tree import RUN_VARIABLE, ProcessTree
 from gradsharding.joining.errors import SetupError
-from gradsharding.joining.process_job import CREATION_FLAGS, in_job
-from gradsharding.joining.process_tree import RUN_VARIABLE, ProcessTree
 
 GRACE_SECONDS = 10.0
 """Time between SIGTERM and SIGKILL."""
