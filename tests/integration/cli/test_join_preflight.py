@@ -56,7 +56,8 @@ def watch_peaks(monkeypatch, folder):
     def measure():
         sizes = {}
         for parent, _, names in os.walk(folder):
-            for name in names:
+            # The compression checks keep a sample of fixed size, which only a tiny model shows.
+            for name in set(names) - {"steps.record"}:
                 try:
                     found = os.lstat(f"{parent}/{name}")
                 except FileNotFoundError:
