@@ -19,13 +19,6 @@ AGGREGATION = "Aggregation"
 EVALUATION = "Evaluation"
 
 
-def parse_buffers(patterns: list[str] | None) -> tuple[str, ...] | None:
-    """Return None without ``--buffers``, and no patterns for ``--buffers none``."""
-    if not patterns:
-        return None
-    return () if patterns == ["none"] else tuple(patterns)
-
-
 def _capitalized(text: str | None) -> str | None:
     return None if text is None else text.capitalize()
 
@@ -116,7 +109,7 @@ Buffers = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PATTERN",
-        help="Tensors that hold statistics, such as '*.variance', or 'none'. They bypass "
+        help="Tensors that hold statistics, such as '*.variance'. They bypass "
         "compression, a server optimizer and your own method. Usual names such as running_var are "
         "always included. Repeatable.",
         rich_help_panel=AGGREGATION,

@@ -4,7 +4,6 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from gradsharding.cli.series_options import parse_buffers
 from gradsharding.sdk import UsageError
 from gradsharding.sdk.buffer_patterns import buffer_patterns
 
@@ -42,8 +41,3 @@ def test_excluded_statistics_get_no_pattern():
 def test_pattern_without_an_aggregated_tensor_is_rejected(pattern, named):
     with pytest.raises(UsageError, match=named):
         buffer_patterns(["nb.*", pattern], ["nb.counts", "head"], exclude=["head"])
-
-
-def test_none_differs_from_an_omitted_option():
-    assert parse_buffers(None) is None
-    assert parse_buffers(["none"]) == ()

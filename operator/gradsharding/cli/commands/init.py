@@ -149,7 +149,7 @@ def init(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
-            buffers=series_options.parse_buffers(buffers),
+            buffers=tuple(buffers) if buffers else None,
             has_evaluation=evaluation,
             evaluators=() if evaluators is None else tuple(map(str.strip, evaluators.split(","))),
             deadline_seconds=deadline,

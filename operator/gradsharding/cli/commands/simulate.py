@@ -209,7 +209,7 @@ def simulate(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
-            buffers=series_options.parse_buffers(buffers),
+            buffers=tuple(buffers) if buffers else None,
             has_evaluation=evaluation or evaluate is not None,
             best_metric=best,
             best_mode=best_mode,
