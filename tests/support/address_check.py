@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 from support.address_guard import sitecustomize
-from support.environment import REFUSED_HOSTS
 
+REFUSED_HOSTS = "TESTS_REFUSED_HOSTS"
 # Such a store comes with addresses that we cannot list: its pods, gateways and identity provider.
 GIVEN_STORES = ("GATEWAYS_STORE", "MINIO_ENDPOINT", "S3_CONTRACT_ENDPOINT", "S3_ENDPOINT")
 

@@ -42,8 +42,6 @@ NO_AWS_DEFAULTS = {
 }
 # A variable, because the workers of pytest-xdist inherit an environment that is already isolated.
 _SAVED_PROXY = "TESTS_CALLER_PROXY_SETTINGS"
-# While this is set, `support.address_check` refuses connections to other machines.
-REFUSED_HOSTS = "TESTS_REFUSED_HOSTS"
 
 
 def isolate():
@@ -84,7 +82,7 @@ def callers_proxy():
     saved = json.loads(os.environ.get(_SAVED_PROXY, "{}"))
     direct = saved.get("no_proxy", saved.get("NO_PROXY", ""))
     with pytest.MonkeyPatch.context() as patch:
-        patch.delenv(REFUSED_HOSTS, raising=False)
+        patch.setenv("TESTS_MAY_DOWNLOAD", "1")  # for `support.address_guard`
         for name, value in saved.items():
             patch.setenv(name, value)
         if saved and direct != "*":

@@ -25,7 +25,7 @@ def is_this_machine(host):
 
 def check(host):
     log = os.environ.get("TESTS_REFUSED_HOSTS")
-    if not log or is_this_machine(host):
+    if not log or "TESTS_MAY_DOWNLOAD" in os.environ or is_this_machine(host):
         return
     with open(log, "a", encoding="utf-8") as file:  # noqa: PTH123 - every process would import pathlib
         file.write(f"{host}\n")
