@@ -146,13 +146,16 @@ def best_available_lock(path: Path) -> Iterator[bool]:
     """
     with ExitStack() as stack:
         has_locks = True
+        is_new = not os.path.lexists(path)
         try:
             retry_if_stale(lambda: stack.enter_context(exclusive_lock(path)), path)
         except OSError as error:
             if error.errno not in _NO_LOCKS:
                 raise
             has_locks = False
-            remove_file(path)
+            # Locks may work on another machine, and deleting its file would cancel its lock.
+            if is_new:
+                remove_file(path)
             if sys.platform == "linux":
                 stack.enter_context(_machine_lock(path))
         yield has_locks

@@ -117,6 +117,22 @@ def test_one_machine_is_excluded_without_locks(tmp_path):
     assert list(tmp_path.glob("*.lock")) == []
 
 
+def test_machine_without_locks_leaves_the_lock_of_another(tmp_path, monkeypatch):
+    fcntl = pytest.importorskip("fcntl", reason="Windows has no flock")
+    path = tmp_path / "lock"
+
+    def unavailable(_file, _operation):
+        raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
+
+    with exclusive_lock(path):
+        with monkeypatch.context() as patch:
+            patch.setattr(fcntl, "flock", unavailable)
+            with best_available_lock(path) as has_locks:
+                assert not has_locks
+        with pytest.raises(LockHeld), exclusive_lock(path):
+            pass
+
+
 @pytest.mark.usefixtures("no_locks")
 def test_secure_site_enters_no_round_without_locks(tmp_path):
     with pytest.raises(ResourceError, match="does not support locks"):
