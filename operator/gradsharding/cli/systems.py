@@ -20,7 +20,16 @@ T = TypeVar("T")
 
 _NAMES = {"win32": "Windows", "darwin": "macOS"}
 
-_QUOTATION_OR_APOSTROPHE = re.compile(r""" "[^"]*" | (?<=\w)' | '[^']*' """, re.VERBOSE)
+_QUOTATION_OR_APOSTROPHE = re.compile(
+    r"""
+    "[^"]*"
+    | (?<!\S) '(?P<name> [^'"]* \w'\w [^'"]* [^\s'"=] )' (?!\S)  # 'C:\Pat O'Neil\train.py'
+    | (?<!\S) -\w+ '[^']*'                                       # -m'first run'
+    | (?P<apostrophe> (?<=\w)' )                                 # O'Neil
+    | '[^']*'
+    """,
+    re.VERBOSE,
+)
 _SPECIAL_IN_DOUBLE_QUOTES = frozenset('"$`\\!')
 
 
@@ -84,8 +93,8 @@ def split_command(text: str) -> list[str]:
 
 
 def _quote_apostrophe(match: re.Match[str]) -> str:
-    text = match[0]
-    return f'"{text}"' if text == "'" else text
+    literal = match["name"] or match["apostrophe"]
+    return f'"{literal}"' if literal else match[0]
 
 
 def join_command(words: Iterable[str]) -> str:

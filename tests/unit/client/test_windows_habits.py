@@ -28,6 +28,8 @@ def on_windows():
         (r"C:\Users\O'Neil\train.py", [r"C:\Users\O'Neil\train.py"]),
         (r"C:\O'Neil\a.py C:\James'\data", [r"C:\O'Neil\a.py", r"C:\James'\data"]),
         (r'"C:\Pat O' + "'Neil\" 'a b'", [r"C:\Pat O'Neil", "a b"]),
+        (r"'C:\Pat O'Neil\a.py' 'a b'", [r"C:\Pat O'Neil\a.py", "a b"]),
+        ("-m'first run' 'a b'c 'd'", ["-mfirst run", "a bc", "d"]),
         ("O'Neil --name='a b' ''", ["O'Neil", "--name=a b", ""]),
         ("""-c "print('x')" '{"a": 1}'""", ["-c", "print('x')", '{"a": 1}']),
         ("""'O'"'"'Neil'""", ["O'Neil"]),
