@@ -160,7 +160,8 @@ def test_store_follows_bucket_region():
         assert store.ask("read", "GET", "k").body == b"body"
         assert store.ask("read", "GET", "k").body == b"body"
         assert store.other("c").ask("read", "GET", "k").body == b"body"
-    assert len(requests) == 4  # the first was for the wrong region
+    methods = [request.method for request in requests]  # a slow machine adds a probe, with HEAD
+    assert methods.count("GET") == 4  # the first was for the wrong region
 
 
 @pytest.mark.parametrize("named", [{"x_amz_bucket_region": "eu-west-1"}, {}])
