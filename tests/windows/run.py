@@ -43,9 +43,11 @@ def start_wine(prefix):
 def run_site_tests(python, arguments):
     pytest = ["wine", python, "-m", "pytest", "-p", "no:cacheprovider", "-m", SITE_MARKERS]
     command = [*pytest, "-o", f"testpaths={' '.join(SITE_TESTS)}", *arguments]
+    # pytest's bytecode holds the tests' paths, so Wine and Linux must not share it.
+    environment = os.environ | {"PYTHONPYCACHEPREFIX": f"Z:{python.with_name('bytecode')}"}
     # Windows' Python cannot start if a standard stream is a Linux file.
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(command, bufsize=0, **pipes) as process:
+    with subprocess.Popen(command, env=environment, bufsize=0, **pipes) as process:
         while printed := process.stdout.read(4096):
             os.write(sys.stdout.fileno(), printed)
     return process.returncode
