@@ -110,7 +110,7 @@ SUITES = {
     "compressed_convnet": Suite(
         "suites.convnet.main",
         "How much accuracy does compression cost a pretrained convolutional network?",
-        "Minutes, resumable; needs `make torch` and Fashion-MNIST",
+        "13 CPU minutes, resumable; needs `make torch` and Fashion-MNIST",
     ),
     "large_model": Suite(
         "suites.large.main",
