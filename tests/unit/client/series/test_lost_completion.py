@@ -1,5 +1,6 @@
 """An invited site that has adapted to a gateway loses the response to CompleteMultipartUpload."""
 
+import sys
 from contextlib import closing
 from dataclasses import replace
 from itertools import count
@@ -28,6 +29,9 @@ ELEMENTS = 1_400_000
 KEY = update_key(1)
 UPDATE = initial_tensors() | {"w": np.arange(ELEMENTS, dtype=np.float32)}
 GONE = Response(404, {}, b"<Error><Code>NoSuchUpload</Code></Error>")
+
+# These tests aggregate in a server's thread, where the platform's own skip would be lost.
+needs_reducer = pytest.mark.skipif(sys.platform == "win32", reason="needs the reducer")
 
 
 class LossyGateway(Gateway):
@@ -107,6 +111,7 @@ def publish_result(series, clients):
     series.close(others=0)
 
 
+@needs_reducer
 def test_update_that_closes_its_round_is_not_too_late(gateway, series):
     reads = count(1)
 
@@ -124,6 +129,7 @@ def test_update_that_closes_its_round_is_not_too_late(gateway, series):
     assert series.round == 2
 
 
+@needs_reducer
 def test_site_that_awaits_a_result_serves_the_round_when_it_reopens(gateway, series):
     reads = count(1)
 
@@ -155,6 +161,7 @@ def test_site_that_awaits_a_result_serves_the_round_when_it_reopens(gateway, ser
 @pytest.mark.parametrize(
     ("has_manifest", "outcome"), [(True, "without using"), (False, "may have counted")]
 )
+@needs_reducer
 def test_round_that_closes_before_the_retry_of_a_completion_is_missed(
     gateway, series, replaces, has_manifest, outcome
 ):
