@@ -2,6 +2,7 @@
 
 import errno
 import mmap
+import sys
 
 import numpy as np
 import pytest
@@ -32,6 +33,7 @@ def test_shards_are_made_from_patches_and_the_single_copy(compressed, tmp_path):
     assert series.messages == []
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux is asked what it can map")
 def test_site_that_drops_the_shard_size_is_warned(compressed, tmp_path, monkeypatch, caplog):
     def refuse(*_arguments, **_options):
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
