@@ -9,9 +9,11 @@ import socket
 
 
 def is_address(host):
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        socket.inet_pton(family, host)
+        if ":" in host:
+            socket.inet_pton(socket.AF_INET6, host)
+        else:
+            socket.inet_aton(host)  # also accepts short forms, such as 127.1
     except OSError:
         return False
     return True
@@ -36,7 +38,7 @@ def guard_lookup(look_up):
     def guarded(host, *arguments, **options):
         name = os.fsdecode(host or "")
         if not is_address(name):  # parsing an address sends nothing
-            check(name)
+            check(name.encode("idna").decode())  # an invalid name fails as it does without us
         return look_up(host, *arguments, **options)
 
     return guarded
