@@ -5,6 +5,13 @@ from simulation.features import series_spec
 from simulation.world import RUNNERS, simulated
 
 
+def pytest_itemcollected(item):
+    """Give `make test` only the basic scenarios and a few seeds."""
+    is_first_seed = item.originalname == "test_invariants_hold" and item.callspec.params["seed"] < 4
+    if item.path.stem != "test_scenarios" and not is_first_seed:
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.fixture(params=RUNNERS)
 def start(request):
     """Start a series with the sites a and b, once under each kind of runner."""

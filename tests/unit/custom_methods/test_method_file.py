@@ -47,6 +47,7 @@ def caller_of(expression, sites):
 
 
 @pytest.mark.parametrize("expression", INDEPENDENT)
+@pytest.mark.slow
 def test_independent_columns_have_the_same_bits_wherever_they_are(expression):
     random = np.random.default_rng(0)
     for sites in SITE_COUNTS:
@@ -60,6 +61,7 @@ def test_independent_columns_have_the_same_bits_wherever_they_are(expression):
 
 
 @pytest.mark.parametrize("expression", MIXING)
+@pytest.mark.slow
 def test_mixed_columns_are_found(expression):
     for sites in SITE_COUNTS:
         with pytest.raises(MixesColumns):

@@ -58,6 +58,7 @@ def one_liner(folder, arguments, body):
         ("", "return deltas.all(axis=1) @ deltas", "any(axis=1)"),
     ],
 )
+@pytest.mark.slow
 def test_slip_gets_one_warning(tmp_path, arguments, body, expected):
     (warning,) = slips_of(one_liner(tmp_path, arguments, body))
     assert warning.code == "SuspiciousMethod"
@@ -69,6 +70,7 @@ def test_slip_gets_one_warning(tmp_path, arguments, body, expected):
     re.split(r"\n\n\n", CORRECT.read_text())[1:],
     ids=lambda source: source[4:].partition("(")[0],
 )
+@pytest.mark.slow
 def test_correct_method_gets_none(tmp_path, source):
     path, function = declare(write_method(tmp_path, f"CACHE = {{}}\n{source}"), {})
     # A function that fails would get no warning either.

@@ -217,6 +217,7 @@ class Sleepy(InlinePlatform):
         {"aggregation_base": {"key": MODEL}, "updates_content": "Deltas", "function_shards": 64},
     ],
 )
+@pytest.mark.slow
 def test_round_uses_the_function_that_it_created_and_woke(bucket, changes):
     bucket.put(MODEL, safetensors.numpy.save(tensors(0, ELEMENTS)))
     platform = Sleepy(bucket.origin)

@@ -96,6 +96,7 @@ def test_series_ends_as_if_it_had_never_been_ruined(ruined, expected):
 
 
 @sampled(9)
+@pytest.mark.slow
 def test_runner_is_killed_at_any_request_while_it_goes_back(ruined, expected, stride):
     store = ruined.store
     snapshot = copy.deepcopy(store.buckets)

@@ -25,6 +25,7 @@ class Stored:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 15))]
 )
+@pytest.mark.slow
 def test_random_walk(policy, seed):
     """Two coordinators run a series and crash at random, and some rounds fail."""
     choose = random.Random(seed)

@@ -89,6 +89,7 @@ def test_example_is_verified(bucket, aggregate, name):
         ({}, {}, {"updates_maxCount": 3}),
     ],
 )
+@pytest.mark.slow
 def test_two_rounds_are_verified(bucket, aggregate, path, updates, aggregation, changes):
     fill(bucket, **updates)
     aggregate(path, aggregation, **changes)
@@ -179,6 +180,7 @@ def test_manifest_with_another_round_differs(bucket, aggregate, path):
         lambda manifest: manifest["metrics"].update(other=manifest["metrics"]["loss"]),
     ],
 )
+@pytest.mark.slow
 def test_damaged_manifest_is_rejected(bucket, aggregate, path, change):
     fill(bucket)
     aggregate(path)

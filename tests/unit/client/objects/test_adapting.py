@@ -73,6 +73,7 @@ def is_neither_get_nor_put(request):
         (False, (is_neither_get_nor_put, 404), "POST"),
     ],
 )
+@pytest.mark.slow
 def test_upload_adapts_once(gateway, caplog, has_credentials, limit, named):
     access = connect(gateway, has_credentials=has_credentials)
     gateway.limit(*limit)

@@ -34,6 +34,7 @@ def _no_check_is_skipped(caplog, request):
     ],
     ids=["ridge", "ridge-with-momentum", "recommender", "scaffold"],
 )
+@pytest.mark.slow
 def test_int4_repairs_what_int1_is_warned_of(tmp_path, workload, rounds, diloco, warning):
     exact = run(workload(), None, rounds, tmp_path, diloco=diloco)
     damaged = run(workload(), "int1", rounds, tmp_path, diloco=diloco)

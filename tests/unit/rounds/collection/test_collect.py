@@ -516,6 +516,7 @@ def test_workers_run_concurrently(store, bucket):
 
 
 @pytest.mark.parametrize("budget", [1, 300_000, 2**30])
+@pytest.mark.slow
 def test_headers_in_flight_are_bounded(bucket, budget):
     """Long headers wait for the budget, and one that exceeds it is read alone."""
     file = update(**{f"layer{i}.weight": ("I8", 1, [1]) for i in range(2500)})

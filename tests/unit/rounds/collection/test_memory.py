@@ -49,6 +49,7 @@ def bucket():
     ],
     ids=["some", "all"],
 )
+@pytest.mark.slow
 def test_hostile_uploads_to_many_rounds_fit_beside_300_series(uploads):
     command = [sys.executable, "-m", "support.hostile_rounds", *uploads.split()]
     output = subprocess.check_output(command, cwd=Path(__file__).parents[3])
@@ -62,6 +63,7 @@ def test_hostile_uploads_to_many_rounds_fit_beside_300_series(uploads):
     ("name", "count", "note"),
     [(EXPERT, 140_000, ""), soak(EXPERT, 140_000, hostile.WIDE), soak("%d", 219_000, "")],
 )
+@pytest.mark.slow
 def test_largest_model_fits_the_parser(name, count, note):
     tensors = [(name % number, "BF16", (8, 64)) for number in range(count)]
     header = safetensors.write_packed(tensors, {"note": "____"})

@@ -106,6 +106,7 @@ def sign_election(deltas):
 
 @pytest.mark.parametrize("content", ["Deltas", "Weights"])
 @pytest.mark.parametrize("reference", [fednova, qfedavg, geometric_median, sign_election])
+@pytest.mark.slow
 def test_example_matches_a_whole_model_reference(bucket, deploy, reference, content):
     parameters = {"q": 2.0} if reference is qfedavg else {}
     function = deploy(EXAMPLES / f"{reference.__name__}.py", **parameters)
@@ -120,6 +121,7 @@ def test_example_matches_a_whole_model_reference(bucket, deploy, reference, cont
 
 
 @pytest.mark.parametrize("patch", [{}, {"output_patch": "Int4"}])
+@pytest.mark.slow
 def test_bits_do_not_depend_on_the_partitioning(bucket, deploy, patch):
     function = deploy(EVERYTHING)
     fill(bucket, sites=9, rows=601, encoding="int8" if patch else None)
@@ -278,6 +280,7 @@ def test_function_may_overwrite_its_arguments(bucket, deploy):
         ("return deltas[0] * ((deltas > 0.01).sum() // 9)", "gram"),
     ],
 )
+@pytest.mark.slow
 def test_mistake_fails_the_first_attempt_and_keeps_the_updates(bucket, deploy, body, expected):
     function = deploy(f"def method(deltas, metrics, state):\n    {body}\n", ("metrics", "state"))
     fill(bucket)

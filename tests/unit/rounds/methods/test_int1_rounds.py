@@ -85,6 +85,7 @@ def test_f32_round_adds_the_encoded_mean_and_writes_no_state(bucket):
 @pytest.mark.parametrize(
     ("method", "vectors"), [("FedAvg", []), ("FedAdam", ADAM_STATE), ("FedMedian", [])]
 )
+@pytest.mark.slow
 def test_tensors_are_equal_for_any_shard_count(bucket, dtype, residual, method, vectors):
     fill(bucket, dtype)
     uniform = {"weighting": "Uniform"}

@@ -72,6 +72,7 @@ def operations_of_a_round(exclude):
         soak(True, "after", 1),
     ],
 )
+@pytest.mark.slow
 def test_crash_at_every_operation(exclude, moment, stride):
     count = len(operations_of_a_round(exclude))
     assert count > 30
@@ -101,6 +102,7 @@ def test_crash_at_every_operation(exclude, moment, stride):
         *(soak(exclude, uid, 1) for exclude in (False, True) for uid in ("uid-1", "uid-2")),
     ],
 )
+@pytest.mark.slow
 def test_pause_at_every_operation(exclude, other_uid, stride):
     """One of two processes pauses at each operation until the other has finished."""
     uids = ("uid-1", other_uid)

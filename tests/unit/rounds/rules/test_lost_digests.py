@@ -96,6 +96,7 @@ def assert_describes_outputs(bucket, manifest):
         ("plain", completed, faulty),
     ],
 )
+@pytest.mark.slow
 def test_round_finishes_with_a_whole_manifest(bucket, platform, kind, moment, loser):
     replace_records(bucket, run_until(bucket, kind, moment), loser)
     round_ = new_round(bucket, kind)

@@ -80,6 +80,7 @@ def changes_of(process):
 @pytest.mark.parametrize(
     "case", [case if case == "clipped FedAdam, one with a NaN" else soak(case) for case in CASES]
 )
+@pytest.mark.slow
 def test_crash_after_every_change(case):
     wanted, bad, revisions = CASES[case]
     with World(bad) as world, Process(world.store, spec=wanted) as process:
@@ -134,6 +135,7 @@ def test_two_processes_share_one_decision(case, stride):
 
 
 @sampled(2)
+@pytest.mark.slow
 def test_selected_update_deleted_after_crash(stride):
     """The selection is repeated from the stored distances, if there are any."""
     wanted = clipped("MultiKrum")

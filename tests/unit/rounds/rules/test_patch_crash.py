@@ -88,6 +88,7 @@ def points(kind, stride):
         *(soak(kind, moment, 1) for kind in ROUNDS for moment in ("before", "after")),
     ],
 )
+@pytest.mark.slow
 def test_crash_at_every_operation(kind, moment, stride):
     numbers, crashed = points(kind, stride), 0
     for number in numbers:
