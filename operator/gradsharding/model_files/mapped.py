@@ -11,7 +11,6 @@ from typing import IO, TYPE_CHECKING, Any
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import IN_MEMORY
 from gradsharding.model_files.file_errors import retry_if_stale
-from gradsharding.model_files.locating import locate
 
 if TYPE_CHECKING:
     import os
@@ -48,6 +47,7 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
 def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     import numpy as np
 
+    from gradsharding.model_files.locating import locate
     from gradsharding.model_files.reading import decoded_tensors
 
     model = locate(path)

@@ -20,10 +20,9 @@ from gradsharding.errors import StoreRefused
 from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS, UNRESOLVED, without_token
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
-from gradsharding.store.wire.web_pages import KnownStores
 from gradsharding_reducer.network.addresses import is_loopback
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
-from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES
+from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES, is_intercepted, is_web_page
 
 if TYPE_CHECKING:
     import ssl
@@ -64,6 +63,30 @@ class NoResponse(Exception):
 
 class Lagged(Exception):
     """An attempt was cut because its connection lagged. It may have taken effect."""
+
+
+class KnownStores:
+    """The origins that have responded like a store. Thread-safe.
+
+    A web page from such an origin is a passing fault on the way. From any other origin it usually
+    means a wrong endpoint, which waiting does not fix.
+    """
+
+    def __init__(self) -> None:
+        self._origins: set[str] = set()
+
+    def __contains__(self, origin: str) -> bool:
+        return origin in self._origins
+
+    def observe(self, response: Response) -> None:
+        """Record the origin of a response that came from a store."""
+        is_from_store = response.status < 300 or bool(response.code)
+        if is_from_store and not is_web_page(response):
+            self._origins.add(response.origin)
+
+    def is_intercepted(self, response: Response, method: str = "GET") -> bool:
+        """Check whether something else has responded for the store, so a retry may succeed."""
+        return is_intercepted(response, method, is_known_store=response.origin in self)
 
 
 class Connections:
