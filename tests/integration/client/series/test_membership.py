@@ -120,7 +120,8 @@ def test_read_only_invitation_is_renewed_in_copies(series, lost):
     assert series.file.read_bytes() == original
 
 
-def test_invitation_that_cannot_be_stored_causes_one_warning(series):
+def test_invitation_that_cannot_be_stored_causes_one_warning(series, monkeypatch):
+    monkeypatch.setenv("LOCALAPPDATA", str(series.folder / "cache"))  # the cache on Windows
     (series.folder / "cache").touch()
     with Federation(urls=series.invitation()) as client:
         for number in (1, 2):
