@@ -290,7 +290,9 @@ def _describe_route(proxy: Proxy | None, origin: str) -> str:
 def _suggest_proxy(origin: str) -> str:
     """Name the variable to set. Following the system's proxy could cut off a site that works."""
     url = urlsplit(origin)
-    if is_loopback(url.hostname or ""):
+    host = url.hostname or ""
+    is_kubernetes_service = "svc" in host.split(".")[1:]
+    if is_loopback(host) or is_kubernetes_service:
         return ""
     return (
         f" If this network requires a proxy, name it in {url.scheme.upper()}_PROXY: "
