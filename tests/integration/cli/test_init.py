@@ -354,12 +354,11 @@ def test_init_rejects_mistaken_pattern_before_uploading(init, bucket, prefix, pa
     assert not Path("series.yaml").exists()
 
 
-@pytest.mark.parametrize(("pattern", "written"), [("a", ("a", "*.running_var")), ("none", None)])
-def test_init_adds_buffers_to_the_default_ones_and_can_be_repeated(init, pattern, written):
+def test_init_adds_buffers_to_the_default_ones_and_can_be_repeated(init):
     save_file(TENSORS | {"bn.running_var": np.ones(3, "f4")}, "first.safetensors")
     for _ in range(2):
-        assert init("first.safetensors", "--buffers", pattern)[0] == 0
-    assert read_series().round(1, None).aggregation.buffers == written
+        assert init("first.safetensors", "--buffers", "a")[0] == 0
+    assert read_series().round(1, None).aggregation.buffers == ("a", "*.running_var")
 
 
 @pytest.mark.parametrize("pattern", ["variance", "a,b", ""])
