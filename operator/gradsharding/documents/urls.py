@@ -18,6 +18,7 @@ from gradsharding.errors import ResourceError
 
 VERSION = 1
 INVITATION_KIND = "Invitation"
+_USUAL_BYTES = 1 << 20
 _MAX_BYTES = 256 << 20
 _FALLBACK = "fallback_multipart"
 """Sites up to 0.5.0 ignore this key. They always use ``multipart``, and fail if POST is blocked."""
@@ -196,7 +197,11 @@ def read_file(file: str | os.PathLike[str]) -> bytes:
     """Read a URL file or an invitation. Raises ResourceError."""
     try:
         with Path(file).open("rb") as opened:
-            return opened.read(_MAX_BYTES + 1)
+            # Python allocates all that a read asks for, which is slow on some systems.
+            content = opened.read(_USUAL_BYTES)
+            if len(content) == _USUAL_BYTES:
+                content += opened.read(_MAX_BYTES + 1 - _USUAL_BYTES)
+            return content
     except OSError as error:
         raise ResourceError(f"{file} cannot be read: {error.strerror}") from None
 
