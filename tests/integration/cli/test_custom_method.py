@@ -115,7 +115,7 @@ def test_init_fills_in_what_the_function_needs(init):
 
     assert status == 0, err
     assert "warning: second in two.py" in err
-    assert "gradsharding run series.yaml --method 'my methods/two.py:second'" in out
+    assert 'gradsharding run series.yaml --method "my methods/two.py:second"' in out
     spec = load_series(Path("series.yaml").read_text(encoding="utf-8"), "series").round(2, 1)
     function = spec.aggregation.custom
     assert (function.file, function.function, function.round) == ("two.py", "second", 2)
