@@ -61,7 +61,6 @@ def at_the_end(data):
     unusual=st.lists(st.sampled_from(UNUSUAL), max_size=2),
     seed=st.integers(0, 2**32),
 )
-@pytest.mark.slow
 def test_folds_match_numpy(work, model, mixes, repeats, unusual, seed):
     rng = np.random.default_rng(seed)
     updates = [

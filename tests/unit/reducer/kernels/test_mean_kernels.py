@@ -122,7 +122,6 @@ def on_both_paths(function, *arguments):
     shift=st.integers(0, 7),
     seed=st.integers(0, 2**32),
 )
-@pytest.mark.slow
 def test_fold_matches_numpy(variant, layout, weights, group, tile, shift, seed):
     segments, rows = block(np.random.default_rng(seed), layout, len(weights) + 1)
     native, plain = on_both_paths(run, variant, segments, rows, weights, group, tile, shift)

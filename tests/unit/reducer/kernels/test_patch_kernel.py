@@ -48,7 +48,6 @@ def steps_of(random, encoding):
 
 @pytest.mark.parametrize("encoding", ["int8", "int4", None])
 @pytest.mark.parametrize("dtype", FLOATS)
-@pytest.mark.slow
 def test_step_matches_numpy(monkeypatch, dtype, encoding):
     random = np.random.default_rng(FLOATS.index(dtype))
     for style in ("normal", "any bits", "subnormal", "zeros"):

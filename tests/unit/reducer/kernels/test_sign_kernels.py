@@ -177,7 +177,6 @@ def test_overflow_without_a_residual_is_a_fault():
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("dtype", "rate"), [("F32", 1e-3), ("BF16", 1e-3), ("BF16", 1e-5)])
-@pytest.mark.slow
 def test_residual_stays_bounded_for_1000_rounds(kind, dtype, rate):
     model = Model(dtype, 0.02 * sample("normal", 9), has_residual=True)
     start = widened(dtype, model.stored)
