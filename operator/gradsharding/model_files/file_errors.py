@@ -31,7 +31,7 @@ def naming(path: Path) -> Iterator[None]:
 
 
 def retry_if_stale(step: Callable[[], T], path: Path) -> T:
-    """Repeat a step that meets a stale file handle. It must open its files anew in each attempt.
+    """Repeat a step that meets a stale file handle. It must reopen its files in each attempt.
 
     NFS reports one when another machine has replaced a file, or its server has failed over.
     ``path`` is the file or folder that the step works on.
