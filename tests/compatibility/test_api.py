@@ -22,14 +22,26 @@ EXCEPTIONS = {
 }
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_interface_is_superset_of_release(release, tmp_path):
-    snapshot = tmp_path / "api.json"
-    snapshot.write_text(json.dumps(api_of(release)))
+@pytest.fixture(scope="module")
+def interface(tmp_path_factory):
+    """This tree's interface, for every name of any release. Describing it parses all the source."""
+    members = {}
+    variables = set()
+    for api in map(api_of, RELEASES):
+        variables.update(api.get("environment", ()))
+        for module, names in api["python"].items():
+            members.setdefault(module, {}).update(names)
+    snapshot = tmp_path_factory.mktemp("api") / "api.json"
+    snapshot.write_text(json.dumps({"python": members, "environment": sorted(variables)}))
     described = subprocess.run(
         [sys.executable, HERE / "surface.py", ROOT, snapshot], capture_output=True, text=True
     )
     assert described.returncode == 0, described.stderr
-    found = breaks(json.loads(snapshot.read_text()), json.loads(described.stdout))
+    return json.loads(described.stdout)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_interface_is_superset_of_release(release, interface):
+    found = breaks(api_of(release), interface)
     unexpected = [line for line in found if not line.startswith(EXCEPTIONS.get(release, ()))]
     assert not unexpected, "\n".join(unexpected)
