@@ -8,9 +8,9 @@ import pytest
 import torch
 from training.regression import EXAMPLES, STEPS, Learner, distance, make_model
 
+from gradsharding.client.in_process.files import SiteFiles
 from gradsharding.errors import ResourceError
 from gradsharding.training import Site
-from gradsharding.training.files import SiteFiles
 
 LOCAL_HEAD = {"tensors": {"exclude": ["2.*"]}, "minCount": 3}
 

@@ -13,9 +13,9 @@ from training.regression import Counter, batch, distance, make_model, randomized
 from training.trainers import BeforeStep, make_trainer, tiny_gpt2
 from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
+from gradsharding.client.in_process.offer import Offer
 from gradsharding.errors import SettingsError
 from gradsharding.training import Site, federate
-from gradsharding.training.offer import Offer
 from gradsharding.training.ranks import Ranks
 from gradsharding.training.reset import CarriedState
 

@@ -9,7 +9,7 @@ from gradsharding.trials.processes import Launch, LoggedProcess
 
 SCRIPT = """
 import logging, sys
-from gradsharding.training.messages import report, tell
+from gradsharding.client.in_process.messages import report, tell
 
 report("progress")
 sys.stderr.write("\\r 50%|#####     |")

@@ -1,10 +1,9 @@
 """The exceptions that end a ``Site``, besides those of ``Federation``."""
 
+from gradsharding.client.in_process.participant import SeriesFailed
 from gradsharding.errors import GradsShardingError
 
-
-class SeriesFailed(GradsShardingError):
-    """The series has failed or was deleted, so no further round will start."""
+__all__ = ["RankFailed", "SeriesFailed"]
 
 
 class RankFailed(GradsShardingError):

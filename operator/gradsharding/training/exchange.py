@@ -7,12 +7,12 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.connection.waiting import POLL_SECONDS
-from gradsharding.training.messages import tell
+from gradsharding.client.in_process.messages import tell
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from gradsharding.training.participant import Participant
+    from gradsharding.client.in_process.participant import Participant
 
     Step = Callable[[Participant], Any]
 

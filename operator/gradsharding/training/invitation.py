@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gradsharding.client.in_process.messages import report, tell
 from gradsharding.documents.invitation import read_urls
 from gradsharding.errors import ResourceError
-from gradsharding.training.messages import report, tell
 
 if TYPE_CHECKING:
     from gradsharding.documents.invitation import Invitation

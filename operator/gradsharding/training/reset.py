@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from gradsharding.client.in_process.messages import log, tell
 from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.formats.header import listed
 from gradsharding.torch._tensors import identity
@@ -28,13 +29,12 @@ from gradsharding.torch.state import state_of
 from gradsharding.training.carried.local_values import LocalValues
 from gradsharding.training.carried.optimizers import discard_state, groups_of, has_non_finite_state
 from gradsharding.training.carried.tensor_memory import count_non_finite, has_nan
-from gradsharding.training.messages import log, tell
 from gradsharding.training.setups import MASTER_WEIGHTS, steps_copies
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from gradsharding.training.offer import Offer
+    from gradsharding.client.in_process.offer import Offer
     from gradsharding.training.ranks import Ranks
 
 _FIND_THE_CAUSE = "Look for a bad batch, too high a learning rate, or a ruined global model"

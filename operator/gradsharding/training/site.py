@@ -16,6 +16,9 @@ from typing import TYPE_CHECKING, Any, Self
 
 import torch
 
+from gradsharding.client.in_process.messages import log, report, tell
+from gradsharding.client.in_process.offer import Offer
+from gradsharding.client.in_process.participant import Participant
 from gradsharding.client.series.federation import Federation
 from gradsharding.documents.site_failure import record_error, recording_usage_errors
 from gradsharding.errors import ResourceError, SettingsError
@@ -23,11 +26,8 @@ from gradsharding.formats.header import listed
 from gradsharding.training.current_round import Round
 from gradsharding.training.exchange import Exchange, Interrupted
 from gradsharding.training.invitation import INVITATION_VARIABLE, announce
-from gradsharding.training.messages import log, report, tell
-from gradsharding.training.offer import Offer
 from gradsharding.training.open_sites import OpenSite
 from gradsharding.training.pace import OVERLAP_SHARE, Pace, validate_overlap_share
-from gradsharding.training.participant import Participant
 from gradsharding.training.ranks import join_ranks
 from gradsharding.training.reset import CarriedState
 from gradsharding.training.setups import check_setup

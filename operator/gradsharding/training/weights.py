@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from gradsharding.client.in_process.messages import tell
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors, shown
 from gradsharding.formats.header import listed
@@ -29,14 +30,13 @@ from gradsharding.torch._saving import plan_named_save
 from gradsharding.torch._sharded import local_parts
 from gradsharding.torch._tensors import identity, torch_dtype
 from gradsharding.torch.state import state_of
-from gradsharding.training.messages import tell
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from gradsharding.client.in_process.offer import Offer
     from gradsharding.model_files.reading import Part, StoredTensor
     from gradsharding.torch._loading import LoadPlan, Reader
-    from gradsharding.training.offer import Offer
     from gradsharding.training.ranks import Ranks
 
 

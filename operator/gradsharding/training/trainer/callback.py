@@ -17,10 +17,10 @@ from transformers.trainer_utils import TrainOutput
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.fields import shown
+from gradsharding.client.in_process.messages import tell
 from gradsharding.documents.site_failure import recording_usage_errors
 from gradsharding.errors import SettingsError
 from gradsharding.training.exchange import Interrupted
-from gradsharding.training.messages import tell
 from gradsharding.training.trainer.learning_rate import LearningRateFollower
 from gradsharding.training.trainer.preemption import Preemption
 

@@ -1,6 +1,6 @@
-"""Rank 0's steps with the store: fetch a model, evaluate it, upload an update, watch the round.
+"""A site's steps with the store: fetch a model, evaluate it, upload an update, watch the round.
 
-They block, so ``exchange`` runs them in a thread. They never touch the model.
+They block, so ``training.exchange`` runs them in a thread of rank 0. They never touch the model.
 """
 
 from __future__ import annotations
@@ -16,10 +16,14 @@ from gradsharding.api.pointer import SeriesState
 from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.connection.waiting import POLL_SECONDS
 from gradsharding.client.errors import TooLate
+from gradsharding.client.in_process.files import SiteFiles
+from gradsharding.client.in_process.messages import log, tell
+from gradsharding.client.in_process.offer import Offer
 from gradsharding.client.series.diverged_rounds import DivergedRounds
 from gradsharding.client.series.transfers.delta import delta_rules
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import (
+    GradsShardingError,
     ResourceError,
     StoreError,
     StoreRefused,
@@ -32,10 +36,6 @@ from gradsharding.model_files.file_errors import retry_if_stale
 from gradsharding.model_files.filesystem import explain_full_disk
 from gradsharding.reason import WarningCode
 from gradsharding.secure.phases import ProtocolError
-from gradsharding.training.errors import SeriesFailed
-from gradsharding.training.files import SiteFiles
-from gradsharding.training.messages import log, tell
-from gradsharding.training.offer import Offer
 from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
@@ -49,6 +49,10 @@ T = TypeVar("T")
 
 _TRANSFER_POLL_SECONDS = 15.0
 """How often a long transfer checks whether the series has failed, or the site was removed."""
+
+
+class SeriesFailed(GradsShardingError):
+    """The series has failed or was deleted, so no further round will start."""
 
 
 class Stopped(Exception):

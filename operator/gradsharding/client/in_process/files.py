@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from gradsharding.client.in_process.messages import tell
 from gradsharding.client.series.state_folder import state_folder
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ResourceError
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.filesystem import remove_path
-from gradsharding.training.messages import tell
 
 if TYPE_CHECKING:
     from pathlib import Path
