@@ -5,6 +5,8 @@
     job.to_server(StoreFedAvg(place=place, folder="nvflare", num_clients=2, num_rounds=3))
     job.to_clients(StoreFilter(place))               # training scripts need no changes
 
+To run a training script with no server or job, ``import gradsharding.nvflare.client as flare``.
+
 NVFlare is not a dependency of GradsSharding: install it at each site.
 """
 

@@ -1,19 +1,44 @@
-"""The client filter, which moves an unmodified training script's arrays through the store."""
+"""What an NVFlare site uses: the client API over a series, or a filter for a job with a server.
+
+    import gradsharding.nvflare.client as flare  # instead of nvflare.client
+
+``StoreFilter`` must stay in this module, because exported jobs name it by its path.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 from nvflare.apis.dxo import DataKind, MetaKey, from_shareable
 from nvflare.apis.filter import Filter
 from nvflare.apis.fl_constant import FilterKey, FLContextKey
 from nvflare.app_common.app_constant import AppConstants
+from nvflare.client import (
+    AnalyticsDataType,
+    FLModel,
+    ParamsType,
+    get_job_id,
+    get_site_name,
+    get_task_name,
+    is_evaluate,
+    is_running,
+    is_submit_model,
+    is_train,
+    log,
+    receive,
+    send,
+    shutdown,
+    system_info,
+)
+from nvflare.client import init as nvflare_init
 from nvflare.job_config.defs import FilterType
 
-from gradsharding.errors import GradsShardingError, UpdateError
-from gradsharding.flower_nvflare import fetch, send, whole_weight
+from gradsharding.errors import GradsShardingError, SettingsError, UpdateError
+from gradsharding.flower_nvflare import fetch, whole_weight
+from gradsharding.flower_nvflare import send as send_update
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
+from gradsharding.nvflare.script import connect
 from gradsharding.update_key import update_key
 
 if TYPE_CHECKING:
@@ -22,6 +47,63 @@ if TYPE_CHECKING:
     from nvflare.apis.shareable import Shareable
 
     from gradsharding.flower_nvflare import Place
+
+__all__ = [
+    "AnalyticsDataType",
+    "FLModel",
+    "ParamsType",
+    "StoreFilter",
+    "get_job_id",
+    "get_site_name",
+    "get_task_name",
+    "init",
+    "is_evaluate",
+    "is_running",
+    "is_submit_model",
+    "is_train",
+    "log",
+    "patch",
+    "receive",
+    "send",
+    "shutdown",
+    "system_info",
+]
+
+
+def init(
+    rank: str | int | None = None, config_file: str | None = None, *, tensors: str | None = None
+) -> Any:
+    """Join the series whose invitation ``GRADSHARDING_INVITATION`` names.
+
+    Args:
+        rank: 0 or None, since a site is one process.
+        config_file: Must be None, since there is no job to configure.
+        tensors: What ``receive`` returns, ``"numpy"`` or ``"pytorch"``. The default is PyTorch if
+            the program has imported it, unless the model has an array named ``numpy_key``.
+
+    Returns:
+        NVFlare's context, which leaves the series at the end of a ``with`` block.
+
+    Raises:
+        SettingsError: There is no invitation, an argument is invalid, or the site has several
+            ranks or uses secure aggregation.
+        ResourceError: The invitation is invalid.
+    """
+    if config_file is not None:
+        raise SettingsError(
+            f"config_file={config_file!r} connects to an NVFlare job: remove it, and set "
+            "GRADSHARDING_INVITATION"
+        )
+    connect(rank, tensors)
+    return nvflare_init(rank=0)
+
+
+def patch(*_args: Any, **_kwargs: Any) -> NoReturn:
+    """Reject NVFlare's integrations with Lightning and Hugging Face. Raises SettingsError."""
+    raise SettingsError(
+        "patch() is not supported: use gradsharding.training.federate for a Hugging Face Trainer, "
+        "or follow examples/lightning_digits for Lightning"
+    )
 
 
 class StoreFilter(Filter):
@@ -87,7 +169,7 @@ class StoreFilter(Filter):
             steps = dxo.get_meta_prop(MetaKey.NUM_STEPS_CURRENT_ROUND, 1)
             weight = whole_weight(steps, MetaKey.NUM_STEPS_CURRENT_ROUND)
             # The script keeps running during the upload, and shares this memory.
-            send(self.place.open(), key, dxo.data, weight, snapshot=True)
+            send_update(self.place.open(), key, dxo.data, weight, snapshot=True)
         except GradsShardingError as error:
             return {ERROR: str(error)}
         return {UPDATE: key}

@@ -88,6 +88,12 @@ class StoreFedAvg(FedAvg):
             self.model = FLModel(params={})
             self.aggregator = RoundAggregator(self._rounds, self.fl_ctx)
             super().run()
+            if self.persistor is not None:
+                self.warning(
+                    "files from the job's persistor or model selector lack the trained weights. "
+                    "Get the last model with: gradsharding download "
+                    f"s3://{self.place.bucket}/{self._rounds.model}"
+                )
         except GradsShardingError as error:
             self.panic(str(error))
 

@@ -1,0 +1,96 @@
+"""Convert between model files and the ``params`` that an NVFlare script receives and sends."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from nvflare.app_common.np.constants import NPConstants
+
+from gradsharding.client import load
+from gradsharding.errors import UpdateError
+from gradsharding.formats import shown
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from gradsharding.client.in_process.offer import Offer
+
+NUMPY = "numpy"
+PYTORCH = "pytorch"
+
+
+def read_params(offer: Offer, tensors: str | None) -> dict[str, Any]:
+    """Return a copy of the global model, which the script may change in place."""
+    arrays = {name: np.array(array) for name, array in _global_model(offer).items()}
+    if tensors is None:
+        # In NVFlare the job names the framework, and there is no job here.
+        uses_torch = "torch" in sys.modules and NPConstants.NUMPY_KEY not in arrays
+        tensors = PYTORCH if uses_torch else NUMPY
+    if tensors == NUMPY:
+        return arrays
+    return {name: _to_torch(array) for name, array in arrays.items()}
+
+
+def trained_weights(params: object, offer: Offer, *, is_diff: bool) -> dict[str, NDArray[Any]]:
+    """Return the weights that a script's result stands for. Raises UpdateError."""
+    if not isinstance(params, Mapping):
+        raise UpdateError(
+            f"FLModel.params is of type {type(params).__name__}: send a dict of named tensors"
+        )
+    model = _global_model(offer)
+    selection = offer.selection
+    # As in NVFlare, a tensor that a difference omits keeps its values.
+    weights = dict(model) if is_diff else {}
+    for name, value in params.items():
+        if not selection.takes(name):
+            continue
+        array = _to_numpy(name, value)
+        start = model.get(name)
+        if is_diff:
+            array = _add_difference(name, start, array)
+        if start is not None and "float" in start.dtype.name:
+            # NumPy widens float32 readily, but a compressed update must have the model's dtypes.
+            array = array.astype(start.dtype, copy=False)
+        weights[name] = array
+    return weights
+
+
+def _global_model(offer: Offer) -> dict[str, NDArray[Any]]:
+    return {} if offer.model is None else load(offer.model)
+
+
+def _add_difference(name: str, start: NDArray[Any] | None, change: NDArray[Any]) -> NDArray[Any]:
+    if start is None or start.shape != change.shape:
+        raise UpdateError(
+            f"the global model has no tensor {shown(name)} of shape {change.shape} to add the DIFF "
+            "to: start the series from this script's model"
+        )
+    return np.asarray(start + change)
+
+
+def _to_torch(array: NDArray[Any]) -> Any:
+    import torch
+
+    if array.dtype.name == "bfloat16":  # from_numpy does not know this dtype
+        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(array)
+
+
+def _to_numpy(name: str, value: Any) -> NDArray[Any]:
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor):
+        value = value.detach().cpu()
+        if value.dtype == torch.bfloat16:
+            value = value.float()
+        value = value.numpy()
+    problem = f"FLModel.params[{name!r}] is not one tensor of numbers: give each its own name"
+    try:
+        array = np.asarray(value)
+    except ValueError:  # a list of arrays with different shapes
+        raise UpdateError(problem) from None
+    if array.dtype.kind in "OSU":
+        raise UpdateError(problem)
+    return array
