@@ -108,11 +108,19 @@ def test_everything_installs_beside_flower(install, flower, is_flower_first):
     assert_uploads(environment)
 
 
-def test_nvflare_example_trains(install):
+def test_nvflare_script_trains_without_a_server(install):
     page = "docs/guides/nvflare.md"
     Path("train.py").write_text(block(page, "flare.init()"))
+    install(*RECIPES["nvflare script"]).shell(block(page, "gradsharding simulate"))
+    weights = load_file("trial/model.safetensors")["numpy_key"]
+    np.testing.assert_allclose(weights, range(8), atol=0.1)
+
+
+def test_nvflare_example_trains(install):
+    script = block("docs/guides/nvflare.md", "flare.init()")
+    Path("train.py").write_text(script.replace("gradsharding.nvflare.client", "nvflare.client"))
     environment = install(*RECIPES["nvflare example"])
-    environment.python(block(page, "FedJob("))
+    environment.python(block("docs/reference/adapters.md", "FedJob("))
     model = json.loads(Path("workspace/server/simulate_job/model.json").read_text())
     environment.shell(f"gradsharding download s3://federation/{model['key']}")
     np.testing.assert_allclose(load_file("model.safetensors")["numpy_key"], range(8), atol=0.1)

@@ -12,21 +12,21 @@ def commands_of(page):
     return tuple(arguments.strip() for arguments in found)
 
 
-_FLOWER = commands_of("docs/guides/flower.md")
-_NVFLARE = commands_of("docs/guides/nvflare.md")
+_ADAPTERS = commands_of("docs/reference/adapters.md")
 _QUICKSTART = commands_of("docs/quickstart.md")
 _TRAINER = commands_of("docs/guides/trainer.md")
 
 RECIPES = {
     "average": commands_of("docs/guides/average.md"),
-    "flower client": _FLOWER[:1],
-    "flower server": _FLOWER[1:],
+    "flower client": _ADAPTERS[:1],
+    "flower server": _ADAPTERS[1:2],
     "join": commands_of("docs/guides/join.md"),
     "lambda": commands_of("docs/guides/lambda.md"),
     "lightning_digits": commands_of("examples/lightning_digits/README.md"),
     "lora_finetuning": commands_of("examples/lora_finetuning/README.md"),
-    "nvflare example": _NVFLARE[:1],
-    "nvflare server": _NVFLARE[-1:],
+    "nvflare example": _ADAPTERS[2:3],
+    "nvflare script": commands_of("docs/guides/nvflare.md"),
+    "nvflare server": _ADAPTERS[-1:],
     "opacus": _QUICKSTART + commands_of("docs/guides/differential-privacy.md"),
     "privacy": commands_of("docs/concepts/privacy.md"),
     "quickstart": _QUICKSTART,
