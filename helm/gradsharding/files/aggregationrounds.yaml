@@ -1000,7 +1000,9 @@ spec:
                       default: Exclude
                 output:
                   type: object
-                  description: output specifies where the result is written. Existing objects are never overwritten.
+                  description: >-
+                    output specifies where the result is written. The round fails with OutputExists if it finds a
+                    different model there, or another round's state or patch.
                   required: [bucket, key]
                   properties:
                     bucket:

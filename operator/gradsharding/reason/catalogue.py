@@ -209,7 +209,7 @@ class Reason(StrEnum):
         "A sum of F64 values overflowed.", "Scale the updates down, or send F32.")
     OUTPUT_EXISTS = (
         "OutputExists",
-        failure("The output key already exists. Outputs are never overwritten.",
+        failure("The key of the round's model, state or patch already holds another object.",
                 "Delete the object, or choose another key."),
         series("Unknown", "Another round has written, or started to write, a round's output.",
                "Let the round named in the message finish, or delete its output."))

@@ -96,7 +96,7 @@ def stale_result_message(context: Context, manifest: Manifest, writer: str) -> s
 
 
 def output_exists_message(context: Context, writer: str, more: str = "") -> str:
-    """Describe an occupied output key. A round never overwrites."""
+    """Describe an occupied output key. A round does not replace an existing model."""
     remedy = "delete it, or choose a different spec.output.key"
     return f"{_model(context)} already exists, written by {writer}{more}: {remedy}"
 
