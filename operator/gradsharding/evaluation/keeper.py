@@ -35,7 +35,8 @@ FINAL_POLL_SECONDS = 2.0
 """The time between checks while a series only waits for evaluations."""
 
 RECENT_MODELS = 10
-"""Open models that are listed each time and can be written. An absent member keeps many open."""
+"""How many of the latest open models sites may upload scores for, and each step checks for scores.
+An absent member keeps many models open, and checking all of them would make steps slow."""
 
 
 class EvaluationKeeper:
@@ -52,7 +53,8 @@ class EvaluationKeeper:
         """The spec. Its members may be replaced at any time."""
         self.failure: StoreError | None = None
         self.closed = 0
-        """How many of the open records have been frozen or replaced, by any runner."""
+        """Rises whenever ``advance`` freezes a record, or finds that another runner has frozen or
+        replaced it. Callers compare it with an earlier value to notice that scores became final."""
         self._home = home
         self._arrivals = Arrivals(home)
         self._pointer_key = series.pointer.key
@@ -147,7 +149,10 @@ class EvaluationKeeper:
         return number < self._skipped_before
 
     def include(self, number: int) -> None:
-        """Read a record that ``is_left_behind`` and the next few, so that ``advance`` freezes them."""
+        """Read an old record that ``catch_up`` skipped, so that ``advance`` can freeze it.
+
+        The next few records are read with it, because they were probably left open too.
+        """
         if number in self._open:
             return
         with self._recording_failure():
@@ -301,7 +306,11 @@ class EvaluationKeeper:
         return read_record(home, self._pointer_key, new.number)
 
     def _read_before(self, number: int) -> None:
-        """Read back until the records are closed. What freezes one also freezes all before it."""
+        """Read earlier records, newest first, until ``RECENT_MODELS`` in a row are not open.
+
+        Older ones are then normally frozen too: their deadlines are earlier, and a site that has
+        scored a later model never returns to them.
+        """
         closed = 0
         for earlier in reversed(range(self._next_unread, number)):
             if closed == RECENT_MODELS:

@@ -28,8 +28,8 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     """Load the tensors of a model file as read-only, memory-mapped arrays.
 
     On Windows they are read into memory, because a mapped file could not be replaced by the next
-    download while any tensor is alive. So are those on a file system that cannot map files.
-    The encoded tensors of a delta are decoded into memory.
+    download while any tensor is alive. They are also read into memory if the file system does not
+    support ``mmap``. The encoded tensors of a delta are decoded into memory.
 
     Args:
         path: A ``.safetensors`` or ``.npy`` file, an index, or a folder with one of these.
@@ -70,7 +70,7 @@ def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
 
 
 def map_or_read(file: IO[bytes], start: int = 0) -> NDArray[Any]:
-    """Return a file's bytes from ``start`` on. They are read only if they cannot be mapped."""
+    """Map a file from ``start`` on, or read it into memory if its file system lacks ``mmap``."""
     import numpy as np
 
     try:

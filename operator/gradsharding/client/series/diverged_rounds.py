@@ -5,7 +5,11 @@ _LIMIT = 3
 
 
 class DivergedRounds:
-    """Counts since the last upload, so that abandoning a round in between does not reset it."""
+    """Counts the rounds in which training diverged.
+
+    Only an upload resets the count. Otherwise a coordinator could evade the limit by abandoning a
+    round now and then.
+    """
 
     def __init__(self) -> None:
         self._count = 0

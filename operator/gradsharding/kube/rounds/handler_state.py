@@ -12,8 +12,12 @@ import kopf
 class HandlerState:
     """The state of one round's handlers. Times are seconds on the operator's monotonic clock.
 
-    The daemon repeats ``schedule`` and ``record_write`` until it calls ``end``. A deletion can
-    interrupt it at any time, with ``record_cleanup``. ``record_over`` follows in both cases.
+    Three handlers in ``kube/handlers.py`` share it:
+
+    - ``run_round``, Kopf's daemon, calls ``schedule`` after each reconciliation, ``record_write``
+      when it writes the status, and ``end`` once the round has succeeded or failed.
+    - ``clean_up`` calls ``record_cleanup`` if the round is deleted, which can happen at any time.
+    - ``on_round_over`` calls ``record_over`` when Kubernetes reports the round as finished or gone.
     """
 
     due: float = 0.0
@@ -27,7 +31,8 @@ class HandlerState:
     """The status that was last handed to Kopf for writing."""
     written_at: float = -math.inf
     written_over: str | None = None
-    """The resourceVersion that this write replaces."""
+    """The round's resourceVersion before the last write. While the watched object still has it, Kopf
+    has not seen that write, and another one would conflict."""
 
     has_ended: bool = False
     """Whether this operator finished the round. ``status`` is then final."""
@@ -50,7 +55,7 @@ class HandlerState:
         return min(self.due - now, self.longest_wait)
 
     def schedule(self, *, due: float, generation: int, longest_wait: float) -> None:
-        """Plan the next reconciliation, after one of this generation."""
+        """Note that ``generation`` has just been reconciled, and set when to reconcile again."""
         self.due = due
         self.generation = generation
         self.longest_wait = longest_wait
@@ -62,7 +67,11 @@ class HandlerState:
         self.written_over = resource_version
 
     def postpone_write(self, interval: float) -> None:
-        """Reconcile once the next write is allowed, because ``due`` may be minutes away."""
+        """Leave a minor change of the status unwritten until ``interval`` after the last write.
+
+        Only a reconciliation writes the status, and the next one may be minutes away. It is
+        therefore brought forward to that time.
+        """
         self.due = min(self.due, self.written_at + interval)
 
     def end(self) -> None:

@@ -395,7 +395,7 @@ class RoundReconciler:
             rejection=step.rejection or _rejection(step),
             awaited=step.awaited,
             rejections=step.rejections or (),
-            # A round outside a series would gain nothing.
+            # This lets a series open its next round early. A single round has no use for it.
             committed=step.committed if self.identity.is_in_series else None,
         )
 

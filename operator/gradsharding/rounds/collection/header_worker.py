@@ -5,8 +5,10 @@ That would stall every other round in the operator, or get its container killed.
 starts on first use, and exits when it is idle or its parent has exited for any reason.
 
 There is only one subprocess, because several would multiply the memory that hostile headers take.
-It responds with tables, as JSON in small batches of rows. One JSON text for a whole table could
-take four times its size in both processes, because a single wide character widens a whole string.
+
+A result consists of tables, such as the list of tensors, which cross the pipe as JSON in small
+batches of rows. Python stores a whole string with four bytes per character if one character needs
+that many, so one emoji in a single large JSON text would quadruple its memory in both processes.
 """
 
 import atexit
@@ -36,18 +38,20 @@ IN_PLACE_BYTES = 64 * 1024
 """Documents and metadata up to this size are parsed in process, which is faster than the pipe."""
 
 MEMORY_BYTES = 176 << 20
-"""What the subprocess may allocate. It is enough for a header of the maximum size that is full of
-tensors, and fits beside 300 series in the operator's default of 512 MiB."""
+"""What the subprocess may allocate. That is enough to parse a 16 MiB header full of tensors. An
+operator that runs 300 series still has this much left of its default limit of 512 MiB."""
 
 IDLE_SECONDS = 60.0
 _LENGTH_BYTES = 8
 _BATCH_ROWS = 500
 _RESTART_BYTES = 4 << 20
-"""The subprocess ends after a longer document, so that its memory is free for the result."""
+"""After a request above this size, the parent kills the subprocess before it decodes the response.
+Otherwise both processes would hold the memory for a large header at the same time."""
 _MAX_MARK = 2 * IN_PLACE_BYTES
-"""Characters kept of a metadata value. The reader of each key rejects or ignores one this long."""
+"""The values of the ``_KEPT`` keys are cut to this many characters. That changes no result, because
+a round rejects or ignores a value of this length anyway."""
 _KEPT = (*INTERPRETED, MASKED, FROZEN)
-"""The metadata that a round reads. Only a file has the last two keys, and never an index."""
+"""The metadata keys that a round reads. MASKED and FROZEN occur in headers, but not in indexes."""
 _READERS = dict(FORMATS)
 """Formats registered at import time, which the subprocess also knows. Formats registered later
 are parsed in process."""
@@ -265,7 +269,7 @@ def _read(pipe: IO[bytes]) -> bytes:
 
 
 def _limit_memory() -> None:
-    """Make allocations fail before the container is full: the kernel may kill all its processes."""
+    """Make large allocations fail, because a full container could get the operator killed too."""
     import resource  # Windows lacks it
 
     data_pages = int(Path("/proc/self/statm").read_bytes().split()[5])

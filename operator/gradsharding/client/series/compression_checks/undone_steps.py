@@ -1,7 +1,9 @@
-"""Notice that each round reverses the step of the round before.
+"""Warn when the model of an Int1 series swings back and forth from round to round.
 
-A site that fits its data fully also undoes the last round's encoding error. With one bit per weight,
-that correction gets an error of its own, which can be larger than the one that it removes.
+Int1 adds an error to each step, which is the change from one global model to the next. A site that
+trains to convergence corrects that error in its next update. But the correction is encoded too, and
+its error can exceed the first one, so the errors grow. The symptom is large steps in opposite
+directions, which a site looks for in a sample of a few tensors.
 """
 
 from __future__ import annotations
@@ -26,17 +28,19 @@ if TYPE_CHECKING:
 _MAX_TENSORS = 8
 _ROUNDS = 5
 _MAX_COSINE = -0.25
-"""Successive steps have a cosine of 0 if they are unrelated, and -0.5 if all noise is undone."""
+"""Warn below this mean cosine between successive steps. It is 0 for unrelated steps, and -0.5 if
+each step only replaces the previous error with a new one of the same size."""
 _MIN_STEP_SHARE = 0.2
-"""A converged network also moves back and forth, but by a small share of its weights."""
+"""Warn only if a step's norm exceeds this share of the weights' norm. A healthy network that has
+converged swings too, but in much smaller steps."""
 
 
 class History(NamedTuple):
     """How the sample of a tensor has moved. All fields can be stored as JSON.
 
     Attributes:
-        values: The latest sample, packed.
-        direction: The last step as a packed unit vector, or None if there was no step.
+        values: The latest sample, as float32 in base64.
+        direction: The last step as a unit vector in the same format, or None if there was no step.
         cosines: The cosines between the last few steps and their predecessors.
         is_large: Whether the last step was large, compared with the values.
     """
@@ -48,7 +52,7 @@ class History(NamedTuple):
 
 
 def histories(model: Mapping[str, Tensor], earlier: Mapping[str, History]) -> dict[str, History]:
-    """Extend the histories of the previous model by the step to this one."""
+    """Sample a new global model, and add its step to the ``earlier`` history of each tensor."""
     return {
         tensor.name: _extended(earlier.get(tensor.name), sample(tensor).ravel())
         for tensor in spread(model.values(), _MAX_TENSORS)
