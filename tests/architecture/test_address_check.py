@@ -20,8 +20,9 @@ def pytest_configure(config):
     config.pluginmanager.register(AddressCheck([Path(__file__).with_name("e2e")]))
 """
 TESTS = """
-import contextlib, subprocess, sys
+import contextlib, os, subprocess, sys
 from unittest.mock import Mock
+from support.address_check import guarded_path
 from support.address_guard.sitecustomize import guard_lookup
 from support.environment import callers_proxy
 
@@ -41,6 +42,11 @@ def test_download():
 def test_child():
     code = "import sys; sys.modules['sitecustomize'].check('store.invalid')"
     subprocess.run([sys.executable, "-c", code])
+
+def test_own_path(tmp_path):
+    code = "import sys; sys.modules['sitecustomize'].check('store.invalid')"
+    environment = os.environ | {"PYTHONPATH": guarded_path(tmp_path)}
+    subprocess.run([sys.executable, "-c", code], env=environment)
 """
 
 
@@ -59,7 +65,7 @@ def test_unintended_contact_fails_the_test(tmp_path):
         check=False,
     )
     failed = re.findall(r"(?m)^(?:ERROR|FAILED) (\w+)/\S+::test_(\w+)", done.stdout)
-    assert failed == [("unit", "swallowed"), ("unit", "child")], done.stdout
+    assert failed == [("unit", "swallowed"), ("unit", "child"), ("unit", "own_path")], done.stdout
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "2001:db8::1", "store.invalid", "127.invalid"])

@@ -1,7 +1,8 @@
 """A pytest plugin that fails a test if it tries to contact another machine.
 
-It covers the test's process and the Python processes that inherit its environment. A download
-that a test intends goes inside ``support.environment.callers_proxy``.
+It covers the test's process and the Python processes that inherit its environment. A test that
+replaces PYTHONPATH builds it with ``guarded_path``. A download that a test intends goes inside
+``support.environment.callers_proxy``.
 """
 
 import os
@@ -16,6 +17,12 @@ REFUSED_HOSTS = "TESTS_REFUSED_HOSTS"
 GIVEN_STORES = ("GATEWAYS_STORE", "MINIO_ENDPOINT", "S3_CONTRACT_ENDPOINT", "S3_ENDPOINT")
 
 
+def guarded_path(*folders):
+    """Return a PYTHONPATH of these folders, with which a child process still loads the guard."""
+    guard = Path(sitecustomize.__file__).parent
+    return os.pathsep.join(str(folder) for folder in (*folders, guard) if folder)
+
+
 class AddressCheck:
     """Applies the rule to all tests but those under ``cluster_folders``, which are given a cluster."""
 
@@ -27,8 +34,7 @@ class AddressCheck:
         folder = tempfile.TemporaryDirectory(prefix="refused-hosts-")
         session.config.add_cleanup(folder.cleanup)
         self._log = Path(folder.name, "hosts")
-        paths = [os.environ.get("PYTHONPATH"), str(Path(sitecustomize.__file__).parent)]
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+        os.environ["PYTHONPATH"] = guarded_path(os.environ.get("PYTHONPATH"))
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_setup(self, item):

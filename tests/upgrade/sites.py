@@ -9,6 +9,7 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
+from support.address_check import guarded_path
 from support.e2e.training import CLIENTS, model_key
 from support.e2e.waiting import wait_for
 
@@ -43,7 +44,7 @@ class EarlierSites(ExitStack):
         arguments = (store.endpoint, store.region, federation.name, self._folder)
         process = subprocess.Popen(
             [sys.executable, "-m", "upgrade.clients", *arguments],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path))},
+            env=os.environ | {"PYTHONPATH": guarded_path(*path)},
             stdout=subprocess.PIPE,
         )
         self._process = self.enter_context(process)

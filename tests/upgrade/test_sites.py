@@ -7,6 +7,7 @@ import sys
 from contextlib import closing, contextmanager
 
 import pytest
+from support.address_check import guarded_path
 from support.e2e.federation import Store
 from support.e2e.s3_proxy import S3Proxy
 from support.e2e.training import series_manifest, upload_initial_model, with_members
@@ -22,7 +23,7 @@ ROUNDS = 3
 
 @contextmanager
 def earlier_runner(earlier, file):
-    path = os.pathsep.join(str(earlier / name) for name in ("operator", "reducer_image"))
+    path = guarded_path(earlier / "operator", earlier / "reducer_image")
     command = [sys.executable, "-m", "gradsharding", "run", file]
     with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": path}) as process:
         try:

@@ -10,6 +10,7 @@ from harness.backend import ROOT
 from harness.results import read_json
 from suites.micro.recording import record
 from suites.sites import main, share
+from support.environment import callers_proxy
 
 
 def play(folder, system, rounds):
@@ -62,7 +63,8 @@ def test_quick_run_renders(part, launch, render_run, tmp_path):
         pytest.skip("needs make torch nvflare")
     file = tmp_path / "run.json"
     options = "--quick", f"--only={part}", f"--folder={tmp_path}", f"--output={file}"
-    status, output = launch(main.NAME, *options)
+    with callers_proxy():  # for the pretrained model
+        status, output = launch(main.NAME, *options)
     assert status == 0, output
     (run,) = read_json(file)
     assert "| " in render_run(main.NAME, run)

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
+from support.address_check import guarded_path
 from support.html_page import Page
 from support.screen import Screen
 from support.series_kit import series
@@ -55,7 +56,7 @@ def watching(sites, **options):
     document = series(members=[{"name": f"site-{index}"} for index in range(sites)])
     del document["spec"]["template"]["updates"]["maxCount"]
     Path("series.yaml").write_text(json.dumps(document))
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    environment = os.environ | {"PYTHONPATH": guarded_path(Path(__file__).parents[2])}
     return closing(Screen("-c", WATCH, environment=environment, **options))
 
 

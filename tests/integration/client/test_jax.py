@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.address_check import guarded_path
 
 ROOT = Path(__file__).parents[3]
 
@@ -26,7 +27,7 @@ def test_all_cases(tmp_path):
         timeout=880,
         env={
             **os.environ,
-            "PYTHONPATH": f"{ROOT / 'operator'}{os.pathsep}{ROOT / 'reducer_image'}",
+            "PYTHONPATH": guarded_path(ROOT / "operator", ROOT / "reducer_image"),
         },
         check=False,
     )

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.address_check import guarded_path
 from support.environment import callers_proxy
 from support.inline_platform import InlinePlatform
 from support.round_kit import spec
@@ -36,7 +37,7 @@ pytestmark = [
 
 
 def run(*arguments, cwd=None, **environment):
-    paths = os.pathsep.join((str(ROOT / "operator"), str(ROOT / "reducer_image")))
+    paths = guarded_path(ROOT / "operator", ROOT / "reducer_image")
     done = subprocess.run(
         [str(PYTHON), *arguments],
         capture_output=True,
@@ -140,7 +141,8 @@ def test_documented_peft_client(seaweedfs, tmp_path):
     last = 'model.save_pretrained("adapter")\n'
     for client in clients:
         (tmp_path / "client.py").write_text(program.replace(clients[0], client) + last)
-        run(str(tmp_path / "client.py"), cwd=tmp_path, **of_store(seaweedfs))
+        with callers_proxy():
+            run(str(tmp_path / "client.py"), cwd=tmp_path, **of_store(seaweedfs))
     config = (tmp_path / "adapter/adapter_config.json").read_bytes()
     bucket.put("models/adapter/adapter_config.json", config)
     key = "notes/7/adapter_model.safetensors"

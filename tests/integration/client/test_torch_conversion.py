@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.address_check import guarded_path
 
 ROOT = Path(__file__).parents[3]
 pytestmark = [
@@ -28,7 +29,7 @@ def test_all_cases(seaweedfs, tmp_path):
         timeout=580,
         env={
             **os.environ,
-            "PYTHONPATH": os.pathsep.join((str(ROOT / "operator"), str(ROOT / "reducer_image"))),
+            "PYTHONPATH": guarded_path(ROOT / "operator", ROOT / "reducer_image"),
             "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
             "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
             "TMPDIR": str(tmp_path / "scratch"),
