@@ -76,7 +76,7 @@ benchmark-tests: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  
 generate: .venv/ready $(KERNELS)  ## Rewrite the generated CRDs, pages and snapshots
 	$(BIN)/python scripts/generate.py
 
-soak: .venv/ready $(KERNELS) .venv-torch/ready .venv-flower/ready  ## Run the long and exhaustive tests that `make test` leaves out, and the property tests on random examples
+soak: .venv/ready $(KERNELS) .venv-torch/ready .venv-flower/ready .venv-nvflare/ready  ## Run the long and exhaustive tests that `make test` leaves out, and the property tests on random examples
 	$(BIN)/pytest -n 4 --dist loadgroup -m "(soak or hypothesis) and not cluster" --hypothesis-profile explore $(ARGS)
 	$(MAKE) training models ARGS='-m soak'
 	$(MAKE) torch-oldest ARGS=

@@ -47,8 +47,8 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
-      - name: Install tinyproxy for the proxy tests
-        run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin
+      - name: Install the proxy and the data set
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin dataset-fashion-mnist
       - run: make test integration
 
   training:
@@ -61,6 +61,8 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
+      - name: Install the data set
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq dataset-fashion-mnist
       - run: make torch training
         env:
           PIP_NO_CACHE_DIR: "1"  # PyTorch's wheels would take gigabytes of the runner's disk twice

@@ -55,6 +55,12 @@ jobs:
           TARGETS: ${{ matrix.targets }}
           ARGS: ${{ matrix.args }}
           KNATIVE_VERSION: ${{ inputs.knative || vars.KNATIVE_VERSION }}
+      - name: Run the store contract on the cluster's MinIO
+        if: matrix.targets == 'kind e2e-kind-all'
+        run: |
+          settings=$(tests/e2e/kind/kind.sh print_settings)
+          eval "$settings"
+          S3_CONTRACT_ENDPOINT="$MINIO_ENDPOINT" .venv/bin/pytest tests/contract/test_{store,minio_policy}.py -k "external or minio_policy"
 
   ceph:
     runs-on: ubuntu-24.04
@@ -119,6 +125,24 @@ jobs:
       - run: make demo soak
         env:
           PIP_NO_CACHE_DIR: "1"  # PyTorch's wheels would take gigabytes of the runner's disk twice
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - run: make fuzz ARGS="--jobs 2 --seed $GITHUB_RUN_NUMBER"
+      - uses: actions/upload-artifact@v7
+        if: failure()
+        with:
+          name: fuzz-${{ github.run_attempt }}
+          path: build/fuzz
+          retention-days: 7
 
   lambda:
     runs-on: ubuntu-24.04
