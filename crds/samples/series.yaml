@@ -7,7 +7,7 @@
 #
 # NAMESPACE must be watched by the operator: the Helm release's namespace, or one in `watchNamespaces`.
 # To run locally, with store credentials from the environment: gradsharding run series.yaml
-# For the client side, see docs/guides/series.md. To list all fields: kubectl explain aggseries.spec --recursive
+# For the sites, see docs/guides/join.md. To list all fields: kubectl explain aggseries.spec --recursive
 apiVersion: gradsharding.dev/v1alpha1
 kind: AggregationSeries
 metadata:
