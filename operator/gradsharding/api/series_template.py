@@ -324,6 +324,11 @@ class SeriesTemplate:
     def _implementation(self) -> AggregationMethod:
         if self.custom is not None:
             return Custom(self.custom)
+        if self.method == "FedProx":
+            raise ResourceError(
+                "FedProx changes only the sites' loss, so set --method to FedAvg, add the proximal "
+                "term in the trainer, and pass its factor with --setting"
+            )
         if self.method not in built_in():
             raise ResourceError(
                 f"unknown method {self.method!r:.80}: set --method to one of "

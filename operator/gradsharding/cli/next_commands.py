@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from gradsharding.api.series_template import SeriesTemplate
+    from gradsharding.flower_apps.project import FlowerApp
 
 Arguments = dict[str, list[str]]
 
@@ -38,7 +39,9 @@ _TRAINER = ("--exec", "python train.py")
 _EVALUATOR = ("--evaluate", "python evaluate.py")
 
 
-def series_commands(series: SeriesTemplate, file: Path, profile: str | None) -> Arguments:
+def series_commands(
+    series: SeriesTemplate, file: Path, profile: str | None, app: FlowerApp | None = None
+) -> Arguments:
     """Build the commands that run the series, join it and download its result."""
     credentials = _credentials(profile)
     # Clients do not have the series file, so their command must locate the store.
@@ -49,7 +52,8 @@ def series_commands(series: SeriesTemplate, file: Path, profile: str | None) -> 
     if series.addressing_style and series.addressing_style != "Path":
         store += ["--addressing-style", series.addressing_style]
     bucket = f"s3://{series.bucket}/"
-    trainer = ["--client", "client-1", *_TRAINER, *required_join_options(series)]
+    program = _TRAINER if app is None else app.at_partition(0, series.clients or 1).arguments()
+    trainer = ["--client", "client-1", *program, *required_join_options(series)]
     method = [] if series.custom is None else ["--method", series.method]
     commands = {
         "run": [path_argument(file), *method, *credentials],
@@ -68,13 +72,14 @@ def member_commands(
     file: Path,
     profile: str | None,
     programs: Sequence[str] | None = None,
+    app: FlowerApp | None = None,
 ) -> Arguments:
     """Build the commands that invite a member, and that its site joins with.
 
     ``programs`` are the options of ``join`` that name the site's programs. The default is an example.
     """
     if programs is None:
-        programs = _example_programs(series, member)
+        programs = _example_programs(series, member, app)
     options = [] if member in series.evaluators else required_join_options(series)
     invitation = f"{member}.json"
     pin = ["--identity", f"{member}.key", "--roster", FINGERPRINT] if series.public_keys else []
@@ -84,7 +89,10 @@ def member_commands(
     }
 
 
-def _example_programs(series: SeriesTemplate, member: str) -> tuple[str, ...]:
+def _example_programs(series: SeriesTemplate, member: str, app: FlowerApp | None) -> Sequence[str]:
+    trainers = series.members or ()
+    if app is not None and member in trainers:
+        return app.at_partition(trainers.index(member), len(trainers)).arguments()
     if series.evaluators:
         return _EVALUATOR if member in series.evaluators else _TRAINER
     return _TRAINER + _EVALUATOR if series.has_evaluation else _TRAINER

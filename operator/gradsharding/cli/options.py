@@ -160,6 +160,12 @@ def existing_model(path: Path) -> Path:
     return path
 
 
+def is_given(context: typer.Context, parameter: str) -> bool:
+    """Check whether the user has set a parameter, even to its default."""
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
+
+
 def command_arguments(command: str, option: str, purpose: str, parent: str = "join") -> list[str]:
     """Split the value of an option that the command ``parent`` runs. Raises BadParameter."""
     try:

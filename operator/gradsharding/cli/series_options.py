@@ -23,13 +23,25 @@ def _capitalized(text: str | None) -> str | None:
     return None if text is None else text.capitalize()
 
 
+def initial_model(argument: str | None, flower: Path | None) -> Path | None:
+    """Return the path of MODEL, which only a Flower app can replace. Raises BadParameter."""
+    if argument is None:
+        if flower is None:
+            raise typer.BadParameter("Specify the initial MODEL, or a Flower app with --flower.")
+        return None
+    try:
+        return existing_model(Path(argument))
+    except typer.BadParameter as error:
+        raise typer.BadParameter(error.message, param_hint="'MODEL'") from None
+
+
 InitialModel = Annotated[
-    Path,
+    str | None,
     typer.Argument(
         metavar="MODEL",
-        callback=existing_model,
         help="The initial model: any file or directory that upload accepts. "
-        "A directory's config and tokenizer files are uploaded too, and its shards are merged.",
+        "A directory's config and tokenizer files are uploaded too, and its shards are merged. "
+        "Optional with --flower.",
     ),
 ]
 MinClients = Annotated[
@@ -111,7 +123,7 @@ Buffers = Annotated[
         metavar="PATTERN",
         help="Tensors that hold statistics, such as '*.variance'. They bypass "
         "compression, a server optimizer and your own method. Usual names such as running_var are "
-        "always included. Repeatable.",
+        "always included. With --flower, 'none' says that there are none. Repeatable.",
         rich_help_panel=AGGREGATION,
     ),
 ]

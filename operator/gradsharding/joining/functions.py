@@ -202,7 +202,7 @@ class FunctionTrainer(_SiteFunction):
             raise TrainerFailed(f"{self} returned an invalid result {place}: {error}") from None
         if num_examples == 0:
             return NoUpdate.NO_EXAMPLES
-        weights = _without_promotion(weights, dtypes)
+        weights = without_promotion(weights, dtypes)
         self._warn_of_ties(task, weights, samples)
         write_weights(path, weights, num_examples)
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
@@ -305,7 +305,7 @@ def _parse_count(count: Any) -> int:
     )
 
 
-def _without_promotion(weights: Weights, dtypes: Mapping[str, np.dtype[Any]]) -> Weights:
+def without_promotion(weights: Weights, dtypes: Mapping[str, np.dtype[Any]]) -> Weights:
     """Undo NumPy's silent promotion to float64, which would double the size of every update."""
     narrowed = dict(weights)
     for name, array in weights.items():

@@ -29,24 +29,24 @@ def load_function(reference: str, option: str = "--function") -> Callable[..., A
         SetupError: There is no such function. If its import failed, that error is the cause.
     """
     source, name = split_reference(reference, option)
-    try:
-        with chdir(Path.cwd()):  # other arguments may be relative paths
-            module = _import(source)
-    except SystemExit as error:
-        raise SetupError(
-            f"{option}: {source} exited while it was imported: "
-            'put its main program under if __name__ == "__main__"'
-        ) from error
-    except Exception as error:
-        raise SetupError(
-            f"{option}: importing {source} raised {type(error).__name__}: {error}"
-        ) from error
+    module = _import_for(option, source, Path.cwd())
     function: Callable[..., Any] | None = getattr(module, name, None)
     if not callable(function):
         defined = abbreviate(_functions_of(module), 8) or "none"
         raise SetupError(f"{option}: {source} has no function {name!r}; it defines {defined}")
     check_parameters(function, _PARAMETERS[option], f"{option}: {name}")
     return function
+
+
+def load_instance(reference: str, folder: Path, kind: type, option: str) -> Any:
+    """Import the object ``MODULE:NAME`` from a project's folder. Raises as ``load_function``."""
+    source, _, path = reference.partition(":")
+    found: object = _import_for(option, source, folder.resolve())
+    for name in path.split("."):
+        found = getattr(found, name, None)
+    if not isinstance(found, kind):
+        raise SetupError(f"{option}: {reference} must name a {kind.__name__}, as MODULE:NAME")
+    return found
 
 
 def split_reference(reference: str, option: str) -> tuple[str, str]:
@@ -74,10 +74,25 @@ def check_parameters(function: Callable[..., Any], names: tuple[str, ...], what:
         raise SetupError(f"{what} must take ({', '.join(names)}), but takes {signature}") from None
 
 
-def _import(source: str) -> ModuleType:
+def _import_for(option: str, source: str, folder: Path) -> ModuleType:
+    try:
+        with chdir(Path.cwd()):  # other arguments may be relative paths
+            return _import(source, folder)
+    except SystemExit as error:
+        raise SetupError(
+            f"{option}: {source} exited while it was imported: "
+            'put its main program under if __name__ == "__main__"'
+        ) from error
+    except Exception as error:
+        raise SetupError(
+            f"{option}: importing {source} raised {type(error).__name__}: {error}"
+        ) from error
+
+
+def _import(source: str, folder: Path) -> ModuleType:
     if source.endswith(".py"):
         return _import_file(Path(source).resolve())
-    _search_first(Path.cwd())
+    _search_first(folder)
     return import_module(source)
 
 

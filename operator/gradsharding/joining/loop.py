@@ -21,6 +21,9 @@ _UNUSED_SCORER = (
     "publishes no metrics"
 )
 _OTHERS_SCORE = "ignoring --evaluate or --test: only the series' evaluators score its models"
+_SCORES_NOT_SHARED = (
+    "the series asks each site to score its models: pass --share-metrics to send scores unmasked"
+)
 _NO_SCORER = (
     "the series asks each site to score its models: pass --test FILE:NAME or --evaluate COMMAND"
 )
@@ -146,9 +149,13 @@ class JoinLoop:
         is_asked = current.evaluation is not None
         if self._warned_of_evaluation or current.model is None or has_scorer == is_asked:
             return
+        if has_scorer and self._options.is_scorer_implied:
+            return  # It came with a Flower app, and the user has not asked for it.
         self._warned_of_evaluation = True
         if has_scorer:
             message = _OTHERS_SCORE if current.evaluators else _UNUSED_SCORER
+        elif self._options.is_scorer_implied:
+            message = _SCORES_NOT_SHARED
         else:
             message = _NO_SCORER + (" --share-metrics" if current.roster else "")
         self._on_event(Problem(message))

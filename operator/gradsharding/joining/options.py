@@ -30,6 +30,8 @@ class JoinOptions:
     """Whether to wait for a new invitation file if the URLs have expired."""
     awaits_store: bool = True
     """Whether to wait for the end of an outage."""
+    is_scorer_implied: bool = False
+    """Whether the scorer came with the trainer, so that a series without evaluation is no mistake."""
 
     @property
     def for_upload(self) -> list[object]:

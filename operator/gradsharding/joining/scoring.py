@@ -5,6 +5,7 @@ from functools import partial
 from math import inf
 
 from gradsharding.api.pointer import Model, Pointer
+from gradsharding.client.series.evaluating import NO_SCORES
 from gradsharding.client.series.federation import Federation
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import StoreError, UpdateError
@@ -80,13 +81,13 @@ class Scoring:
         scores = options.scorer.score(task, seconds)
         if scores is None:
             raise TrainerFailed(f"stopped the evaluation after {seconds:.0f} s{advice}")
-        if not scores.metrics:
+        if not scores.metrics and not scores.may_be_empty:
             raise TrainerFailed("the evaluation reported no valid metric")
         count = options.num_examples if scores.num_examples is None else scores.num_examples
-        submit = partial(self._federation.submit_evaluation, scores.metrics, count)
+        submit = partial(self._federation.submit_evaluation, scores.metrics or NO_SCORES, count)
         is_stored = self._connection.retry(submit)
         self._has_succeeded = True
-        if not is_stored:
+        if not is_stored or not scores.metrics:
             return None
         self._on_event(events.ModelScored(scores.metrics, self._model_number()))
         return scores.metrics

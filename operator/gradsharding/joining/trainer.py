@@ -45,6 +45,8 @@ class Scores(NamedTuple):
 
     metrics: dict[str, float]
     num_examples: Any
+    may_be_empty: bool = False
+    """Whether having no metrics is an answer, after which the series stops waiting."""
 
 
 class Trainer(Protocol):

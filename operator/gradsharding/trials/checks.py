@@ -67,8 +67,15 @@ def _check_sample(job: Job) -> None:
         return
     if sample > len(job.sites):
         raise UsageError(f"--sample is {sample}, but the number of sites is {len(job.sites)}.")
+    if job.flower is not None and sample == len(job.sites):
+        return  # It turns off the strategy's sampling.
     if job.is_secure:
         raise UsageError("--sample cannot be used with --secure, whose rounds need every site.")
+    if job.series.best_metric is not None and job.flower is not None:
+        raise UsageError(
+            "--best needs every site in every round, because the metrics of different samples are "
+            f"not comparable. Omit it, or pass --sample {len(job.sites)}."
+        )
     if job.series.best_metric is not None and job.test is None:
         raise UsageError(
             "--best with --sample needs --test, because the metrics of different samples are not "

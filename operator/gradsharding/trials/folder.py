@@ -65,6 +65,8 @@ class TrialFolder:
         self.workers_log = path / "workers.log"
         self.store = path / "store"
         self.sites = path / "sites"
+        self.server_scores = self.sites / ".evaluate_fn"
+        """The results of a Flower app's ``evaluate_fn``, which the sites report with their own."""
         self._own = path / ".simulate"
         """Marks the folder as a trial, whose files may be replaced."""
         self.completed_series = self._own / "completed.yaml"

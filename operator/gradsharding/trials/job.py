@@ -1,12 +1,14 @@
 """Describe what the user asked a trial to run."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
+from gradsharding.flower_apps.project import Config, FlowerApp, spell_config
 from gradsharding.joining.functions import Evaluate, Score, Train
+from gradsharding.joining.weights import Weights
 from gradsharding.parallel import usable_cores
 from gradsharding.trials.assignments import spell_assignments
 from gradsharding_reducer.methods import METHODS
@@ -23,7 +25,7 @@ OptionValue = str | int | bool | list[str] | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What to run. It has one of ``function``, ``trainer`` and ``script``.
+    """What to run. It has one of ``function``, ``trainer``, ``script`` and ``flower``.
 
     Attributes:
         has_temporary_model: Whether the user gave arrays, and has never seen the path ``model``.
@@ -37,6 +39,9 @@ class Job:
         evaluate: The function with which the sites themselves score every model.
         trainer: The command that trains one round, as typed.
         evaluator: The command with which the sites themselves score every model.
+        flower: The Flower app whose ClientApp trains and scores. ``model`` is then temporary.
+        given_model: The user's model that replaces that app's initial one.
+        server_evaluate: That app's ``evaluate_fn``, which takes a round's number and its model.
     """
 
     model: Path
@@ -55,11 +60,14 @@ class Job:
     evaluator: str | None = None
     num_examples: int | None = None
     max_trainers: int | None = None
+    flower: FlowerApp | None = None
+    given_model: Path | None = None
+    server_evaluate: Callable[[int, Weights], Config | None] | None = None
 
     @property
     def can_score(self) -> bool:
         """Whether anything would answer the series' requests for evaluations."""
-        scorers = (self.script, self.test, self.evaluate, self.evaluator)
+        scorers = (self.script, self.test, self.evaluate, self.evaluator, self.flower)
         return any(given is not None for given in scorers)
 
     @property
@@ -68,10 +76,15 @@ class Job:
         return self.script is None and not self.is_secure
 
     @property
+    def trains_in_workers(self) -> bool:
+        """Whether the user's code runs inside the workers, and not in processes of its own."""
+        return self.uses_workers and (self.function is not None or self.flower is not None)
+
+    @property
     def trainers_at_once(self) -> int:
         """The number of sites that may train at the same time."""
         per_round = self.series.sample or len(self.sites)
-        default = per_round if self.function is None else usable_cores()
+        default = usable_cores() if self.trains_in_workers else per_round
         return min(per_round, self.max_trainers or default)
 
     @property
@@ -101,7 +114,22 @@ class Job:
             "--seed": series.seed or None,
             "--keep-rounds": series.keep_rounds,
             "--test": bool(series.evaluators) or None,
+            **self._flower_options(),
         }
+
+    def _flower_options(self) -> dict[str, OptionValue]:
+        if self.flower is None:
+            return {}
+        return {
+            "--run-config": spell_config(self.flower.overrides) or None,
+            "--node-config": spell_config(self.flower.node_config) or None,
+        }
+
+    def flower_arguments(self, site: str) -> list[str]:
+        """Return the options with which ``join`` runs the Flower app, if any, as this site."""
+        if self.flower is None:
+            return []
+        return self.flower.at_partition(self.sites.index(site), len(self.sites)).arguments()
 
     def site_variables(self, site: str) -> dict[str, str]:
         """Return the variables by which a site's programs choose their data."""

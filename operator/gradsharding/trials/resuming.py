@@ -26,6 +26,7 @@ from gradsharding.trials.events import (
     OnEvent,
     Warned,
 )
+from gradsharding.trials.flower.resuming import adopt_stored
 from gradsharding.trials.folder import TrialFolder, TrialRecord
 from gradsharding.trials.job import (
     Job,
@@ -75,11 +76,18 @@ def resume_series(
     on_event: OnEvent,
 ) -> None:
     """Check the model and method, apply ``--rounds`` and ``--patience``, and reopen a secure round."""
+    if job.flower is not None:
+        adopt_stored(job, read_series(folder.series), store, on_event)
     try:
         check_initial_model(job.model, store, job.series.initial_folder)
     except StoreRefused as error:
         if error.code != "KeyExists":
             raise
+        if job.flower is not None:
+            raise UsageError(
+                f"{folder.path} was started from a model with other arrays than the app now has. "
+                f"Undo that change, or {_START_ANOTHER}."
+            ) from None
         given = "these arrays" if job.has_temporary_model else job.model
         hint = " (seed its initialization)" if job.has_temporary_model else ""
         raise UsageError(

@@ -29,6 +29,7 @@ from gradsharding.trials.events import (
 )
 from gradsharding.trials.fingerprints.changes import adopt_functions, warn_of_outdated_results
 from gradsharding.trials.fingerprints.of_job import job_fingerprints
+from gradsharding.trials.flower.server_scores import with_server_scores
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.following import Follower
 from gradsharding.trials.job import Job
@@ -135,7 +136,7 @@ def _finish(
     with (
         _compacting(store, file),
         start_sites(job, folder, series, invite_site) as sites,
-        runner.running(sites.serve),
+        runner.running(with_server_scores(sites.serve, job, folder, series, client_for(store))),
     ):
         last = follower.run(runner, sites, first.report.rounds[-1].round, poll_seconds)
     # An edit during the run may have come too late for the runner.

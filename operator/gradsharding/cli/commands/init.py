@@ -1,11 +1,12 @@
 """``gradsharding init``: upload an initial model and write the series that trains it."""
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from gradsharding.cli import next_commands, series_options
+from gradsharding.cli import flower_options, next_commands, series_options
 from gradsharding.cli.assignments import misread_settings, parse_assignments
 from gradsharding.cli.exits import DONE, usage_errors
 from gradsharding.cli.lifecycle import handle_interrupts
@@ -35,6 +36,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding init my-model/ s3://federation/chat/ --clients 3 --method fednova.py --parameter rate=0.5
 
+  gradsharding init --flower app/ s3://federation/study/ --members north,south
+
 Rerun the command to resume an interrupted upload. It never overwrites a different model or file.
 
 [bold]Exit status[/bold]  0 ready to run · 2 invalid model or option, or the file has different content · \
@@ -42,14 +45,15 @@ Rerun the command to resume an interrupted upload. It never overwrites a differe
 
 
 def init(
-    model: series_options.InitialModel,
+    context: typer.Context,
+    model: series_options.InitialModel = None,
     target: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="s3://BUCKET/PREFIX/",
             help="Location of the series' models, updates and pointer. The bucket must exist.",
         ),
-    ],
+    ] = None,
     clients: Annotated[
         int | None,
         typer.Option(
@@ -111,15 +115,24 @@ def init(
     addressing_style: AddressingStyle = None,
     profile: Profile = None,
     as_json: Json = False,
+    flower: flower_options.Folder = None,
+    run_config: flower_options.RunConfig = None,
 ) -> int:
     """Set up a series: upload the initial model, write series.yaml and print the next commands."""
-    with handle_interrupts("run the same command again to resume"):
+    with handle_interrupts("run the same command again to resume"), ExitStack() as stack:
         from gradsharding.api.aggregation import momentum_warnings
         from gradsharding.api.members import sampling_warnings
         from gradsharding.api.series_template import SeriesTemplate
         from gradsharding.api.trainer_settings import settings_warnings
         from gradsharding.sdk.new_series import init_series
 
+        if flower is not None and target is None:
+            target = model
+            model = None
+        if target is None:
+            raise typer.BadParameter("Specify MODEL or --flower, and s3://BUCKET/PREFIX/.")
+        initial = series_options.initial_model(model, flower)
+        app = flower_options.parse_app(flower, run_config)
         try:
             bucket, prefix = bucket_and_key(target)
         except typer.BadParameter:
@@ -128,7 +141,7 @@ def init(
             raise typer.BadParameter("--evaluation needs --members, because only members score.")
         if sample is not None and members is None:
             raise typer.BadParameter("--sample needs --members, from which it draws.")
-        if seed is not None and sample is None:
+        if seed is not None and sample is None and app is None:
             raise typer.BadParameter("--seed needs --sample. For trainers, use --setting seed=S.")
         names, keys = _parse_members(members, secure)
         wanted = SeriesTemplate(
@@ -149,7 +162,7 @@ def init(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
-            buffers=tuple(buffers) if buffers else None,
+            buffers=flower_options.parse_buffers(buffers, app),
             has_evaluation=evaluation,
             evaluators=() if evaluators is None else tuple(map(str.strip, evaluators.split(","))),
             deadline_seconds=deadline,
@@ -158,14 +171,23 @@ def init(
             region=region,
             addressing_style=addressing_style,
         )
-        with usage_errors(), transfer_bar(str(model)) as progress:
+        label = str(initial or flower)
+        if app is not None:
+            from gradsharding.cli.commands.init_flower import app_series
+
+            given = flower_options.overriding(context)
+            initial, wanted = stack.enter_context(app_series(app, initial, wanted, given, profile))
+        assert initial is not None
+        with usage_errors(), transfer_bar(label) as progress:
             series = init_series(
-                model, output, wanted, parallel=parallel, profile=profile, progress=progress
+                initial, output, wanted, parallel=parallel, profile=profile, progress=progress
             )
         settings = series.settings
-        commands = _command_lines(next_commands.series_commands(settings, output, profile))
+        commands = _command_lines(next_commands.series_commands(settings, output, profile, app))
         sites = {
-            member: _command_lines(next_commands.member_commands(settings, member, output, profile))
+            member: _command_lines(
+                next_commands.member_commands(settings, member, output, profile, app=app)
+            )
             for member in (*(settings.members or ()), *settings.evaluators)
         }
         commands |= next(iter(sites.values()), {})
@@ -183,10 +205,11 @@ def init(
         outcome = "uploaded" if series.bytes_sent else "already uploaded"
         size = format_bytes(series.bytes) + (" including config files" if series.config else "")
         message = f"{bucket}/{settings.model_key(0)} {outcome}: {size}"
+        sample = settings.sample
         warnings = (
             *series.warnings,
             *(sampling_warnings(compression) if sample and sample < len(names or ()) else ()),
-            *(() if settings.custom else momentum_warnings(method, settings.parameters)),
+            *(() if settings.custom else momentum_warnings(settings.method, settings.parameters)),
             *misread_settings(trainer_settings),
             *settings_warnings(settings.trainer_settings),
         )

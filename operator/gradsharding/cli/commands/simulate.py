@@ -2,22 +2,25 @@
 
 import shutil
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gradsharding.cli import series_options
+from gradsharding.cli import flower_options, series_options
 from gradsharding.cli.assignments import misread_settings, parse_assignments
-from gradsharding.cli.exits import DONE, FAILED
+from gradsharding.cli.exits import DONE, FAILED, usage_errors
 from gradsharding.cli.lifecycle import handle_interrupts
-from gradsharding.cli.options import command_arguments, parse_num_examples
+from gradsharding.cli.options import command_arguments, is_given, parse_num_examples
 from gradsharding.cli.simulating.installation import require_store
 from gradsharding.cli.ui.terminal import print_error, print_message, print_table
 from gradsharding.cli.wiring import Wiring
 
 if TYPE_CHECKING:
+    from gradsharding.trials.folder import TrialFolder
     from gradsharding.trials.job import Job
+    from gradsharding.trials.results import Results
 
 EPILOG = """[bold]Environment of each site's commands[/bold]
 
@@ -41,6 +44,8 @@ A trainer also gets the variables that gradsharding join --help lists.
 
   gradsharding simulate model/ --members north,south,west --secure --script "python finetune.py"
 
+  gradsharding simulate --flower app/ --sites 10 --run-config lr=0.1
+
 It leaves the final and best models, report.html, report.json, series.yaml and each site's log in DIR. \
 Run the same command to resume, or raise --rounds or --patience to continue. Your edits of DIR/series.yaml \
 apply as they do for run.
@@ -51,7 +56,7 @@ apply as they do for run.
 
 def simulate(
     context: typer.Context,
-    model: series_options.InitialModel,
+    model: series_options.InitialModel = None,
     sites: Annotated[
         int | None,
         typer.Option(
@@ -190,12 +195,16 @@ def simulate(
         typer.Option("--overwrite", help="Delete the trial in DIR, instead of resuming it."),
     ] = False,
     name: series_options.Name = None,
+    flower: flower_options.Folder = None,
+    run_config: flower_options.RunConfig = None,
+    node_config: flower_options.NodeConfig = None,
 ) -> int:
     """Try a federation on this machine: run a store, a series and its sites with your trainer."""
     with handle_interrupts(_resume_hint(overwrite)):
+        initial = series_options.initial_model(model, flower)
+        app = flower_options.parse_app(flower, run_config, node_config)
         require_store("simulate")
         from gradsharding.api.series_template import SeriesTemplate
-        from gradsharding.trials.custom_method import with_method
         from gradsharding.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
 
         series = SeriesTemplate(
@@ -209,12 +218,12 @@ def simulate(
             trainer_settings=parse_assignments("--setting", trainer_settings),
             compression=compression,
             exclude=tuple(exclude or ()),
-            buffers=tuple(buffers) if buffers else None,
+            buffers=flower_options.parse_buffers(buffers, app),
             has_evaluation=evaluation or evaluate is not None,
             best_metric=best,
             best_mode=best_mode,
             patience=patience,
-            deadline_seconds=deadline if _is_given(context, "deadline") else NO_DEADLINE,
+            deadline_seconds=deadline if is_given(context, "deadline") else NO_DEADLINE,
             name=name,
             sample=sample,
             seed=seed,
@@ -222,9 +231,11 @@ def simulate(
             evaluators=() if test is None else (EVALUATOR,),
         )
         job = Job(
-            model=model,
+            model=initial or Path(),  # A Flower app writes its own.
+            flower=app,
+            given_model=initial if app else None,
             series=series,
-            sets_rounds=_is_given(context, "rounds"),
+            sets_rounds=is_given(context, "rounds"),
             overwrites=overwrite,
             is_secure=secure,
             function=function,
@@ -235,11 +246,12 @@ def simulate(
             num_examples=num_examples,
             max_trainers=max_trainers,
         )
+        _check_flower(job)
         _check_commands(job)
         _check_functions(job)
         for warning in misread_settings(trainer_settings):
             print_error("warning", warning.message)
-        return _run(context, with_method(job, method), directory)
+        return _run(context, job, directory)
 
 
 def _resume_hint(overwrites: bool) -> str:
@@ -248,30 +260,40 @@ def _resume_hint(overwrites: bool) -> str:
     return "run the same command again to resume"
 
 
-def _is_given(context: typer.Context, parameter: str) -> bool:
-    source = context.get_parameter_source(parameter)
-    return source is not None and source.name != "DEFAULT"
-
-
 def _run(context: typer.Context, job: "Job", directory: Path) -> int:
-    from gradsharding.cli.simulating.ending import ending_rows
-    from gradsharding.cli.simulating.view import TrialView
+    from gradsharding.cli.commands.client.trainers import setup_errors
+    from gradsharding.trials.custom_method import with_method
     from gradsharding.trials.errors import TrialFailed
     from gradsharding.trials.folder import TrialFolder
-    from gradsharding.trials.trial import run_trial
 
-    wiring: Wiring = context.obj
     folder = TrialFolder(directory)
+    run_job = partial(_show_trial, context.obj, folder)
     try:
-        with wiring.runtime(None, None) as runtime, closing(TrialView(job, folder)) as view:
-            results, has_trained = run_trial(job, folder, runtime, view.show)
+        if job.flower is None:
+            run_job(with_method(job, job.series.method))
+        else:
+            with setup_errors(), usage_errors():
+                from gradsharding.trials.flower.app_trial import run_app_trial
+
+                given = flower_options.overriding(context)
+                run_app_trial(job, given, folder, flower_options.print_translation, run_job)
     except TrialFailed as failure:
         print_error("error", str(failure))
         print_message(f"fix the cause, then {_resume_hint(job.overwrites)}")
         return FAILED
+    return DONE
+
+
+def _show_trial(wiring: Wiring, folder: "TrialFolder", job: "Job") -> "Results":
+    from gradsharding.cli.simulating.ending import ending_rows
+    from gradsharding.cli.simulating.view import TrialView
+    from gradsharding.trials.trial import run_trial
+
+    with wiring.runtime(None, None) as runtime, closing(TrialView(job, folder)) as view:
+        results, has_trained = run_trial(job, folder, runtime, view.show)
     typer.echo()
     print_table(ending_rows(folder, results, has_trained))
-    return DONE
+    return results
 
 
 def _site_names(count: int | None, members: str | None) -> tuple[str, ...]:
@@ -284,11 +306,34 @@ def _site_names(count: int | None, members: str | None) -> tuple[str, ...]:
     raise typer.BadParameter("Specify either --sites with a number, or --members with names.")
 
 
+def _check_flower(job: "Job") -> None:
+    from gradsharding.flower_apps.project import PARTITION
+
+    if job.flower is None:
+        return
+    for option, value, why in (
+        ("--num-examples", job.num_examples, "the ClientApp reports its own number"),
+        ("--evaluate", job.evaluator, "the ClientApp scores the models"),
+        ("--test", job.test, "the app's evaluate_fn scores the models"),
+    ):
+        if value is not None:
+            raise typer.BadParameter(f"{option} cannot be used with --flower, because {why}.")
+    if job.is_secure and job.max_trainers is not None:
+        raise typer.BadParameter(
+            "--max-trainers cannot be used with --flower and --secure, because each site then "
+            "keeps the app in a process of its own."
+        )
+    if PARTITION in job.flower.node_config:
+        raise typer.BadParameter(
+            f"--node-config applies to all sites, so omit {PARTITION}: each site gets its own."
+        )
+
+
 def _check_commands(job: "Job") -> None:
-    if sum(given is not None for given in (job.function, job.trainer, job.script)) != 1:
+    if sum(given is not None for given in (job.function, job.trainer, job.script, job.flower)) != 1:
         raise typer.BadParameter(
             "Specify one of --function or --exec with a function or command that trains one round, "
-            "or --script with a program that uses Site or federate."
+            "--script with a program that uses Site or federate, or --flower with a Flower app."
         )
     for option, value, why in (
         ("--max-trainers", job.max_trainers, "every site's script runs until the series ends"),

@@ -15,7 +15,7 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job, OptionValue, assignments_in, option_arguments
 
 _FILE = Path("series.yaml")
-_NOT_OF_INIT = ("--test", "--keep-rounds")
+_NOT_OF_INIT = ("--test", "--keep-rounds", "--node-config")
 _DEFAULTS = {
     "--method": series_options.DEFAULT_METHOD,
     "--deadline": series_options.DEFAULT_DEADLINE_SECONDS,
@@ -97,7 +97,16 @@ def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[
         "--evaluators": ",".join(real.evaluators) or None,
     }
     target = f"s3://{real.bucket}/{real.prefix}"
-    return [next_commands.path_argument(job.model), target, *option_arguments(options)]
+    model = job.model if job.flower is None else job.given_model
+    paths = [] if model is None else [next_commands.path_argument(model)]
+    if job.flower is not None:
+        # The app's own values would replace any that are left out.
+        options["--flower"] = str(job.flower.folder)
+        options["--method"] = real.method
+        options["--sample"] = real.sample or len(real.members or ())
+        if real.buffers == ():
+            options["--buffers"] = "none"
+    return [*paths, target, *option_arguments(options)]
 
 
 def _site_line(job: Job, real: SeriesTemplate, site: str) -> str:
@@ -118,6 +127,7 @@ def _site_line(job: Job, real: SeriesTemplate, site: str) -> str:
             "--share-metrics": job.is_secure and ranks_by_metrics,
         }
     )
+    programs += job.flower_arguments(site)
     if site in real.evaluators:
         programs = ["--test", str(job.test)]
     join = next_commands.member_commands(real, site, _FILE, None, programs)["join"]

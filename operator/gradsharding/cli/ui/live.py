@@ -171,7 +171,8 @@ def facts(
             notes = [f"{name} {evaluations.describe(x)}" for name, x in model.metrics.items()]
             notes += [f"none from {named(model.missing)}"] if model.missing else []
             notes += [f"invalid at {site}: {why}" for site, why in model.invalid.items()]
-            yield f"evaluation of {evaluations.model_name(report, model)}", "; ".join(notes)
+            subject = f"evaluation of {evaluations.model_name(report, model)}"
+            yield subject, "; ".join(notes) or "no scores"
     restarts = list(restart_rows(report))
     yield from restarts
     # Going back may have left no best model, and the last line must not name a discarded one.

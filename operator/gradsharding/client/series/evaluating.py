@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.connection.operations import Payload, put_object
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
     from gradsharding.client.connection.waiting import Tell
 
+NO_SCORES: Mapping[str, float] = MappingProxyType({})
+"""Tells the series not to wait for this site's scores. Any other empty mapping is a mistake."""
+
 
 def send_evaluation(
     store: Access,
@@ -29,6 +33,7 @@ def send_evaluation(
     tell: Tell,
 ) -> bool:
     """Store scores of the pointer's model in its bucket, as ``Federation.submit_evaluation`` does."""
+    abstains = metrics is NO_SCORES
     if isinstance(metrics, Mapping):  # ``validated`` reports anything else
         metrics, among_metrics = split_num_examples(metrics)
         num_examples = among_metrics if num_examples is None else num_examples
@@ -39,7 +44,7 @@ def send_evaluation(
     valid, found = validated(metrics, "evaluation", pointer.best_metric)
     for warning in found:
         tell(warning.message)
-    if not valid:
+    if not valid and not abstains:
         tell("no evaluation was sent: it has no valid metric")
         return False
     key = evaluation_key(pointer.evaluation, client)

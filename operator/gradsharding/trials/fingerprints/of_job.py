@@ -1,10 +1,12 @@
 """Take the fingerprints of a job's functions and scripts."""
 
+import hashlib
 import shlex
 from concurrent.futures import wait
 from pathlib import Path
 from typing import Any
 
+from gradsharding.flower_apps.project import FlowerApp
 from gradsharding.joining.loading import load_function
 from gradsharding.trials.fingerprints.fingerprint import Fingerprint
 from gradsharding.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
@@ -21,6 +23,8 @@ _INTERRUPT_SECONDS = 0.1
 
 def job_fingerprints(job: Job, folder: TrialFolder) -> dict[str, Fingerprint] | None:
     """Return them by role, or None if a file cannot be imported, which the sites will report."""
+    if job.flower is not None and not job.is_secure:
+        return {TRAIN: _of_flower_app(job.flower)}
     given = {TRAIN: job.function, "test": job.test, "evaluate": job.evaluate}
     functions = {role: function for role, function in given.items() if function is not None}
     fingerprints = _of_functions(functions, job, folder)
@@ -29,6 +33,18 @@ def job_fingerprints(job: Job, folder: TrialFolder) -> dict[str, Fingerprint] | 
     if fingerprints is not None and command is not None and not job.is_secure:
         fingerprints[TRAIN] = _of_command(command)
     return fingerprints
+
+
+def _of_flower_app(app: FlowerApp) -> Fingerprint:
+    """Describe the ClientApp's files and the run config, whose values may be secrets."""
+    module = app.client.partition(":")[0]
+    script = app.folder / f"{module.replace('.', '/')}.py"
+    code = take_script_fingerprint(script, app.folder, package=module.rpartition(".")[0])
+    config = {
+        f"{name} in the run config": hashlib.sha256(repr(value).encode()).hexdigest()
+        for name, value in app.run_config.items()
+    }
+    return Fingerprint(code.parts | config)
 
 
 def _of_command(command: str) -> Fingerprint:

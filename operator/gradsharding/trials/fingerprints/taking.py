@@ -52,10 +52,12 @@ def take_fingerprint(function: Callable[..., object]) -> Fingerprint:
     return Fingerprint(parts, full_parts)
 
 
-def take_script_fingerprint(script: Path) -> Fingerprint:
+def take_script_fingerprint(
+    script: Path, root: Path | None = None, package: str = ""
+) -> Fingerprint:
     """Describe a whole file, and the user's files that it imports."""
-    files = OwnFiles(first=[str(script.resolve().parent)])
-    files.add_file(ITSELF, script)
+    files = OwnFiles(first=[str(root.resolve() if root else script.resolve().parent)])
+    files.add_file(ITSELF, script, package)
     return Fingerprint({PYTHON: _PYTHON_VERSION, **files.digests})
 
 

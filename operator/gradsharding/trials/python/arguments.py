@@ -81,6 +81,11 @@ def check_functions(**values: object) -> None:
 
 def check_signatures(train: Train, test: Score | None, evaluate: Evaluate | None) -> None:
     """Raise UsageError if a function does not take what it will be called with."""
+    if any(base.__module__.startswith("flwr.") for base in type(train).__mro__):
+        raise UsageError(
+            f"train is Flower's {type(train).__name__}, not a function train(weights, site). "
+            "To run a Flower app, use the command 'gradsharding simulate --flower DIR'."
+        )
     try:
         check_parameters(train, ("weights", "site"), "train")
         if test is not None:

@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 
+from gradsharding.flower_apps.project import SERVER_SCORES
 from gradsharding.parallel import usable_cores
 from gradsharding.trials import wrapper
 from gradsharding.trials.folder import TrialFolder
@@ -37,7 +38,7 @@ def site_launch(job: Job, folder: TrialFolder, name: str, fingerprint: str | Non
 def shared_environment(job: Job) -> dict[str, str]:
     """Return the variables that all sites have."""
     defaults = {"PYTHONUNBUFFERED": "1"}  # or the end of a log would be missing or out of order
-    if job.function is None:
+    if not job.trains_in_workers:
         # Each PyTorch process would otherwise use all cores.
         defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
     else:
@@ -48,7 +49,10 @@ def shared_environment(job: Job) -> dict[str, str]:
 def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:
     """Return the variables that differ between the sites."""
     # A pin in the user's own folder would outlast the trial, and could block a later one.
-    return job.site_variables(name) | {"XDG_STATE_HOME": str(folder.site(name).state)}
+    variables = job.site_variables(name) | {"XDG_STATE_HOME": str(folder.site(name).state)}
+    if job.server_evaluate is not None:
+        variables[SERVER_SCORES] = str(folder.server_scores.absolute())
+    return variables
 
 
 def _join_command(job: Job, folder: TrialFolder, name: str, fingerprint: str | None) -> list[str]:
@@ -74,7 +78,7 @@ def _join_command(job: Job, folder: TrialFolder, name: str, fingerprint: str | N
     if fingerprint is not None:
         # Without the metrics, the view and the report would be empty.
         options += ["--identity", str(site.key), "--roster", fingerprint, "--share-metrics"]
-    return [*GRADSHARDING, "join", *options]
+    return [*GRADSHARDING, "join", *options, *job.flower_arguments(name)]
 
 
 def _shared_lock(job: Job, folder: TrialFolder, name: str) -> str:

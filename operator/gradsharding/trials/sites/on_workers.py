@@ -95,13 +95,13 @@ def worker_sites(
 
 
 def _work(job: Job, folder: TrialFolder) -> Work:
-    train = job.function if job.trainer is None else shlex.split(job.trainer)
+    train = job.flower or (job.function if job.trainer is None else shlex.split(job.trainer))
     assert train is not None
     score = job.test if job.evaluate is None else job.evaluate
     has_functions = job.function is not None or score is not None
     return Work(
         train=train,
-        score=score if job.evaluator is None else shlex.split(job.evaluator),
+        score=job.flower or (score if job.evaluator is None else shlex.split(job.evaluator)),
         count=len(job.sites),
         seed=job.series.seed or 0,
         num_examples=job.num_examples,

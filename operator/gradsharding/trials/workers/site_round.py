@@ -8,13 +8,14 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.series.federation import Federation
 from gradsharding.documents.invitation import Invitation
 from gradsharding.errors import GradsShardingError, MemberRemoved, ModelWarning
+from gradsharding.flower_apps.project import FlowerApp
 from gradsharding.joining.calls import score_model, train_round
 from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
 from gradsharding.joining.errors import SetupError, TrainerFailed
@@ -44,6 +45,9 @@ from gradsharding.trials.workers.generators import CopiedGenerators
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators
 
+if TYPE_CHECKING:
+    from gradsharding.flower_apps.site import FlowerSite
+
 _imported_generators = CopiedGenerators()
 
 
@@ -51,8 +55,8 @@ _imported_generators = CopiedGenerators()
 class Work:
     """What all sites share. ``train`` and ``score`` may also be ``FILE.py:NAME``, or a command."""
 
-    train: Train | str | Sequence[str]
-    score: Score | Evaluate | str | Sequence[str] | None
+    train: Train | str | Sequence[str] | FlowerApp
+    score: Score | Evaluate | str | Sequence[str] | FlowerApp | None
     count: int
     seed: int = 0
     num_examples: int | None = None
@@ -67,7 +71,7 @@ class Work:
     @property
     def leaves_final_model(self) -> bool:
         """Whether sites need their own copy: with their local tensors, or for a command."""
-        is_function = callable(self.train) or isinstance(self.train, str)
+        is_function = callable(self.train) or isinstance(self.train, str | FlowerApp)
         return self.keeps_local or not is_function
 
 
@@ -109,7 +113,9 @@ def run_task(work: Work, task: Task) -> list[str]:
 
     def on_event(event: Event) -> None:
         match event:
-            case Problem(message):
+            case Problem(message, cause):
+                if cause is not None:
+                    log("".join(traceback.format_exception(cause)))
                 problems.append(message)
                 log(f"warning: {message}\n")
             case Notice(message):
@@ -180,6 +186,8 @@ def _options(work: Work, trainer: Trainer | None, scorer: Scorer | None) -> Join
 
 
 def _trainer(work: Work, task: Task) -> Trainer:
+    if isinstance(work.train, FlowerApp):
+        return _flower_site(work.train, work, task)
     train = _load(work.train, "--function") if isinstance(work.train, str) else work.train
     if not callable(train):
         return CommandTrainer(shlex.join(train), train)
@@ -189,6 +197,8 @@ def _trainer(work: Work, task: Task) -> Trainer:
 
 
 def _scorer(work: Work, task: Task) -> Scorer | None:
+    if isinstance(work.score, FlowerApp):
+        return _flower_site(work.score, work, task)
     score = _load(work.score, "--test") if isinstance(work.score, str) else work.score
     if score is None:
         return None
@@ -198,6 +208,14 @@ def _scorer(work: Work, task: Task) -> Scorer | None:
     seeded = _seeded(score, work.seed, task)
     scorer_type = SiteScorer if work.scores_with_site else FunctionScorer
     return scorer_type(seeded, site.name, site.index or 0, work.count, work.seed, work.order)
+
+
+def _flower_site(app: FlowerApp, work: Work, task: Task) -> "FlowerSite":
+    from gradsharding.flower_apps.site import FlowerSite  # imports Flower
+
+    site = task.site
+    seed = partial(seed_generators, work.seed, site.name, task.round)
+    return FlowerSite(app.at_partition(site.index or 0, work.count), site.name, seed)
 
 
 def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[..., Any]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gradsharding.cli import flower_options
 from gradsharding.cli.commands.client.locations import connect, open_url_file
 from gradsharding.cli.exits import DONE, FAILED
 from gradsharding.cli.lifecycle import handle_interrupts
@@ -62,6 +63,8 @@ The --evaluate command has the same environment. It writes GRADSHARDING_METRICS,
   gradsharding join --urls hospital-7.json --function train.py:train --test train.py:score
 
   gradsharding join --urls north.json --identity north.key --roster FINGERPRINT --exec "python train.py"
+
+  gradsharding join --urls north.json --flower app/ --node-config "partition-id=0 num-partitions=2"
 
 A command is stopped once no round can use its update. The final model is left in DIR/model.safetensors and DIR/model/. \
 After an interruption, rerun the command to rejoin at the current round; a finished update is not trained again.
@@ -220,6 +223,9 @@ def join(
             "--verbose", help="Also show renewals, phases, transfers and the reason for each wait."
         ),
     ] = False,
+    flower: flower_options.Folder = None,
+    run_config: flower_options.RunConfig = None,
+    node_config: flower_options.NodeConfig = None,
 ) -> int:
     """Join a series: in each round, download the model, run a trainer and upload its update."""
     from gradsharding.documents.site_failure import recording_errors
@@ -235,6 +241,7 @@ def join(
         from gradsharding.cli.commands.client.trainers import (
             choose_scorer,
             choose_trainer,
+            flower_site,
             setup_errors,
         )
         from gradsharding.client import Federation, Invitation
@@ -248,9 +255,17 @@ def join(
         stack.enter_context(setup_errors())
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
         has_scorer = evaluate is not None or test is not None
-        if command is None and function is None and not has_scorer:
+        app = flower_options.parse_app(flower, run_config, node_config)
+        if app is not None and any(
+            given is not None for given in (command, function, num_examples, state_dict)
+        ):
             raise typer.BadParameter(
-                "Specify the trainer with --exec or --function. "
+                "With --flower, the ClientApp returns the weights and their number of examples: "
+                "omit --exec, --function, --num-examples and --state-dict."
+            )
+        if command is None and function is None and app is None and not has_scorer:
+            raise typer.BadParameter(
+                "Specify the trainer with --exec or --function, or a Flower app with --flower. "
                 "An evaluator needs only --evaluate or --test."
             )
         if function is not None and (num_examples is not None or state_dict is not None):
@@ -298,9 +313,16 @@ def join(
                 if problem := file_name_problem([name]):
                     raise typer.BadParameter(f"{problem}. Choose a working directory with --dir.")
             folder = Path(client)
+        trainer = choose_trainer(command, function, client)
+        scorer = choose_scorer(evaluate, test, client)
+        if app is not None:
+            trainer = site = flower_site(app, client)
+            if scorer is None and (identity is None or share_metrics):
+                scorer = site
         options = JoinOptions(
-            choose_trainer(command, function, client),
-            choose_scorer(evaluate, test, client),
+            trainer,
+            scorer,
+            is_scorer_implied=app is not None and not has_scorer,
             num_examples=num_examples,
             weighted=not uniform,
             retries=retries,

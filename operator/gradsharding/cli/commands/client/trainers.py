@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -13,6 +14,10 @@ from gradsharding.joining.errors import SetupError
 from gradsharding.joining.functions import FunctionScorer, FunctionTrainer
 from gradsharding.joining.loading import load_function
 from gradsharding.joining.trainer import Scorer, Trainer
+
+if TYPE_CHECKING:
+    from gradsharding.flower_apps.project import FlowerApp
+    from gradsharding.flower_apps.site import FlowerSite
 
 
 def choose_trainer(command: str | None, function: str | None, client: str) -> Trainer | None:
@@ -36,6 +41,13 @@ def choose_scorer(command: str | None, function: str | None, client: str) -> Sco
     if function is not None:
         return FunctionScorer(load_function(function, "--test"), client)
     return None
+
+
+def flower_site(app: "FlowerApp", client: str) -> "FlowerSite":
+    """Import Flower and the app of ``--flower``. Raises SetupError."""
+    from gradsharding.flower_apps.site import FlowerSite
+
+    return FlowerSite(app, client)
 
 
 @contextmanager

@@ -1,0 +1,108 @@
+"""Send one message to a ClientApp, and read its reply."""
+
+import hashlib
+from contextlib import chdir
+from pathlib import Path
+from typing import Any
+
+from gradsharding.errors import UpdateError
+from gradsharding.flower_apps import internals
+from gradsharding.flower_apps.arrays import from_record
+from gradsharding.flower_apps.instructions import Instructions, are_unnamed
+from gradsharding.flower_apps.internals import GET_PARAMETERS, records
+from gradsharding.flower_apps.project import Config, FlowerApp
+from gradsharding.formats.header import listed
+from gradsharding.joining.errors import TrainerCrashed
+from gradsharding.joining.functions import without_promotion
+from gradsharding.joining.loading import load_instance
+from gradsharding.joining.weights import Weights, as_arrays
+from gradsharding_reducer.task import MAX_WEIGHT
+
+
+class _NodeConfig(dict[str, Any]):
+    """Says how to set a missing value. A default partition would give all sites the same data."""
+
+    def __missing__(self, name: str) -> Any:
+        raise KeyError(f"this site has no {name}: set it with --node-config '{name}=VALUE'")
+
+
+class Node:
+    """The ClientApp of a named site. The constructor imports it, and raises SetupError."""
+
+    def __init__(self, app: FlowerApp, site: str) -> None:
+        self._app = app
+        self._client = load_instance(app.client, app.folder, internals.ClientApp, "--flower")
+        internals.check_client(self._client)
+        self._id = int.from_bytes(hashlib.sha256(site.encode()).digest()[:7])
+
+    def context(self, state: Any) -> Any:
+        """Return the context of one call. Nothing in it comes from the coordinator."""
+        node_config = _NodeConfig(self._app.node_config)
+        return internals.new_context(self._id, node_config, self._app.run_config, state)
+
+    def call(self, kind: str, number: int, content: Config, context: Any, is_legacy: bool) -> Any:
+        """Run the app's mods and handler, and return the reply's content. Raises TrainerCrashed."""
+        message = internals.new_message(content, kind, self._id, number)
+        subject = f"the ClientApp's {kind}"
+        try:
+            with chdir(Path.cwd()):  # The site's paths may be relative.
+                reply = self._client(message, context)
+        except (Exception, SystemExit) as error:
+            raise TrainerCrashed(f"{subject} raised {type(error).__name__}: {error}") from error
+        if not isinstance(reply, records.Message):
+            raise TrainerCrashed(f"{subject} returned {type(reply).__name__}, not a Message")
+        if reply.has_error():
+            raise TrainerCrashed(f"{subject} replied with an error: {reply.error.reason}")
+        if is_legacy and (failure := internals.legacy_failure(reply.content, kind)) is not None:
+            raise TrainerCrashed(f"{subject} replied with an error: {failure}")
+        return reply.content
+
+    def initial_weights(self) -> Weights:
+        """Ask a ``NumPyClient`` for its parameters. Raises TrainerCrashed and UpdateError."""
+        _, config_key = internals.legacy_keys(GET_PARAMETERS)
+        content = {config_key: records.ConfigRecord()}
+        context = self.context(records.RecordDict())
+        reply = self.call(GET_PARAMETERS, 0, content, context, is_legacy=True)
+        return from_record(_only(reply.array_records, "ArrayRecord"))
+
+
+def reply_weights(reply: Any, model: Weights) -> Weights:
+    """Return a reply's arrays under the model's names. Raises UpdateError."""
+    weights = from_record(_only(reply.array_records, "ArrayRecord"))
+    if weights.keys() != model.keys():
+        is_list = are_unnamed(weights) or are_unnamed(model)
+        if not is_list or len(weights) != len(model):
+            different = listed(sorted(weights.keys() ^ model.keys()))
+            raise UpdateError(
+                f"it must have the same arrays as the model, but differs in {different}"
+            )
+        weights = dict(zip(model, weights.values(), strict=True))
+    dtypes = {name: array.dtype for name, array in model.items()}
+    for name, array in weights.items():
+        # Apps for scikit-learn start from float64 zeros, and train in the dtype of their data.
+        if dtypes[name].name == "float64":
+            weights[name] = array.astype(dtypes[name], copy=False)
+    return without_promotion(as_arrays(weights, "its arrays"), dtypes)
+
+
+def reply_metrics(reply: Any, kind: str, instructions: Instructions) -> tuple[Config, int]:
+    """Return a reply's metrics and its weight. Raises UpdateError."""
+    if instructions.is_legacy:
+        metrics = internals.legacy_metrics(reply, kind)
+    else:
+        record = _only(reply.metric_records, "MetricRecord")
+        metrics = dict(record)
+    weight = metrics.pop(instructions.weight_key, None)
+    is_number = isinstance(weight, int | float)
+    if not (is_number and 0 <= weight <= MAX_WEIGHT and weight == int(weight)):
+        raise UpdateError(
+            f"the strategy weights replies by the metric {instructions.weight_key!r}, which must "
+            f"be a whole number from 0 to 2^53, not {weight!r:.40}"
+        )
+    return metrics, int(weight)
+
+
+def _only(found: Any, kind: str) -> Any:
+    if len(found) != 1:
+        raise UpdateError(f"it has {len(found)} {kind}s, but a round takes one: put all in one")
+    return next(iter(found.values()))

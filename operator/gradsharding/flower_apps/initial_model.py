@@ -1,0 +1,83 @@
+"""Read, check and reuse the initial model of a Flower app."""
+
+from pathlib import Path
+
+import numpy as np
+
+from gradsharding.client import download
+from gradsharding.client.connection.access import Access
+from gradsharding.client.sources.conversion import (
+    converted,
+    names_before_conversion,
+    needs_conversion,
+)
+from gradsharding.errors import StoreRefused
+from gradsharding.flower_apps.instructions import CONFIG_FILE, are_unnamed
+from gradsharding.joining.errors import SetupError
+from gradsharding.joining.weights import Weights, in_order, read_weights
+from gradsharding.model_files.mapped import load
+
+MODEL_FILE = "model.safetensors"
+
+
+def read_given_model(path: Path, own: Weights, is_legacy: bool) -> Weights:
+    """Read MODEL with the names and order of the app's ``own``, if it has one. Raises SetupError."""
+    keeps_order = not path.is_dir() and needs_conversion(path)
+    if keeps_order:
+        with converted(path, None) as (file, _):
+            weights = in_order(read_weights(file), list(names_before_conversion(path)))
+    else:
+        weights = read_weights(path)
+    takes_list = are_unnamed(own) if own else is_legacy
+    if takes_list:
+        if not (keeps_order or are_unnamed(weights)):
+            raise SetupError(
+                f"the app takes its arrays by position, but {path} does not keep their order. "
+                'Save them with numpy.savez("model.npz", *arrays).'
+            )
+        weights = {str(index): array for index, array in enumerate(weights.values())}
+    if own and _shapes(weights) != _shapes(own):
+        raise SetupError(
+            f"the arrays in {path} have other names or shapes than the app's initial model. "
+            "Give a model of this app, or omit it."
+        )
+    return in_order(weights, list(own))
+
+
+def require_buffers(names: list[str], buffers: tuple[str, ...] | None, cause: str) -> None:
+    """Raise SetupError if ``cause`` may treat statistics as weights, because no name tells them."""
+    if buffers is None and are_unnamed(names):
+        raise SetupError(
+            f"the app's arrays have no names, so {cause} would also change any statistics among "
+            "them, and could make a BatchNorm variance negative. Give their positions from 0, as in "
+            "--buffers 4 --buffers 5, or pass --buffers none if the model has none."
+        )
+
+
+def adopt_stored_model(folder: Path, store: Access, prefix: str, *, with_config: bool) -> bool:
+    """Replace the model in a folder by an earlier run's, because apps draw a new one each time.
+
+    Returns whether that changed any values. A model with other tensors is not adopted, so that its
+    upload reports the conflict.
+    """
+    key = prefix + MODEL_FILE
+    try:
+        if store.head(key) is None:
+            return False
+    except StoreRefused:  # Without ListBucket, AWS denies requests for missing keys.
+        return False
+    copy = folder / ".stored"
+    config = [CONFIG_FILE] if with_config else []
+    download(store, key, f"{copy}/", config=config)
+    stored = load(copy / MODEL_FILE)
+    drawn = load(folder / MODEL_FILE)
+    if _shapes(stored) != _shapes(drawn):
+        return False
+    differs = not all(np.array_equal(stored[name], drawn[name]) for name in stored)
+    for name in (MODEL_FILE, *config):
+        (copy / name).replace(folder / name)
+    return differs
+
+
+def _shapes(weights: Weights) -> dict[str, tuple[int, ...]]:
+    return {name: array.shape for name, array in weights.items()}

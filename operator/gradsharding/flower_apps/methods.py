@@ -1,0 +1,89 @@
+"""Choose the aggregation method that computes what a strategy would."""
+
+from typing import Any
+
+from gradsharding.flower_apps.project import Config
+from gradsharding.flower_apps.strategies import KEEP_SERVER, StrategyRun, is_flowers
+from gradsharding.joining.errors import SetupError
+from gradsharding_reducer.methods import METHODS, built_in
+
+_AS_FEDAVG = ("FedProx", "FedOpt", "FaultTolerantFedAvg")
+"""FedProx only adds a config value, and the other two inherit or repeat the weighted mean."""
+_ATTRIBUTES = {
+    "serverLearningRate": ("server_learning_rate", "eta"),
+    "serverMomentum": ("server_momentum",),
+    "beta": ("beta",),
+    "beta1": ("beta_1",),
+    "beta2": ("beta_2",),
+    "tau": ("tau",),
+    "byzantine": ("num_malicious_nodes", "num_malicious_clients"),
+    "keep": ("num_nodes_to_select", "num_clients_to_keep"),
+}
+"""Where a strategy keeps each of our parameters. The defaults differ between Flower's APIs."""
+
+
+def choose_method(run: StrategyRun, given: str | None) -> tuple[str, Config]:
+    """Return the method, which is ``given`` if that is set, and its parameters. Raises SetupError."""
+    for layer in run.layers:
+        _check_replaceable(layer)
+    nearest = _nearest_method(run.layers[-1])
+    method = given or _equal_method(run.strategy, nearest)
+    if method != nearest:
+        return method, {}
+    parameters = {}
+    for parameter in METHODS[method].parameters:
+        for attribute in _ATTRIBUTES.get(parameter.name, ()):
+            if (value := run.option(attribute)) is not None:
+                parameters[parameter.name] = value
+    return method, parameters
+
+
+def has_own_code(strategy: Any) -> bool:
+    """Check whether the app has subclassed a strategy, or replaced its aggregation."""
+    is_patched = not {"aggregate_train", "aggregate_fit"}.isdisjoint(vars(strategy))
+    return is_patched or not is_flowers(type(strategy))
+
+
+def _check_replaceable(strategy: Any) -> None:
+    for base in type(strategy).__mro__:
+        name = base.__name__
+        if name.startswith(("DifferentialPrivacy", "DPFedAvg")):
+            raise SetupError(
+                f"{name} protects the sites' privacy on Flower's server, and no --method would keep "
+                "that protection. Remove the wrapper and its mod, and set aggregation.clipping and "
+                f"aggregation.noise in the series file, {KEEP_SERVER}"
+            )
+        if name.startswith("FedXgb"):
+            raise SetupError(
+                f"{name} combines decision trees, but every --method needs arrays of fixed shapes. "
+                "Keep running this app on Flower's server."
+            )
+
+
+def _nearest_method(strategy: Any) -> str | None:
+    """Name our method for the class of Flower's that a strategy is or extends."""
+    flowers = (base.__name__ for base in type(strategy).__mro__ if is_flowers(base))
+    name = next(flowers, "")
+    if name in _AS_FEDAVG:
+        return "FedAvg"
+    if name == "Krum" and getattr(strategy, "num_clients_to_keep", 0) > 0:
+        return "MultiKrum"
+    return name if name in built_in() else None
+
+
+def _equal_method(strategy: Any, nearest: str | None) -> str:
+    name = type(strategy).__name__
+    # Bulyan takes the function with which it selects updates.
+    rule = getattr(strategy, "selection_rule", getattr(strategy, "first_aggregation_rule", None))
+    if has_own_code(strategy):
+        reason = f"the strategy {name} has the app's own code"
+    elif nearest is None or (rule is not None and not is_flowers(rule)):
+        reason = f"no built-in method computes what this {name} does"
+    elif nearest == "FedAdam":
+        reason = "Flower's FedAdam corrects its bias and ours does not, so the models would differ"
+    else:
+        return nearest
+    raise SetupError(
+        f"{reason}. Its aggregation, logging and checkpoints will not run. To go on without them, "
+        f"pass --method {nearest or 'FedAvg'}, or --method FILE.py with your own function."
+    )

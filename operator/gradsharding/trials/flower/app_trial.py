@@ -1,0 +1,95 @@
+"""Run a trial in place of a ServerApp's rounds, and hand its results back to the app."""
+
+import tempfile
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from gradsharding.flower_apps.client import Node
+from gradsharding.flower_apps.initial_model import MODEL_FILE
+from gradsharding.flower_apps.server import run_server
+from gradsharding.flower_apps.strategies import Outcome, StrategyRun
+from gradsharding.flower_apps.translation import Request, Row, translate
+from gradsharding.joining.errors import SetupError, TrainerFailed
+from gradsharding.joining.weights import Weights
+from gradsharding.trials.checks import check_job
+from gradsharding.trials.custom_method import with_method
+from gradsharding.trials.flower.server_scores import app_weights, read_server_scores
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job
+from gradsharding.trials.results import Results
+from gradsharding.trials.workers.seeding import seed_generators
+
+
+def run_app_trial(
+    job: Job,
+    given: frozenset[str],
+    folder: TrialFolder,
+    show: Callable[[list[Row]], None],
+    run_job: Callable[[Job], Results],
+) -> None:
+    """Complete a job from its Flower app, ``show`` the translation, and have ``run_job`` run it.
+
+    ``given`` is that of ``Request``. Raises SetupError, and the errors of ``run_job``.
+    """
+    app = job.flower
+    assert app is not None
+
+    def ask_client() -> Weights:
+        first = Node(app.at_partition(0, len(job.sites)), job.sites[0])
+        try:
+            return first.initial_weights()
+        except TrainerFailed as error:
+            raise SetupError(
+                f"the strategy has no initial parameters, and {error}. Pass a MODEL."
+            ) from error.__cause__
+
+    request = Request(
+        series=job.series,
+        given=given,
+        model=job.given_model,
+        is_secure=job.is_secure,
+        ask_client=ask_client,
+    )
+
+    def take_over(run: StrategyRun) -> Outcome:
+        series, rows = translate(run, request, job.model)
+        show(rows)
+        complete = replace(
+            job,
+            series=series,
+            sets_rounds=job.sets_rounds or _has_more_rounds(folder, series.rounds),
+            server_evaluate=run.evaluate if run.evaluates else None,
+        )
+        results = run_job(with_method(complete, series.method))
+        return _outcome(complete, folder, results)
+
+    with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
+        job = replace(job, model=Path(temporary), has_temporary_model=True)
+        check_job(job, folder.path)  # before the app takes its time to load
+        # As in the workers, so that all agree on what the app's modules draw when imported.
+        seed_generators(job.series.seed or 0)
+        run_server(app, len(job.sites), take_over)
+
+
+def _has_more_rounds(folder: TrialFolder, rounds: int) -> bool:
+    record = folder.read_record()
+    return record is not None and rounds > record.rounds
+
+
+def _outcome(job: Job, folder: TrialFolder, results: Results) -> Outcome:
+    report = results.report
+    server = read_server_scores(folder)
+    train = {
+        summary.round: dict(summary.metrics)
+        for summary in report.rounds
+        if summary.state == "Succeeded"
+    }
+    evaluate = {}
+    for evaluation in report.evaluations:
+        means = {name: metric.mean for name, metric in evaluation.metrics.items()}
+        for name in server.get(evaluation.round, ()):
+            means.pop(f"server_{name}", None)
+        if means:
+            evaluate[evaluation.round] = means
+    return Outcome(app_weights(job, results.final_model / MODEL_FILE), train, evaluate, server)

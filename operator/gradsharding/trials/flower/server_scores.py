@@ -1,0 +1,79 @@
+"""Call a Flower app's ``evaluate_fn`` for each model, before the sites get to work.
+
+It runs in this process, because it may share variables with the app's ``main()``. The results go into
+files, from which the sites add them to their own scores, and which a resumed trial reuses.
+"""
+
+import asyncio
+import json
+import traceback
+from pathlib import Path
+from typing import Any
+
+from gradsharding.api.pointer import Model, Pointer
+from gradsharding.api.series import SeriesSpec
+from gradsharding.client import download
+from gradsharding.client.connection.store import Store
+from gradsharding.flower_apps.initial_model import MODEL_FILE
+from gradsharding.flower_apps.instructions import read_instructions
+from gradsharding.flower_apps.project import Config
+from gradsharding.joining.weights import Weights, in_order
+from gradsharding.model_files.filesystem import replacing
+from gradsharding.model_files.mapped import load
+from gradsharding.sdk.series_loop import ServeSites
+from gradsharding.store import Bucket
+from gradsharding.trials.errors import TrialFailed
+from gradsharding.trials.folder import TrialFolder
+from gradsharding.trials.job import Job
+
+
+def with_server_scores(
+    serve: ServeSites | None, job: Job, folder: TrialFolder, series: SeriesSpec, store: Store
+) -> ServeSites | None:
+    """Return a ``serve`` that first scores the pointer's model, if the job has a function for it."""
+    evaluate = job.server_evaluate
+    if evaluate is None:
+        return serve
+    folder.server_scores.mkdir(parents=True, exist_ok=True)
+
+    def score(model: Model) -> None:
+        number = series.model_number(model.key)
+        result = folder.server_scores / f"{number}.json"
+        if number is None or result.exists():
+            return
+        copy = folder.server_scores / MODEL_FILE
+        download(store, model.key, copy, pointed=model)
+        weights = app_weights(job, copy)
+        try:
+            metrics = evaluate(number, weights)
+        except (Exception, SystemExit) as error:
+            details = traceback.format_exc().rstrip()
+            raise TrialFailed(f"evaluate_fn failed for round {number}:\n{details}") from error
+        with replacing(result) as file:
+            file.write(json.dumps(metrics, default=_plain).encode())
+        copy.unlink()
+
+    async def score_and_serve(pointer: Pointer, updates: Bucket) -> None:
+        if pointer.model is not None:
+            await asyncio.to_thread(score, pointer.model)
+        if serve is not None:
+            await serve(pointer, updates)
+
+    return score_and_serve
+
+
+def read_server_scores(folder: TrialFolder) -> dict[int, Config]:
+    """Return the results by round. A round for which the function returned None has none."""
+    files = folder.server_scores.glob("[0-9]*.json")
+    results = {int(file.stem): json.loads(file.read_bytes()) for file in files}
+    return {number: results[number] for number in sorted(results) if results[number] is not None}
+
+
+def app_weights(job: Job, model: Path) -> Weights:
+    """Map a model in the app's order. Excluded tensors have their initial values."""
+    weights = load(job.model / MODEL_FILE) | load(model)
+    return in_order(weights, read_instructions(job.model).names)
+
+
+def _plain(value: Any) -> object:
+    return value.tolist() if hasattr(value, "tolist") else str(value)
