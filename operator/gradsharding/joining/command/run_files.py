@@ -79,7 +79,7 @@ class RunFiles:
         return self._workspace.metrics
 
     def _await_listed(self, paths: list[Path]) -> None:
-        """Wait while the folder lists one of these paths, but the mount remembers it as absent."""
+        """Wait for files from another machine: NFS can list one while it caches its absence."""
         folder = self._workspace.folder
         for _ in range(_CACHE_SECONDS):
             names = retry_if_stale(partial(os.listdir, folder), folder)
