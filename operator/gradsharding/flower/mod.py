@@ -9,7 +9,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.common.constant import ErrorCode
 
-from gradsharding.errors import GradsShardingError, UpdateError
+from gradsharding.errors import GradsShardingError, SettingsError, UpdateError
 from gradsharding.flower.arrays import (
     ARRAYS,
     MODEL,
@@ -21,6 +21,12 @@ from gradsharding.flower.arrays import (
     as_tensors,
 )
 from gradsharding.flower_nvflare import Place, fetch, send, whole_weight
+
+_LEGACY_RECORDS = ("fitins.", "evaluateins.")
+_LEGACY_CLIENT = (
+    "StoreMod does not support NumPyClient or client_fn: use @app.train() and @app.evaluate(), "
+    "or run the original app with `gradsharding simulate --flower`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +57,13 @@ class StoreMod:
             return _failed(error, message)
         message.content = RecordDict(plain)
         del plain
-        reply = call_next(message, context)
+        try:
+            reply = call_next(message, context)
+        except KeyError as error:
+            # A mod cannot see what kind of app it wraps, only which record that app misses.
+            if not any(record in str(error) for record in _LEGACY_RECORDS):
+                raise
+            return _failed(SettingsError(_LEGACY_CLIENT), message)
         if UPDATE not in keys or reply.has_error():
             return reply
         try:

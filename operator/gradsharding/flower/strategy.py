@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from logging import ERROR, INFO, WARNING, getLogger
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import validate_message_reply_consistency
 
-from gradsharding.errors import ResourceError
+from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.flower.arrays import (
     ARRAYS,
     MODEL,
@@ -82,6 +82,7 @@ class StoreStrategy(FedAvg):
         )
         self._is_stored = initial_model is not None
         self._has_started = False
+        self._skips_training = False
 
     @property
     def model_key(self) -> str:
@@ -122,12 +123,13 @@ class StoreStrategy(FedAvg):
             evaluate_fn: Server-side evaluation. Only this makes the server download each model.
 
         Returns:
-            Flower's result, with empty ``arrays``. Call ``download`` for the model.
+            Flower's result, whose ``arrays`` are the final model. With ``initial_model`` and no
+            ``evaluate_fn``, the server never holds a model, so they are empty: call ``download``.
 
         Raises:
             ResourceError: The strategy was already started, has no initial model or two, or
                 ``command`` cannot be run.
-            RoundFailed: A round failed.
+            RoundFailed: A round failed, as it does when every client fails.
             StoreError: The store rejected a request or is unreachable.
         """
         if self._has_started:  # the updates of the earlier rounds are still in its folder
@@ -147,7 +149,7 @@ class StoreStrategy(FedAvg):
             assert evaluate_fn is not None
             return evaluate_fn(number, self.download())
 
-        return super().start(
+        result = super().start(
             grid,
             ArrayRecord(),
             num_rounds,
@@ -155,6 +157,23 @@ class StoreStrategy(FedAvg):
             train_config,
             evaluate_config,
             evaluate if evaluate_fn is not None else None,
+        )
+        if self._is_stored and evaluate_fn is None:
+            # This server may have too little memory for the model.
+            _log.warning(
+                "result.arrays is empty because initial_model is set: to save the final model, "
+                "call strategy.download(), or download %s from the bucket",
+                self.model_key,
+            )
+        else:
+            result.arrays = self.download()
+        return result
+
+    def initialize_parameters(self, *_args: Any, **_kwargs: Any) -> NoReturn:
+        """Reject Flower's legacy server, which calls this first. Raises ResourceError."""
+        raise ResourceError(
+            "StoreStrategy does not support server_fn or start_server: call its start() in "
+            "@app.main(), or run the original app with `gradsharding simulate --flower`"
         )
 
     def configure_train(
@@ -174,6 +193,8 @@ class StoreStrategy(FedAvg):
                 "would not reach the stored models: configure these with aggregation= "
                 "(see docs/concepts/privacy.md)"
             )
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        self._skips_training = not messages  # as with fraction_train=0
         return [
             self._with_keys(
                 message,
@@ -182,7 +203,7 @@ class StoreStrategy(FedAvg):
                     WEIGHTED_BY: self.weighted_by_key,
                 },
             )
-            for message in super().configure_train(server_round, arrays, config, grid)
+            for message in messages
         ]
 
     def configure_evaluate(
@@ -199,31 +220,41 @@ class StoreStrategy(FedAvg):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Run the round, and aggregate the metrics of the clients whose updates it included.
 
-        At least ``min_updates``, and half of the received updates, must be valid.
+        At least ``min_updates``, and half of the received updates, must be valid. A stored update
+        counts even if its reply was lost. Raises RoundFailed.
         """
+        if self._skips_training:
+            return None, None
         contents: dict[str, RecordDict] = {}
+        failure = None
         for reply in replies:
             node = reply.metadata.src_node_id
             if reply.has_error():
-                _log.log(WARNING, "node %d failed: %s", node, reply.error.reason)
+                failure = f"node {node} failed: {reply.error.reason}"
+                _log.log(WARNING, failure)
             elif RECORD not in reply.content:
-                _log.log(
-                    ERROR,
-                    "node %d is skipped because its reply has no update key: "
-                    "add StoreMod to its ClientApp",
-                    node,
+                failure = (
+                    f"node {node} is skipped because its reply has no update key: "
+                    "add StoreMod to its ClientApp"
                 )
+                _log.log(ERROR, failure)
             else:
                 contents[self._update_of(node, server_round)] = reply.content
-        if not contents:
-            return None, None
-        # Validate the metrics as FedAvg does, before paying for a round.
-        validate_message_reply_consistency(
-            [*contents.values()], self.weighted_by_key, check_arrayrecord=False
-        )
-        left_out = self._rounds.run(server_round, len(contents))
+        if contents:
+            # Validate the metrics as FedAvg does, before paying for a round.
+            validate_message_reply_consistency(
+                [*contents.values()], self.weighted_by_key, check_arrayrecord=False
+            )
+        try:
+            left_out = self._rounds.run(server_round, len(contents))
+        except RoundFailed as error:
+            if failure is None:
+                raise
+            raise RoundFailed(error.reason, f"{error.message} ({failure})") from None
         _log.log(INFO, "the model of round %d is %s", server_round, self.model_key)
         combined = [content for key, content in contents.items() if key not in left_out]
+        if not combined:
+            return ArrayRecord(), None
         return ArrayRecord(), self.train_metrics_aggr_fn(combined, self.weighted_by_key)
 
     def _update_of(self, node: int, server_round: int) -> str:

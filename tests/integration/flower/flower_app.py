@@ -10,11 +10,13 @@ import sys
 from pathlib import Path
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
+from flwr.server import Server, SimpleClientManager
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
-from local_grid import run_locally
+from local_grid import LocalGrid, run_locally
 
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.flower import Place, StoreMod, StoreStrategy
@@ -80,6 +82,26 @@ def described(strategy, arrays, result):
     }
 
 
+def legacy_client(context: Context):
+    return NumPyClient().to_client()
+
+
+class LossyGrid(LocalGrid):
+    """Loses every reply."""
+
+    def send_and_receive(self, messages, *, timeout=None):
+        super().send_and_receive(messages)
+        return []
+
+
+def failure_of(strategy, grid, **changes):
+    try:
+        strategy.start(grid, initial(), num_rounds=1, train_config=config(**changes))
+    except RoundFailed as error:
+        return [str(error.reason), error.message]
+    return None
+
+
 @server_app.main()
 def main(grid, context):
     options = {"min_train_nodes": 3, "min_evaluate_nodes": 3, "min_available_nodes": 3}
@@ -104,23 +126,31 @@ def main(grid, context):
     for name, changes in {"stored": {}, **runs}.items():
         strategy = stored()
         result = begin(strategy, initial(), **changes)
-        report[name] = described(strategy, strategy.download(), result)
+        report[name] = described(strategy, result.arrays, result)
     optimizer = {"method": "FedAdam", "serverLearningRate": 0.05}
     strategy = stored(initial_model=report["stored"]["key"], aggregation=optimizer)
     result = begin(strategy)
     report["adam"] = described(strategy, strategy.download(), result)
-    strategy = stored()
-    begin(strategy, initial(), mute=3)
-    report["mute"] = strategy.model_key
+    strategy = stored(initial_model=report["stored"]["key"], fraction_train=0.0)
+    result = strategy.start(grid, num_rounds=1)
+    report["untrained"] = described(strategy, strategy.download(), result)
     for again, arrays in ((strategy, [initial()]), (stored(), [])):
         try:
             begin(again, *arrays)
         except ResourceError as error:
             report.setdefault("refused", []).append(str(error))
+    report["failed"] = failure_of(stored(min_updates=3), grid, spoiled=1)
+    report["mute"] = failure_of(stored(), grid, mute=3)
+    report["silent"] = failure_of(stored(), LossyGrid(client_app, 3), mute=3)
+    legacy_app = ClientApp(client_fn=legacy_client, mods=[StoreMod(place)])
+    report["legacy"] = failure_of(stored(), LocalGrid(legacy_app, 3))
+    strategy = stored()
+    result = strategy.start(LossyGrid(client_app, 3), initial(), 1, train_config=config())
+    report["lossy"] = described(strategy, result.arrays, result)
     try:
-        begin(stored(min_updates=3), initial(), spoiled=1)
-    except RoundFailed as error:
-        report["failed"] = [str(error.reason), error.message]
+        Server(client_manager=SimpleClientManager(), strategy=stored()).fit(1, None)
+    except ResourceError as error:
+        report["legacy server"] = str(error)
     Path(RESULTS).write_text(json.dumps(report))
 
 

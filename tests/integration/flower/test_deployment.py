@@ -43,7 +43,7 @@ def test_two_rounds_on_two_nodes(seaweedfs, tmp_path):
     for found, begun in zip(report["layers"], (np.zeros((3, 2)), np.ones(5)), strict=True):
         assert np.allclose(found, begun + 2 * step, rtol=0, atol=4 * 2.0**-23)
         assert np.shape(found) == begun.shape
-    assert report["held"] == 0, "the server app has held no array"
+    assert report["held"] == 2, "the result lacks the final model"
     assert report["metrics"]["2"] == pytest.approx({"node": 17 / 27})
     body = bucket.get(f"{report['key']}.manifest.json")
     assert sorted(one["weight"] for one in json.loads(body)["participants"]) == [10, 17]

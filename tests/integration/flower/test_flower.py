@@ -86,10 +86,20 @@ def test_metrics_match_flower_fedavg(report):
     assert set(report["stored"]["server"]) == {"0", "1", "2"}
 
 
-def test_server_holds_no_arrays(report, bucket):
-    assert report["plain"]["held"] == 12
-    assert report["stored"]["held"] == 0
-    document = manifest(bucket, report["stored"]["key"])
+@pytest.mark.parametrize("run", ["stored", "adam"])
+def test_result_has_the_model_for_the_app_to_save(report, run):
+    assert report[run]["held"] == 12
+
+
+def test_server_that_never_held_a_model_warns_of_its_empty_result(report):
+    assert report["untrained"]["held"] == 0
+    (warning,) = re.findall(r"result\.arrays.*", report["log"])
+    assert report["untrained"]["key"] in warning
+
+
+@pytest.mark.parametrize("run", ["stored", "lossy"])
+def test_stored_updates_count_with_or_without_a_reply(report, bucket, run):
+    document = manifest(bucket, report[run]["key"])
     assert sorted(one["weight"] for one in document["participants"]) == [10, 17, 24]
 
 
@@ -123,8 +133,23 @@ def test_optimizer_resumes_from_stored_model(report, bucket):
     assert not same(report["adam"]["layers"], report["stored"]["layers"])
 
 
-def test_round_without_replies_keeps_the_model(report):
-    assert report["mute"].endswith("/initial.safetensors")
+def test_run_that_only_evaluates_keeps_the_model(report):
+    assert report["untrained"]["key"] == report["stored"]["key"]
+    assert set(report["untrained"]["evaluate"]) == {"1"}
+
+
+@pytest.mark.parametrize(
+    ("run", "cause"),
+    [("mute", "this client fails"), ("silent", "0 usable"), ("legacy", "NumPyClient")],
+)
+def test_round_fails_if_every_client_fails(report, run, cause):
+    reason, message = report[run]
+    assert reason == "QuorumNotMet"
+    assert cause in message
+
+
+def test_legacy_server_is_rejected(report):
+    assert "server_fn" in report["legacy server"]
 
 
 def test_failed_round_raises_its_reason(report):
@@ -135,5 +160,5 @@ def test_failed_round_raises_its_reason(report):
 
 def test_strategy_starts_once_from_exactly_one_model(report):
     again, without = report["refused"]
-    assert f"initial_model={report['mute']!r}" in again
+    assert f"initial_model={report['untrained']['key']!r}" in again
     assert "initial_arrays" in without
