@@ -111,7 +111,7 @@ jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 flower: .venv/ready $(KERNELS) .venv-flower/ready  ## Test gradsharding.flower, and compare our methods with Flower's
 	$(BIN)/pytest tests/integration/verification/test_against_flower.py tests/integration/flower $(ARGS)
 
-nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready  ## Test gradsharding.nvflare in NVFlare's simulator
+nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready .venv-torch/ready  ## Test gradsharding.nvflare in trials and in NVFlare's simulator
 	$(BIN)/pytest tests/integration/nvflare $(ARGS)
 
 tracking: .venv/ready .venv-tracking/ready  ## Test the exports of `gradsharding watch` with TensorBoard and MLflow

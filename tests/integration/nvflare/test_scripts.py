@@ -1,0 +1,99 @@
+"""Run scripts that import ``gradsharding.nvflare.client`` as the invited sites of trials."""
+
+import json
+import os
+import shlex
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+from install.environments import block
+
+from gradsharding.client import load
+
+ROOT = Path(__file__).parents[3]
+NVFLARE = ROOT / ".venv-nvflare"
+GUIDE = "docs/guides/nvflare.md"
+pytestmark = [
+    pytest.mark.framework,
+    pytest.mark.skipif(not (NVFLARE / "ready").exists(), reason="no NVFlare here: make nvflare"),
+    pytest.mark.timeout(1000),
+]
+SOURCES = [ROOT / "operator", ROOT / "reducer_image"]
+
+
+@pytest.fixture(autouse=True)
+def _in_nvflare_environment(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", joined([NVFLARE / "bin", ROOT / ".venv/bin"]), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", joined(SOURCES))
+
+
+def joined(folders):
+    return os.pathsep.join(map(str, folders))
+
+
+def shell(commands, status=0):
+    done = subprocess.run(["bash", "-ec", commands], capture_output=True, text=True, timeout=900)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stderr
+
+
+def simulate_steps(library, options, path=SOURCES):
+    """Run two rounds, each of which adds (1 * 3 + 2 * 6) / 3 = 5 to the weights."""
+    np.savez("initial.npz", w=np.zeros((64, 256), np.float32), count=np.array(7))
+    program = str(Path(__file__).with_name("stepping_site.py"))
+    script = shlex.join(["env", f"PYTHONPATH={joined(path)}", "python", program, library])
+    shell(
+        f"gradsharding simulate initial.npz --rounds 2 --setting step=3 {options} "
+        f"--script {shlex.quote(script)}"
+    )
+    return load("trial/model.safetensors")
+
+
+def read(file):
+    return json.loads(Path(file).read_text())
+
+
+def test_guide_learns_the_labels():
+    Path("train.py").write_text(block(GUIDE, "flare.init()"))
+    shell(block(GUIDE, "gradsharding simulate"))
+    np.testing.assert_allclose(load("trial/model.safetensors")["numpy_key"], range(8), atol=0.1)
+
+
+def test_compressed_series_averages_weights_and_differences_and_scores_every_model():
+    model = simulate_steps("numpy", "--sites 3 --compression Int8 --evaluation")
+    np.testing.assert_allclose(model["w"], 10, atol=0.05)
+    assert read("site-1.json") == [["train", 0, 2], ["train", 1, 2], ["validate", 1, 2]]
+    scores = [row["metrics"]["mean"]["mean"] for row in read("trial/report.json")["evaluations"]]
+    assert scores == pytest.approx([0, 5, 10], abs=0.05)
+
+
+def test_pytorch_script_receives_and_sends_its_own_tensors():
+    torch = list(ROOT.glob(".venv-torch/lib/*/site-packages"))
+    if not torch:
+        pytest.skip("no PyTorch here: make nvflare")
+    model = simulate_steps("torch", "--members site-1,site-2", [*SOURCES, *torch])
+    np.testing.assert_array_equal(model["w"], np.full((64, 256), 10, np.float32), strict=True)
+    assert model["count"] == 7
+    assert read("site-2.json") == [["train", 0, 2], ["train", 1, 2]]
+
+
+@pytest.mark.parametrize(
+    ("variables", "call", "named"),
+    [
+        ("", "init()", "GRADSHARDING_INVITATION"),
+        ("", "init(rank=1)", "ranks"),
+        ("WORLD_SIZE=2", "init()", "ranks"),
+        ("GRADSHARDING_ROSTER=abc", "init()", "secure aggregation"),
+        ("", "init(tensors='jax')", "jax"),
+        ("", "init(config_file='job.json')", "job.json"),
+        ("", "patch(None)", "federate"),
+    ],
+)
+def test_unsupported_setup_is_rejected(variables, call, named):
+    program = f"import gradsharding.nvflare.client as flare; flare.{call}"
+    error = shell(f'{variables} python -c "{program}"', status=1).splitlines()[-1]
+    assert "SettingsError" in error
+    assert named in error
