@@ -73,7 +73,7 @@ def test_trainer_guide_trains(install, series, recipe, saving, training):
     assert any((tensor != initial[name]).any() for name, tensor in load_file(final).items())
 
 
-@pytest.mark.parametrize("name", ["lightning_digits", "lora_finetuning"])
+@pytest.mark.parametrize("name", ["flower_digits", "lightning_digits", "lora_finetuning"])
 def test_example_finishes_a_round(install, name):
     shutil.copytree(ROOT / "examples" / name, ".", dirs_exist_ok=True)
     script = script_of(f"examples/{name}/README.md")

@@ -20,6 +20,7 @@ RECIPES = {
     "average": commands_of("docs/guides/average.md"),
     "flower client": _ADAPTERS[:1],
     "flower server": _ADAPTERS[1:2],
+    "flower_digits": commands_of("examples/flower_digits/README.md"),
     "join": commands_of("docs/guides/join.md"),
     "lambda": commands_of("docs/guides/lambda.md"),
     "lightning_digits": commands_of("examples/lightning_digits/README.md"),

@@ -1,0 +1,1 @@
+"""An ordinary Flower app, which imports nothing of GradsSharding."""
