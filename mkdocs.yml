@@ -105,6 +105,7 @@ nav:
           - reference/custom-methods.md
           - reference/trial-workers.md
           - reference/resuming-trials.md
+          - reference/flower.md
           - reference/adapters.md
       - Site:
           - reference/clients.md

@@ -165,7 +165,7 @@ def intercepting(
         yield
 
 
-def _with_own_loop(base: type) -> Iterator[type]:
+def _with_own_loop(base: type[object]) -> Iterator[type]:
     """Yield the subclasses whose ``start`` runs the rounds itself, instead of calling Flower's."""
     for subclass in base.__subclasses__():
         start = vars(subclass).get("start")

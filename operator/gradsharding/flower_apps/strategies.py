@@ -115,7 +115,11 @@ class MessageRun(StrategyRun):
         strategy = self.strategy
         configure = strategy.configure_train if kind == TRAIN else strategy.configure_evaluate
         model = _data_of(self._arrays)
-        messages = configure(number, self._arrays, self._configs[kind], self._grid)
+        messages = list(configure(number, self._arrays, self._configs[kind], self._grid))
+        # Flower's own strategies send one object to all nodes, of which there may be a thousand.
+        distinct = {(id(message.content), message.metadata.message_type) for message in messages}
+        if len(distinct) == 1:
+            return [self._config_of(messages[0], kind, model)] * len(messages)
         return [self._config_of(message, kind, model) for message in messages]
 
     def _config_of(self, message: Any, kind: str, model: dict[str, bytes]) -> Config:

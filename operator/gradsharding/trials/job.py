@@ -121,6 +121,7 @@ class Job:
         if self.flower is None:
             return {}
         return {
+            "--flower": True,
             "--run-config": spell_config(self.flower.overrides) or None,
             "--node-config": spell_config(self.flower.node_config) or None,
         }

@@ -1,0 +1,134 @@
+"""Run two apps with ``--flower``, and compare them with Flower's own strategies."""
+
+import json
+import shlex
+import signal
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+HERE = Path(__file__).parent
+MESSAGES = HERE / "messages"
+LEGACY = HERE / "legacy"
+CLI = ("-m", "gradsharding")
+pytestmark = pytest.mark.framework
+
+
+@pytest.fixture
+def on_flower(python, tmp_path_factory):
+    def run(app, **config):
+        folder = tmp_path_factory.mktemp("on-flower")
+        python.run(folder, HERE / "programs/on_flower.py", app, json.dumps(config))
+        return result_in(folder)
+
+    return run
+
+
+@pytest.fixture
+def simulate(python, tmp_path):
+    return partial(python.run, tmp_path, *CLI, "simulate", "--sites", "3", "--flower")
+
+
+def result_in(folder):
+    return json.loads((folder / "result.json").read_text())
+
+
+def scored_metrics(folder):
+    report = json.loads((folder / "trial/report.json").read_text())
+    return [sorted(evaluation["metrics"]) for evaluation in report["evaluations"]]
+
+
+def assert_close(ours, flowers):
+    if isinstance(flowers, dict):
+        assert ours.keys() == flowers.keys()
+        for name in flowers:
+            assert_close(ours[name], flowers[name])
+    else:
+        assert ours == pytest.approx(flowers, rel=1e-5, abs=1e-6)
+
+
+def test_message_app_agrees_with_flower(simulate, on_flower, tmp_path):
+    simulate(MESSAGES, "--run-config", "strategy='FedProx'")
+    assert_close(result_in(tmp_path), on_flower(MESSAGES, strategy="FedProx"))
+    both = ["loss", "round", "server_loss"]
+    assert scored_metrics(tmp_path) == [["server_loss"], both, both]
+
+
+@pytest.mark.parametrize("strategy", ["FedAvgM", "FedTrimmedAvg"])
+def test_legacy_app_agrees_with_flower(simulate, on_flower, tmp_path, strategy):
+    """The second strategy has no initial parameters, so a client supplies them."""
+    simulate(LEGACY, "--run-config", f"strategy='{strategy}'", "--buffers", "none")
+    assert_close(result_in(tmp_path), on_flower(LEGACY, strategy=strategy))
+    assert scored_metrics(tmp_path) == [[], ["loss"], ["loss"]]
+
+
+def test_killed_and_extended_trial_equals_an_uninterrupted_run(simulate, on_flower, tmp_path):
+    options = ("--run-config", "strategy='FedYogi'", "--max-trainers", "1")
+    (tmp_path / "kill-1-in-2").touch()
+    simulate(MESSAGES, *options, status=3)
+    assert not (tmp_path / "result.json").exists()
+    assert "--run-config" in simulate(MESSAGES, *options, "--run-config", "fails=true", status=2)
+    simulate(MESSAGES, *options, "--rounds", "3")
+    assert_close(result_in(tmp_path), on_flower(MESSAGES, strategy="FedYogi", rounds=3))
+
+
+def test_going_back_empties_the_state(simulate, tmp_path):
+    options = ("--exclude", "block3", "--best", "server_loss", "--max-trainers", "1")
+    simulate(MESSAGES, *options)
+    series = tmp_path / "trial/series.yaml"
+    series.write_text(series.read_text().replace("\nspec:\n", "\nspec:\n  discardedRounds: [2]\n"))
+    assert "context.state" in simulate(MESSAGES, *options, "--rounds", "3")
+    assert result_in(tmp_path)["train"]["3"]["calls"] == 1
+    assert (tmp_path / "trial/best/model.safetensors").exists()
+
+
+def test_sampled_and_compressed_trial_outlasts_failed_evaluations(simulate, tmp_path):
+    config = "fraction=0.7 fails=true rounds=3"
+    output = simulate(MESSAGES, "--run-config", config, "--compression", "Int8")
+    assert "no test set here" in output
+    assert "2 of 3 sites" in output
+    result = result_in(tmp_path)
+    assert result["evaluate"] == {}
+    assert result["server"]["3"]["loss"] < result["server"]["0"]["loss"] / 2
+
+
+def test_secure_trial_learns_and_warns_of_state(simulate, tmp_path):
+    assert "context.state" in simulate(MESSAGES, "--secure")
+    result = result_in(tmp_path)
+    assert result["train"]["2"]["calls"] == 3
+    assert result["server"]["2"]["loss"] < result["server"]["0"]["loss"] / 2
+
+
+@pytest.mark.xdist_group("seaweedfs")
+def test_invited_sites_agree_with_flower_after_a_kill(python, on_flower, seaweedfs, tmp_path):
+    bucket = seaweedfs.create_bucket("flower-bridge")
+    keys = {
+        "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
+        "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
+    }
+    coordinator = partial(python.run, tmp_path, *CLI, **keys)
+    site = partial(python.start, tmp_path, "-m")
+    target = (f"s3://{bucket.name}/study/", "--endpoint", seaweedfs.endpoint)
+    init = ("init", "--flower", MESSAGES, *target, "--members", "a,b,c")
+    coordinator(*init)
+    printed = coordinator(*init).splitlines()  # although the app draws another model
+    assert not (tmp_path / "result.json").exists()
+    joins = [shlex.split(line) for line in printed if line.startswith("gradsharding join")]
+    coordinator("invite", "series.yaml", "--all")
+    runner = python.start(tmp_path, *CLI, "run", "series.yaml", **keys)
+
+    without_partition = joins[0][: joins[0].index("--node-config")]
+    assert "--node-config" in python.finish(site(*without_partition), status=3)
+    (tmp_path / "kill-0-in-2").touch()
+    killed, *others = [site(*join) for join in joins]
+    python.finish(killed, status=-signal.SIGKILL)
+    assert "scale=1.0 server-round=2" in python.finish(site(*joins[0]))
+    for process in (*others, runner):
+        python.finish(process)
+
+    final = load_file(tmp_path / "a/model.safetensors")
+    vector = np.concatenate([final[f"block{index}"] for index in range(12)])
+    assert_close(vector.tolist(), on_flower(MESSAGES)["model"])

@@ -1,0 +1,37 @@
+"""The configs that travel with a Flower app's model."""
+
+import pytest
+
+from gradsharding.flower_apps.instructions import Instructions, read_instructions, with_settings
+from gradsharding.joining.errors import SetupError
+
+
+def instructions(*train):
+    keys = {"arrays_key": "a", "config_key": "c", "weight_key": "w"}
+    return Instructions(names=["b", "a"], is_legacy=False, train=list(train), evaluate=[], **keys)
+
+
+def test_values_keep_their_types(tmp_path):
+    written = instructions({"lr": 1.0, "epochs": 1, "keys": [b"\x00"], "limit": float("inf")})
+    written.write(tmp_path)
+    assert repr(read_instructions(tmp_path)) == repr(written)
+
+
+def test_added_rounds_count_on():
+    one = instructions({"server-round": 1, "epochs": 1})
+    assert one.config("train", 4) == {"server-round": 4, "epochs": 1}
+    two = instructions({"rnd": 1, "epochs": 2}, {"rnd": 2, "epochs": 2})
+    assert two.config("train", 4) == {"rnd": 4, "epochs": 2}
+
+
+def test_setting_keeps_a_float():
+    merged = with_settings({"lr": 0.1, "epochs": 1}, {"lr": 1, "epochs": 2})
+    assert repr(merged) == repr({"lr": 1.0, "epochs": 2})
+
+
+@pytest.mark.parametrize("content", [None, "", "[]", '{"hidden_size": 8}', '{"flower": 1}'])
+def test_model_of_another_series_is_rejected(tmp_path, content):
+    if content is not None:
+        (tmp_path / "config.json").write_text(content)
+    with pytest.raises(SetupError, match="init --flower"):
+        read_instructions(tmp_path)
