@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
 from typing import NamedTuple
 
@@ -12,8 +12,11 @@ from harness import layouts
 from harness.functions import MIB
 from harness.updates import Workload
 
+from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
+
 CLIENTS = 20
 MIN_MIB = 128
+DEFAULT_MIB = 256
 MAX_MIB = 10_240
 
 COPIES = 3
@@ -24,24 +27,50 @@ RUNTIME_MIB = 96
 
 WIDE_FUNCTIONS = 128
 
+CHECK_FUNCTIONS = 2
+"""One for each core, because a function takes a whole core while it loads its code."""
+
+CHECK_MIB = 512
+
+LARGER_PAPERS = {"paper-512": 512, "paper-1024": 1024, "paper-1769": 1769}
+"""The paper's algorithm with our shard count, in the sizes that ``plan`` considers for ours."""
+
+PAPER_SIZES = ("paper-our-shards", *LARGER_PAPERS)
+
 SYSTEMS = (
     "ours",
+    "ours-default",
     "ours-1-shard",
+    "ours-int8",
+    "ours-int1",
+    "ours-int1-wide",
+    *PAPER_SIZES,
     "paper-memory",
     "paper",
-    "paper-our-shards",
     "lambda-fl",
     "lifl",
     "ours-wide",
     "paper-wide",
     "ours-half-cpu",
     "paper-half-cpu",
+    "ours-check",
+    "paper-check",
 )
-COMMON_SYSTEMS = ("ours", "paper", "paper-our-shards", "lambda-fl", "lifl")
+COMMON_SYSTEMS = (
+    "ours",
+    "ours-default",
+    "ours-int8",
+    "ours-int1",
+    *PAPER_SIZES,
+    "paper",
+    "lambda-fl",
+    "lifl",
+)
 
 VARIANTS = {
     "wide": ("ours-wide", "paper-wide"),
-    "half-cpu": ("ours", "paper-memory", "ours-half-cpu", "paper-half-cpu"),
+    "half-cpu": ("ours-default", "paper-memory", "ours-half-cpu", "paper-half-cpu"),
+    "check": ("ours-check", "paper-check"),
 }
 """The systems of the smaller tables. Each is a run of its own, so it can use another machine."""
 
@@ -63,7 +92,7 @@ MODELS = {
     ),
     "vgg16": Model(layouts.vgg16(), 4, 835, (*COMMON_SYSTEMS, "paper-memory")),
     "gpt2-large": Model(layouts.gpt2_large(), 4, 2665),
-    "5gb": Model(layouts.five_gigabytes(), 8, 2370),
+    "5gb": Model(layouts.five_gigabytes(), 8, 2370, (*COMMON_SYSTEMS, "ours-int1-wide")),
 }
 
 
@@ -97,9 +126,15 @@ class Cell(NamedTuple):
     """A system, and the memory that each of its functions gets and pays for."""
 
     system: GradsSharding | Paper | Tree
-    memory_mib: int
+    memory_mib: int | None = None
+    """None stands for the size that ``gradsharding plan`` recommends."""
     cpu_factor: float = 1.0
     """Multiplies the CPU share that this memory buys."""
+
+    @property
+    def encoding(self) -> str | None:
+        """Return the quantization of the updates and the patch, or None for a plain round."""
+        return self.system.encoding if isinstance(self.system, GradsSharding) else None
 
 
 def needed_mib(model: Model, shards: int = 1) -> int:
@@ -107,26 +142,47 @@ def needed_mib(model: Model, shards: int = 1) -> int:
     return max(MIN_MIB, ceil(COPIES * model.layout.size / shards / MIB) + RUNTIME_MIB)
 
 
-def cells(model: Model, our_shards: int, our_mib: int) -> dict[str, Cell]:
-    """Return those of the model's cells that fit into Lambda's largest function, by name."""
-    # These baselines get at least our memory, and thus our CPU share.
-    resharded_mib = max(our_mib, needed_mib(model, our_shards))
-    wide_mib = max(our_mib, needed_mib(model, WIDE_FUNCTIONS))
-    tree_mib = max(our_mib, needed_mib(model))
+def cells(model: Model, our_shards: int) -> dict[str, Cell]:
+    """Return the model's cells by name, without those whose functions would lack memory."""
+    # These baselines get at least our default memory, and thus its CPU share.
+    resharded_mib = max(DEFAULT_MIB, needed_mib(model, our_shards))
+    wide_mib = max(DEFAULT_MIB, needed_mib(model, WIDE_FUNCTIONS))
+    check_mib = max(CHECK_MIB, needed_mib(model, CHECK_FUNCTIONS))
+    tree_mib = max(DEFAULT_MIB, needed_mib(model))
+    ours = GradsSharding(None)
+    wide = replace(ours, max_concurrency=WIDE_FUNCTIONS)
     every = {
-        "ours": Cell(GradsSharding(None), our_mib),
-        "ours-1-shard": Cell(GradsSharding(1), our_mib),
+        "ours": Cell(ours),
+        "ours-default": Cell(ours, DEFAULT_MIB),
+        "ours-1-shard": Cell(GradsSharding(1), DEFAULT_MIB),
+        "ours-int8": Cell(replace(ours, encoding="int8")),
+        "ours-int1": Cell(replace(ours, encoding="int1")),
+        "ours-int1-wide": Cell(replace(wide, encoding="int1")),
         "paper": Cell(Paper(model.shards), needed_mib(model, model.shards)),
         "paper-memory": Cell(Paper(model.shards), model.memory_mib),
         "paper-our-shards": Cell(Paper(our_shards), resharded_mib),
-        "lambda-fl": Cell(Tree("tree", "published"), tree_mib),
-        "lifl": Cell(Tree("lifl", "published"), tree_mib),
-        "ours-wide": Cell(GradsSharding(None, max_concurrency=WIDE_FUNCTIONS), our_mib),
+        "ours-wide": Cell(wide, DEFAULT_MIB),
         "paper-wide": Cell(Paper(WIDE_FUNCTIONS), wide_mib),
-        "ours-half-cpu": Cell(GradsSharding(None), our_mib, cpu_factor=0.5),
+        "ours-half-cpu": Cell(ours, DEFAULT_MIB, cpu_factor=0.5),
         "paper-half-cpu": Cell(Paper(model.shards), model.memory_mib, cpu_factor=0.5),
+        "ours-check": Cell(GradsSharding(CHECK_FUNCTIONS), CHECK_MIB),
+        "paper-check": Cell(Paper(CHECK_FUNCTIONS), check_mib),
     }
-    return {name: every[name] for name in model.systems if every[name].memory_mib <= MAX_MIB}
+    for name, memory_mib in LARGER_PAPERS.items():
+        if memory_mib > resharded_mib:
+            every[name] = Cell(Paper(our_shards), memory_mib)
+    if tree_mib <= MAX_MIB:
+        every["lambda-fl"] = Cell(Tree("tree", "published"), tree_mib)
+        every["lifl"] = Cell(Tree("lifl", "published"), tree_mib)
+    return {name: every[name] for name in model.systems if name in every}
+
+
+def input_bytes(layout: layouts.Layout, clients: int, encoding: str | None) -> int:
+    """Return the bytes that a round must read: the updates, and any base and residual."""
+    if encoding is None:
+        return clients * layout.size
+    whole_models = 2 if QUANTIZATIONS[encoding].keeps_residual else 1
+    return clients * stored_bytes(encoding, layout.elements) + whole_models * layout.size
 
 
 def sequential_bytes(model: Model, cell: Cell, functions: int) -> float:
@@ -134,7 +190,7 @@ def sequential_bytes(model: Model, cell: Cell, functions: int) -> float:
     size = model.layout.size
     system = cell.system
     if isinstance(system, GradsSharding):  # Its uploads can overlap its downloads.
-        return CLIENTS * size / functions
+        return input_bytes(model.layout, CLIENTS, system.encoding) / functions
     if isinstance(system, Paper):
         return (CLIENTS + 1) * size / functions
     levels = system.levels(RepeatedUpdates(model.layout, CLIENTS), "")

@@ -8,23 +8,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from analysis.estimates import clients_usd_of
 from analysis.table_cells import (
     CLIENTS,
-    MAX_MIB,
     MODELS,
+    PAPER_SIZES,
     SYSTEMS,
     cells,
     model_of,
-    needed_mib,
     run_name,
     sequential_bytes,
 )
 
+from gradsharding.planning.estimates.cost import of_readers, of_updates
+from gradsharding.planning.estimates.recommendation import fast_memory, memory_candidates
 from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-
-NOT_RUN = "not run"
-TOO_LARGE = "over 10 GiB"
 
 
 class Row(NamedTuple):
@@ -41,6 +40,12 @@ class Row(NamedTuple):
     idle_share: float
     surroundings: Mapping[str, str] | None
     """Set if the row comes from an earlier run than the model's other rows."""
+    sample: int | None
+    """Set if only this many of the functions ran."""
+    encoding: str | None
+    max_concurrency: int | None
+    estimate: Mapping[str, float] | None
+    """The seconds and dollars that ``plan`` predicted for one round, without the clients' requests."""
 
     @property
     def total_usd(self) -> float:
@@ -49,20 +54,36 @@ class Row(NamedTuple):
 
 
 class ModelRows(NamedTuple):
-    """One model's rows by system. ``absent`` gives the reason for each system without a row."""
+    """One model's rows by system."""
 
     title: str
     surroundings: Mapping[str, str]
     plan: Mapping[str, float]
     rows: dict[str, Row]
-    absent: dict[str, str]
     concurrent: dict[str, Row]
     sequential_bytes: dict[str, float]
 
     @property
-    def published(self) -> Row | None:
-        """Return the row that is closest to the paper's published configuration."""
-        return self.rows.get("paper-memory") or self.rows.get("paper")
+    def current(self) -> dict[str, Row]:
+        """Return the rows of the latest run, which share a release and a machine."""
+        return {system: row for system, row in self.rows.items() if not row.surroundings}
+
+    @property
+    def earlier(self) -> dict[str, Row]:
+        """Return the rows that only an earlier run has measured."""
+        return {system: row for system, row in self.rows.items() if row.surroundings}
+
+    @property
+    def best_paper(self) -> Row | None:
+        """Choose the paper's size by the rule of ``plan``, or return None if a size was not run."""
+        rows = self.current
+        if "paper-our-shards" not in rows:
+            return None
+        least_mib = rows["paper-our-shards"].memory_mib
+        by_size = {row.memory_mib: row for system, row in rows.items() if system in PAPER_SIZES}
+        if any(size not in by_size for size in memory_candidates(least_mib)):
+            return None
+        return by_size[fast_memory(lambda size: by_size[size].seconds, least_mib)]
 
 
 def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, ModelRows]:
@@ -72,28 +93,31 @@ def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, Mod
         model = model_of(name, variant)
         run = runs.get(run_name(name, variant), {})
         rows = _rows(name, run.get("in_turns", {}))
-        absent = {system: NOT_RUN for system in model.systems if system not in rows}
-        if needed_mib(model) > MAX_MIB and not variant:
-            absent |= {"lambda-fl": TOO_LARGE, "lifl": TOO_LARGE}
         plan = run.get("plan", {})
-        possible = cells(model, plan["shards"], plan["memory_mib"]) if plan else {}
+        possible = cells(model, plan["shards"]) if plan else {}
         found[name] = ModelRows(
             title=f"{model.layout.name}, {model.layout.mebibytes:,} MiB",
             surroundings=run.get("surroundings", {}),
             plan=plan,
             rows=rows,
-            absent=absent,
             concurrent=_rows(name, run.get("concurrent", {})),
             sequential_bytes={
                 system: sequential_bytes(model, possible[system], row.functions)
                 for system, row in rows.items()
+                if system in possible
             },
         )
     return found
 
 
-def clients_usd(model: str, system: str, functions: int) -> float:
+def clients_usd(model: str, system: str, functions: int, encoding: str | None = None) -> float:
     """Return the price of the requests with which all clients upload and download in one round."""
+    if encoding:
+        layout = MODELS[model].layout
+        encoded_bytes = stored_bytes(encoding, layout.elements)
+        puts = of_updates(encoded_bytes, CLIENTS).puts
+        gets = of_readers(CLIENTS, layout.size, patch_bytes=encoded_bytes)
+        return puts * PRICES.put + gets * PRICES.get
     if system.startswith("ours"):
         return clients_usd_of(model)
     # The paper's clients write and read one object per shard, and a tree's clients a single one.
@@ -110,6 +134,7 @@ def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
         return median(result[field] for result in rounds)
 
     functions = rounds[0]["functions"]
+    encoding = rounds[0].get("encoding")
     return Row(
         rounds=len(rounds),
         functions=functions,
@@ -118,7 +143,11 @@ def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
         seconds=middle("seconds"),
         elapsed_seconds=middle("elapsed_seconds"),
         usd=1000 * middle("usd"),
-        clients_usd=1000 * clients_usd(model, system, functions),
+        clients_usd=1000 * clients_usd(model, system, functions, encoding),
         idle_share=middle("idle_share"),
         surroundings=rounds[0].get("surroundings"),
+        sample=rounds[0].get("sample"),
+        encoding=encoding,
+        max_concurrency=rounds[0].get("max_concurrency"),
+        estimate=rounds[0].get("estimate"),
     )

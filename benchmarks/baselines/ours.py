@@ -7,9 +7,10 @@ import contextlib
 import time
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from harness import deltas
 from harness.backend import REDUCER, CallCost, RoundResult
 from harness.functions import FunctionError
 from harness.specs import round_spec
@@ -20,6 +21,7 @@ from gradsharding.cli.round_on import run_round
 from gradsharding.platforms.base import OutOfMemory
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.platforms.local.pool import ReducerPool
+from gradsharding_reducer.encoding import QUANTIZATIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.platforms.base import FunctionSpec
     from gradsharding.store.s3.s3_bucket import S3Bucket
-    from gradsharding_reducer.task import ReduceResult, ReduceTask
+    from gradsharding_reducer.task import ReduceResult, ReduceTask, Source
 
 ON_LAMBDA = {"platform": LAMBDA.name, "lambda": {"functionName": "measured-here"}}
 """Plan the round for Lambda, although its functions run on this machine."""
@@ -70,6 +72,10 @@ class MeasuredPlatform(LocalPlatform):
     def turn(self, round_: str) -> contextlib.nullcontext[None]:  # noqa: ARG002 (protocol)
         """Admit every invocation, as a platform with many machines would."""
         return contextlib.nullcontext()
+
+    def has_spare_capacity(self, seconds: float) -> bool:
+        """Duplicate no shard under Lambda's limits, as ``gradsharding run`` does not on Lambda."""
+        return not self._backend.lambda_limits and super().has_spare_capacity(seconds)
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:
         """Invoke the reducer when a slot is free."""
@@ -120,6 +126,8 @@ class GradsSharding:
     pool: ReducerPool | None = field(default=None, compare=False)
     max_concurrency: int | None = None
     """The most shards that the planner may choose, if not the default."""
+    encoding: str | None = None
+    """Run a later round of a compressed series, on the inputs of ``harness.deltas``."""
 
     @property
     def name(self) -> str:
@@ -176,14 +184,23 @@ class GradsSharding:
         if self.shards is None:
             # The timeout bounds the part size, so the planner's own choice needs the default.
             function = {**function, "timeoutSeconds": None, "maxConcurrency": self.max_concurrency}
+        aggregation: dict[str, Any] = {"method": self.method, "weighting": weighting}
+        destination = {"key": output}
+        if self.encoding:
+            aggregation["base"] = {"key": deltas.BASE_KEY}
+            if QUANTIZATIONS[self.encoding].keeps_residual:
+                aggregation["state"] = {"prefix": deltas.PREVIOUS}
+            destination["patch"] = self.encoding.capitalize()
+            destination["statePrefix"] = deltas.state_prefix(output)
         return round_spec(
             work,
             store={"endpoint": server.endpoint, "region": server.region},
             bucket=backend.bucket_name,
-            output={"key": output},
+            output=destination,
             memory_mib=memory_mib,
             shards=self.shards,
-            aggregation={"method": self.method, "weighting": weighting},
+            content="Deltas" if self.encoding else None,
+            aggregation=aggregation,
             function=function,
         )
 
@@ -203,13 +220,27 @@ def resign(task: ReduceTask, bucket: S3Bucket, name: str) -> ReduceTask:
         number = int(query["partNumber"][0])
         return bucket.presign_part(key_of(url), query["uploadId"][0], number, URL_LIFETIME)
 
+    def reading(source: Source) -> Source:
+        return replace(source, objects=tuple(replace(o, url=get(o.url)) for o in source.objects))
+
+    def writing(output: Any) -> Any:
+        """Sign the header and the parts of a task, or of one of its further outputs."""
+        header = output.header and replace(output.header, url=get(output.header.url))
+        parts = tuple(replace(p, url=part(p.url)) for p in output.parts)
+        return replace(output, header=header, parts=parts)
+
+    step = task.server
+    if step is not None:
+        step = replace(
+            step,
+            base=reading(step.base),
+            vectors=tuple(map(reading, step.vectors)),
+            outputs=tuple(map(writing, step.outputs)),
+            patch=step.patch and replace(step.patch, output=writing(step.patch.output)),
+        )
     return replace(
-        task,
-        sources=tuple(
-            replace(s, objects=tuple(replace(o, url=get(o.url)) for o in s.objects))
-            for s in task.sources
-        ),
-        parts=tuple(replace(p, url=part(p.url)) for p in task.parts),
-        header=task.header and replace(task.header, url=get(task.header.url)),
+        writing(task),
+        sources=tuple(map(reading, task.sources)),
+        server=step,
         record_url=bucket.presign_put(key_of(task.record_url), URL_LIFETIME),
     )

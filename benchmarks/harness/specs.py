@@ -38,6 +38,7 @@ def round_document(
     output: Mapping[str, str],
     memory_mib: int | None,
     shards: int | None,
+    content: str | None = None,
     aggregation: Mapping[str, Any] | None = None,
     function: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
@@ -47,13 +48,16 @@ def round_document(
     the planner chooses the count, up to the default concurrency.
     """
     count = {"minCount": work.clients, "maxCount": work.clients}
+    updates = {"bucket": bucket, "prefix": work.updates_prefix, **count}
+    if content:
+        updates["content"] = content
     return {
         "apiVersion": "gradsharding.dev/v1alpha1",
         "kind": "AggregationRound",
         "metadata": {"name": "benchmark"},
         "spec": {
             "store": dict(store),
-            "updates": {"bucket": bucket, "prefix": work.updates_prefix, **count},
+            "updates": updates,
             "aggregation": dict(aggregation or {}),
             "output": {"bucket": bucket, **output},
             "function": {

@@ -12,58 +12,58 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from analysis.comparison import Cap
-    from analysis.table_rows import ModelRows
+    from analysis.table_rows import ModelRows, Row
 
 _HIGHLIGHT = "#1f6f8b"
 _BASELINE = "#a9b3bc"
-_PAPER_COLORS = {
-    "GradsSharding": _HIGHLIGHT,
-    "Paper, with as many functions": "#6b7680",
-    "Paper, with its own shard count": "#c3cad1",
-}
+_LOSSY = "#7cc0d6"
 
 
 def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
-    """Draw our time and cost beside the paper's at both shard counts, largest model first."""
-    largest_first = list(reversed(models.values()))
-    figure = _figure(4.2, width=8)
-    time, cost = figure.subplots(1, 2, sharey=True)
-    for position, model in enumerate(largest_first):
-        _model_bars(time, cost, position, model)
-    names = [_model_name(model) for model in largest_first]
-    time.set_yticks(range(len(names)), names)
-    time.invert_yaxis()
-    for axes, title in ((time, "Time to aggregate 20 updates"), (cost, "Cost of 1,000 rounds")):
-        axes.set_title(title, loc="left", fontsize=10, weight="bold")
-        axes.set_xticks([])
-        axes.tick_params(length=0, labelsize=9)
-        axes.spines[["top", "right", "bottom"]].set_visible(False)
-    # Room for the longest bars' captions.
-    time.margins(x=0.55, y=0.02)
-    cost.margins(x=0.2, y=0.02)
-    legend = {bar.get_label(): bar for bar in cost.containers}
-    cost.legend(legend.values(), legend.keys(), loc="lower right", fontsize=9, frameon=False)
+    """Draw our time and cost beside the paper's, largest model first and each on its own scale."""
+    panels = {model.title: _compared(model) for model in reversed(models.values()) if model.rows}
+    heights = [len(bars) for bars in panels.values()]
+    figure = _figure(0.2 * sum(heights) + 0.5 * len(panels), width=8)
+    grid = figure.subplots(len(panels), 2, sharey="row", squeeze=False, height_ratios=heights)
+    for (time, cost), (title, bars) in zip(grid, panels.items(), strict=True):
+        _model_bars(time, cost, bars)
+        time.set_title(f"{title}: time", loc="left", fontsize=9, weight="bold")
+        cost.set_title("Cost of 1,000 rounds", loc="left", fontsize=9, weight="bold")
     _write(figure, file)
 
 
-def _model_name(model: ModelRows) -> str:
-    lines = model.title.split(", ")
-    if model.surroundings:
-        lines.append(f"(release {model.surroundings['release']})")
-    return "\n".join(lines)
+def _compared(model: ModelRows) -> list[tuple[str, str, Row]]:
+    """Return the name, color and row of each bar, all from one run."""
+    rows = model.current
+    least = rows.get("paper-our-shards")
+    best = model.best_paper
+    bars = [
+        ("Paper, least memory", _BASELINE, None if least == best else least),
+        ("Paper, best size", _BASELINE, best),
+        ("GradsSharding", _HIGHLIGHT, rows.get("ours")),
+        ("with Int8 (lossy)", _LOSSY, rows.get("ours-int8")),
+        ("with Int1 (lossy)", _LOSSY, rows.get("ours-int1")),
+    ]
+    return [(name, color, row) for name, color, row in bars if row]
 
 
-def _model_bars(time: Any, cost: Any, position: int, model: ModelRows) -> None:
-    rows = (model.rows.get("ours"), model.rows.get("paper-our-shards"), model.published)
-    for offset, name, row in zip((-0.28, 0, 0.28), _PAPER_COLORS, rows, strict=True):
-        if row is None:
-            continue
-        style = {"height": 0.25, "color": _PAPER_COLORS[name], "label": name}
-        bar = time.barh(position + offset, row.seconds, **style)
-        caption = f"{row.seconds:.1f} s, {row.functions} functions"
+def _model_bars(time: Any, cost: Any, bars: Sequence[tuple[str, str, Row]]) -> None:
+    for name, color, row in bars:
+        bar = time.barh(name, row.seconds, color=color)
+        caption = (
+            f"{row.seconds:.1f} s, {row.functions} \N{MULTIPLICATION SIGN} {row.memory_mib:,} MiB"
+        )
         time.bar_label(bar, [caption], padding=4, fontsize=9)
-        bar = cost.barh(position + offset, row.total_usd, **style)
+        bar = cost.barh(name, row.total_usd, color=color)
         cost.bar_label(bar, [f"${row.total_usd:.2f}"], padding=4, fontsize=9)
+    time.invert_yaxis()
+    # Room for the longest bars' captions.
+    time.margins(x=1)
+    cost.margins(x=0.25)
+    for axes in (time, cost):
+        axes.set_xticks([])
+        axes.tick_params(length=0, labelsize=9)
+        axes.spines[["top", "right", "bottom"]].set_visible(False)
 
 
 def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:

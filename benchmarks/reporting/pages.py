@@ -102,6 +102,7 @@ def context() -> dict[str, Any]:
         "table": table_rows.models(table_runs),
         "wide_table": table_rows.models(table_runs, "wide"),
         "half_cpu_table": table_rows.models(table_runs, "half-cpu"),
+        "check_table": table_rows.models(table_runs, "check"),
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "paper_model": paper_model.summarize(),

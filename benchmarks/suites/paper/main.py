@@ -2,8 +2,8 @@
 
 Each round is saved under benchmarks/results/begun/, so repeating the command resumes a run. At the end,
 the run replaces this model's results in benchmarks/results/table.json, and the pages are rendered.
-The main table keeps the baselines that the run left out, and names their processor.
-The large models need up to 22 GiB of memory and 16 GB in the temporary directory, or 40 GB for the trees.
+The main table keeps the rows that the run left out, and names their release and processor.
+The large models need up to 22 GiB of memory and 21 GB in the temporary directory, or 40 GB for the trees.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     add(
         "--variant",
         choices=VARIANTS,
-        help="measure up to 128 functions, or half the CPU share, instead of the main table",
+        help="instead of the main table: up to 128 functions, half the CPU share, or two functions",
     )
     add("--systems", nargs="+", choices=SYSTEMS, help="default: all that the model's table has")
     add("--repeats", type=positive, default=1, metavar="K", help="rounds per system (default: 1)")
@@ -61,6 +61,12 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
         help="functions at a time, as far as memory allows (default: two per core)",
     )
     add(
+        "--sample",
+        type=positive,
+        metavar="K",
+        help="run only K of the paper's equal functions, and scale their cost (default: all)",
+    )
+    add(
         "--concurrent",
         action="store_true",
         help="check the composed times: run all functions of a level together",
@@ -68,6 +74,8 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     add("--anew", action="store_true", help="discard the saved rounds of this model")
     add("--no-publish", action="store_true", help="leave table.json and the pages unchanged")
     options = parser.parse_args(arguments)
+    if options.sample and options.concurrent:
+        parser.error("--concurrent runs all functions, so leave out --sample.")
     systems = model_of(options.model, options.variant).systems
     options.systems = options.systems or systems
     for name in options.systems:
@@ -121,11 +129,9 @@ def require_our_row(run: dict[str, Any], systems: Sequence[str]) -> None:
 
 
 def with_earlier_rows(run: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:
-    """Add the baselines that only an earlier run has measured, each with its own surroundings."""
+    """Add the rows that only an earlier run has measured, each with its own surroundings."""
     kept = {}
     for system, rounds in earlier.get("in_turns", {}).items():
-        if system.startswith("ours"):
-            continue  # The pages attribute our rows to the release of the run.
         kept[system] = [{"surroundings": earlier["surroundings"], **result} for result in rounds]
     return {**run, "in_turns": kept | run.get("in_turns", {})}
 
@@ -137,20 +143,22 @@ def measure_missing(bench: Bench, file: Path, options: Namespace) -> dict[str, A
         raise SystemExit(f"{file} was started on another machine. Restart with --anew.")
     plan = run["plan"]
     model = model_of(options.model, options.variant)
-    possible = cells(model, plan["shards"], plan["memory_mib"])
+    possible = cells(model, plan["shards"])
     saved = run.setdefault("concurrent" if options.concurrent else "in_turns", {})
     for name in options.systems:
         if name not in possible:
-            print(f"{name}: does not fit into a Lambda function")
+            print(f"{name}: not run, because its functions would lack memory")
             continue
-        cell = possible[name]
+        if len(saved.get(name, ())) >= options.repeats:
+            continue  # Sizing the cell would upload its inputs.
+        cell = bench.sized(possible[name])
         room = bench.room_for(cell)
         at_once = bench.width(cell) if options.concurrent else min(options.at_once, room)
         if not 0 < at_once <= room:
             print(f"{name}: not run, because this machine has too little memory")
             continue
         while len(saved.get(name, ())) < options.repeats:
-            result = bench.run(cell, at_once)
+            result = bench.run(cell, at_once, options.sample)
             saved.setdefault(name, []).append(result)
             write_json(file, run)
             print(

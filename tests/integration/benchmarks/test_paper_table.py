@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 from analysis import table_rows
 from analysis.table_cells import (
-    COMMON_SYSTEMS,
     MODELS,
+    PAPER_SIZES,
     Cell,
     RepeatedUpdates,
     cells,
@@ -26,6 +26,8 @@ from suites.paper.main import measure_missing, parse, require_our_row, with_earl
 from suites.paper.measure import Bench, critical_path
 from suites.paper.store import parse_requests, running
 
+from gradsharding.planning.estimates.recommendation import memory_candidates
+
 
 def test_composed_time_adds_the_slowest_function_of_each_level():
     calls = [CallCost(0, 3.0, 0), CallCost(0, 5.0, 0), CallCost(1, 2.0, 0)]
@@ -33,13 +35,39 @@ def test_composed_time_adds_the_slowest_function_of_each_level():
 
 
 def test_trees_fit_every_model_but_the_largest():
-    assert tuple(cells(MODELS["gpt2-large"], 16, 256)) == COMMON_SYSTEMS
-    assert set(COMMON_SYSTEMS) - set(cells(MODELS["5gb"], 16, 256)) == {"lambda-fl", "lifl"}
+    trees = {"lambda-fl", "lifl"}
+    assert trees <= set(cells(MODELS["gpt2-large"], 16))
+    assert trees.isdisjoint(cells(MODELS["5gb"], 16))
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_paper_is_offered_every_size_that_plan_considers(model):
+    possible = cells(MODELS[model], 16)
+    sizes = [possible[system].memory_mib for system in PAPER_SIZES if system in possible]
+    assert sizes == list(memory_candidates(sizes[0]))
+
+
+@pytest.mark.parametrize(
+    ("larger", "best_mib"),
+    [
+        ({"seconds": 80}, 1769),
+        ({"seconds": 97}, 1056),
+        ({"seconds": 80, "surroundings": {"machine": "another"}}, None),
+    ],
+)
+def test_best_size_of_the_paper_is_chosen_within_one_run(larger, best_mib):
+    result = {"functions": 16, "at_once": 2, "elapsed_seconds": 1, "usd": 1, "idle_share": 0.5}
+    rounds = {
+        "paper-our-shards": [{**result, "memory_mib": 1056, "seconds": 100}],
+        "paper-1769": [{**result, "memory_mib": 1769, **larger}],
+    }
+    best = table_rows.models({"5gb": {"in_turns": rounds}})["5gb"].best_paper
+    assert (best and best.memory_mib) == best_mib
 
 
 @pytest.mark.parametrize(("model", "memory_mib"), [("vgg16", 256), ("5gb", 1056)])
 def test_paper_with_our_shards_gets_at_least_our_memory(model, memory_mib):
-    assert cells(MODELS[model], 16, 256)["paper-our-shards"] == Cell(Paper(16), memory_mib)
+    assert cells(MODELS[model], 16)["paper-our-shards"] == Cell(Paper(16), memory_mib)
 
 
 @pytest.mark.parametrize(
@@ -48,12 +76,12 @@ def test_paper_with_our_shards_gets_at_least_our_memory(model, memory_mib):
 )
 def test_sequential_bytes_follow_the_longest_path(system, functions, models):
     model = MODELS["vgg16"]
-    cell = cells(model, 16, 256)[system]
+    cell = cells(model, 16)[system]
     assert sequential_bytes(model, cell, functions) == models * model.layout.size
 
 
 def test_wide_variant_lets_both_systems_use_128_functions():
-    wide = cells(model_of("5gb", "wide"), 16, 256)
+    wide = cells(model_of("5gb", "wide"), 16)
     assert wide == {
         "ours-wide": Cell(GradsSharding(None, max_concurrency=128), 256),
         "paper-wide": Cell(Paper(128), 256),
@@ -108,11 +136,10 @@ def test_row_of_another_model_is_rejected(capsys):
     assert "5gb has no row ours-1-shard" in capsys.readouterr().err
 
 
-def test_cells_without_rounds_have_a_reason_and_no_figures():
-    models = table_rows.models({})
-    assert models["gpt2-large"].rows == {}
-    assert models["gpt2-large"].absent["lifl"] == table_rows.NOT_RUN
-    assert models["5gb"].absent["lifl"] == table_rows.TOO_LARGE
+def test_model_without_rounds_has_no_figures():
+    model = table_rows.models({})["gpt2-large"]
+    assert model.rows == {}
+    assert model.best_paper is None
 
 
 def test_requests_are_counted_by_price_class():
@@ -149,7 +176,7 @@ def test_run_without_our_row_cannot_be_published(flags, ours):
         require_our_row({"in_turns": rounds}, systems)
 
 
-def test_partial_run_keeps_earlier_baselines_with_their_own_machine():
+def test_partial_run_keeps_earlier_rows_with_their_own_machine():
     def run_on(name, *systems):
         rounds = {system: [{"measured_on": name}] for system in systems}
         return {"surroundings": {"machine": name}, "in_turns": rounds}
@@ -159,6 +186,7 @@ def test_partial_run_keeps_earlier_baselines_with_their_own_machine():
     third = with_earlier_rows(run_on("third", "ours"), second)
     assert third["in_turns"] == {
         "ours": [{"measured_on": "third"}],
+        "ours-1-shard": [{"measured_on": "first", "surroundings": {"machine": "first"}}],
         "lifl": [{"measured_on": "second", "surroundings": {"machine": "second"}}],
         "paper": [{"measured_on": "first", "surroundings": {"machine": "first"}}],
     }
@@ -173,6 +201,11 @@ def test_rounds_on_linked_updates_give_the_mean(tmp_path, monkeypatch):
         bench = Bench(store, native, functions, work)
         ours = bench.run(Cell(GradsSharding(None), 1769), at_once=1)
         paper = bench.run(Cell(Paper(2), 1769), at_once=1)
+        sampled = bench.run(Cell(Paper(2), 1769), at_once=1, sample=1)
+        lossy = bench.run(bench.sized(Cell(GradsSharding(None, encoding="int8"))), at_once=1)
+    assert lossy["error"] == 0
+    assert len(sampled["function_seconds"]) == 1
+    assert (sampled["functions"], sampled["gets"], sampled["puts"]) == (2, 10, 2)
     assert ours["error"] < 1e-7
     assert (ours["functions"], paper["functions"]) == (1, 2)
     assert (paper["gets"], paper["puts"]) == (10, 2)
