@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import http.client
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
@@ -41,6 +41,8 @@ class Request:
     source: int | None = None
     headers: Mapping[str, str] | None = None
     body: memoryview | bytes = b""
+    on_sent: Callable[[int], None] | None = None
+    """Called after each slice of the body, with the bytes that this attempt has sent so far."""
 
     def __str__(self) -> str:
         verb = "reading" if self.method == "GET" else "writing"

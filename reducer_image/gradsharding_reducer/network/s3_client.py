@@ -18,6 +18,7 @@ from gradsharding_reducer.invocation.failures import ReducerFailure, Refused, ca
 from gradsharding_reducer.network.batches import receive_batch
 from gradsharding_reducer.network.certificates import certificate_advice
 from gradsharding_reducer.network.connections import TunnelRejectedError
+from gradsharding_reducer.network.digests import BodyDigests
 from gradsharding_reducer.network.etags import etag_mismatch
 from gradsharding_reducer.network.lag import range_length
 from gradsharding_reducer.network.responses import (
@@ -333,7 +334,10 @@ class Channel:
             with attempt.sending():
                 # Each slice looks for an early response, even if sending never has to wait.
                 for start in range(0, len(body), _SLICE):
-                    connection.send(body[start : start + _SLICE])
+                    end = min(start + _SLICE, len(body))
+                    connection.send(body[start:end])
+                    if request.on_sent is not None:
+                        request.on_sent(end)
         except (BrokenPipeError, ConnectionResetError) as error:
             if connection.sock is None:  # failed while connecting, so there is no response
                 raise
@@ -393,30 +397,33 @@ class Channel:
                 "the stored output header does not match the plan: SHA-256 mismatch"
             )
 
-    def put(self, url: str, kind: UrlKind, body: memoryview | bytes) -> str:
+    def put(
+        self, url: str, kind: UrlKind, body: memoryview | bytes, digests: BodyDigests | None = None
+    ) -> str:
         """Upload an object or part, retrying if it arrives corrupted, and return its bare ETag.
 
         Repeated mismatches suggest a store whose ETags only look like MD5s. The body is then sent
         with an unsigned Content-MD5 for the store to verify. AWS S3 rejects that header, but its
         ETags are reliable, so there the mismatches were corruption.
+
+        A caller that needs the body's ``digests`` afterwards passes them in.
         """
-        md5 = hashlib.md5(body, usedforsecurity=False)
-        content_md5 = {"Content-MD5": base64.b64encode(md5.digest()).decode()}
+        digests = digests or BodyDigests(body)
         headers = {"Content-Length": str(len(body))}
         if self._needs_content_md5:
-            headers |= content_md5
-        request = Request("PUT", url, kind, None, headers, body)
+            headers |= _content_md5(digests)
+        request = Request("PUT", url, kind, None, headers, body, digests.advance)
         mismatches = 0
 
         def receive(response: http.client.HTTPResponse) -> str:
             nonlocal mismatches
             response.read(MAX_ERROR_BYTES)
             etag = bare_etag(response.getheader("ETag", ""))
-            differs = etag_mismatch(etag, md5.hexdigest(), response.getheader)
+            differs = etag_mismatch(etag, digests.md5().hex(), response.getheader)
             if differs and "Content-MD5" not in headers:
                 mismatches += 1
                 if mismatches == _MAX_ETAG_MISMATCHES:
-                    headers.update(content_md5)
+                    headers.update(_content_md5(digests))
                 raise RetryableError(f"corrupted in transit: ETag {etag} is not the body's MD5")
             self._needs_content_md5 = differs
             return etag
@@ -435,6 +442,10 @@ class Channel:
                 f"{request}: the response has no ETag, so the store is not S3-compatible"
             )
         return etag
+
+
+def _content_md5(digests: BodyDigests) -> dict[str, str]:
+    return {"Content-MD5": base64.b64encode(digests.md5()).decode()}
 
 
 def bare_etag(etag: str) -> str:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import threading
 import time
 from typing import TYPE_CHECKING
 
 from gradsharding_reducer.invocation import small_threads
+from gradsharding_reducer.network.digests import BodyDigests
 from gradsharding_reducer.task import Part, PartResult, UrlKind
 
 if TYPE_CHECKING:
@@ -68,9 +68,10 @@ class Uploader:
         started = time.monotonic()
         try:
             for part, body in bodies:
-                digest = hashlib.sha256(body).hexdigest()
-                etag = self._channel.put(part.url, UrlKind.PART, body)
-                self._done.append(PartResult(part.output, part.number, len(body), etag, digest))
+                digests = BodyDigests(body)
+                etag = self._channel.put(part.url, UrlKind.PART, body, digests)
+                sha256 = digests.sha256().hex()
+                self._done.append(PartResult(part.output, part.number, len(body), etag, sha256))
         except BaseException as error:  # noqa: BLE001 - re-raised by settle()
             self._error = error
         length = sum(len(body) for _, body in bodies)
