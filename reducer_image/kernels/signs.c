@@ -12,6 +12,12 @@ static const i16x16 LANE = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15
 static const i16x16 LANE_BIT = {1,   2,   4,    8,    16,   32,   64,    128,
                                 256, 512, 1024, 2048, 4096, 8192, 16384, INT16_MIN};
 
+/* gs_fill_tables computes these once, because looking them up is faster for every block. */
+static i16x16 patterns[PATTERN_BITS + 1][SIDE];
+/* The transform is linear, so that of a row is the sum of those of its two bytes of signs. */
+static i16x16 low_byte_transforms[256];
+static i16x16 high_byte_transforms[256];
+
 /* Turn each set bit into -1, and each other into 1. */
 INLINE i16x16 signs_of(int16_t bits) { return ((LANE_BIT & bits) == LANE_BIT) | 1; }
 
@@ -36,14 +42,6 @@ INLINE uint64_t split_mix(uint64_t index) {
     return word ^ word >> 31;
 }
 
-INLINE void apply_pattern(uint32_t pattern, i16x16 *rows) {
-    for (int quarter = 0; quarter < 4; quarter++) {
-        uint64_t word = split_mix(4 * pattern + quarter);
-        for (int row = 0; row < 4; row++)
-            rows[4 * quarter + row] *= signs_of((int16_t)(word >> SIDE * row));
-    }
-}
-
 /* Replace each pair of lanes that are `gap` apart by their sum and their difference. */
 INLINE i16x16 mix_lanes(i16x16 x, int16_t gap) {
     i16x16 partners = {x[0 ^ gap],  x[1 ^ gap],  x[2 ^ gap],  x[3 ^ gap],
@@ -65,13 +63,30 @@ INLINE void mix_rows(i16x16 *rows, int gap) {
     }
 }
 
-INLINE void hadamard(i16x16 *rows) {
-    for (int row = 0; row < SIDE; row++)
-        rows[row] = mix_lanes(mix_lanes(mix_lanes(mix_lanes(rows[row], 1), 2), 4), 8);
+/* The Hadamard transform of a block is that of each row, followed by that of each column. */
+INLINE i16x16 transform_row(i16x16 row) {
+    return mix_lanes(mix_lanes(mix_lanes(mix_lanes(row, 1), 2), 4), 8);
+}
+
+INLINE void transform_columns(i16x16 *rows) {
     mix_rows(rows, 1);
     mix_rows(rows, 2);
     mix_rows(rows, 4);
     mix_rows(rows, 8);
+}
+
+/* The loader calls this before any kernel. A constructor would run before it has checked the CPU. */
+EXPORT void gs_fill_tables(void) {
+    for (int pattern = 0; pattern <= PATTERN_BITS; pattern++)
+        for (int row = 0; row < SIDE; row++) {
+            uint64_t word = split_mix(4 * pattern + row / 4);
+            patterns[pattern][row] = signs_of((int16_t)(word >> SIDE * (row % 4)));
+        }
+    for (int byte = 0; byte < 256; byte++) {
+        i16x16 signs = signs_of((int16_t)(byte << 8 | byte));
+        low_byte_transforms[byte] = transform_row(signs & (LANE < 8));
+        high_byte_transforms[byte] = transform_row(signs & (LANE >= 8));
+    }
 }
 
 INLINE uint32_t bits_of(float x) {
@@ -99,8 +114,9 @@ void encode_signs(const double *values, double largest, uint8_t *block) {
         checksum += integers.all[i] * (int16_t)(2 * i + 1);
     }
     uint32_t pattern = ((uint32_t)checksum + bits_of((float)largest)) * 0x9E3779B1u >> 24;
-    apply_pattern(pattern, integers.rows);
-    hadamard(integers.rows);
+    for (int row = 0; row < SIDE; row++)
+        integers.rows[row] = transform_row(integers.rows[row] * patterns[pattern][row]);
+    transform_columns(integers.rows);
     int32_t magnitudes = 0;
     for (int i = 0; i < BLOCK; i++) magnitudes += __builtin_abs(integers.all[i]);
     float scale = (float)(largest / MAX_INTEGER * ((double)squares / magnitudes));
@@ -115,16 +131,18 @@ void encode_signs(const double *values, double largest, uint8_t *block) {
 void expand_signs(const uint8_t *block, Expanded *out) {
     uint32_t word;
     __builtin_memcpy(&word, block, SCALE_BYTES);
-    i16x16 rows[SIDE];
-    for (int row = 0; row < SIDE; row++) {
-        int16_t bits;
-        __builtin_memcpy(&bits, block + SCALE_BYTES + 2 * row, sizeof bits);
-        rows[row] = signs_of(bits);
-    }
-    hadamard(rows);
-    apply_pattern(word & PATTERN_BITS, rows);
+    const i16x16 *pattern = patterns[word & PATTERN_BITS];
     word &= ~PATTERN_BITS;
     __builtin_memcpy(&out->scale, &word, SCALE_BYTES);
+    const uint8_t *signs = block + SCALE_BYTES;
+    i16x16 rows[SIDE];
+#pragma GCC unroll 16
     for (int row = 0; row < SIDE; row++)
-        __builtin_memcpy(out->codes + SIDE * row, rows + row, sizeof *rows);
+        rows[row] = low_byte_transforms[signs[2 * row]] + high_byte_transforms[signs[2 * row + 1]];
+    transform_columns(rows);
+#pragma GCC unroll 16
+    for (int row = 0; row < SIDE; row++) {
+        i16x16 codes = rows[row] * pattern[row];
+        __builtin_memcpy(out->codes + SIDE * row, &codes, sizeof codes);
+    }
 }

@@ -11,7 +11,7 @@ enum { BLOCK = 256, SCALE_BYTES = 4 };
 /* An int1 block after its rotation is undone. As in the other encodings, a value is code * scale. */
 typedef struct {
     float scale;
-    int16_t codes[BLOCK];
+    _Alignas(32) int16_t codes[BLOCK]; /* so that no vector straddles two cache lines */
 } Expanded;
 
 /* Write the int1 block of finite `values`, whose largest magnitude is `largest`. */

@@ -86,9 +86,12 @@ def load(path: Path, sources: Path = SOURCES) -> ctypes.CDLL | None:
         if not is_current(path, sources):
             return None
         loaded = ctypes.CDLL(str(path))
-        return loaded if loaded.gs_cpu_supported() else None
+        if not loaded.gs_cpu_supported():
+            return None
+        loaded.gs_fill_tables()
     except (ImportError, OSError, AttributeError):
         return None
+    return loaded
 
 
 @functools.cache

@@ -125,6 +125,18 @@ def test_client_kernels_equal_numpy(kind, factor):
     assert bytes(model) == (values + round_trip(values)).tobytes()
 
 
+@pytest.mark.parametrize("scale", [1.5, -1.5, -0.0, 1e-41])
+def test_every_pattern_and_byte_of_signs_decodes_as_in_numpy(scale):
+    every_byte = np.arange(256, dtype=np.uint8)
+    blocks = np.random.default_rng(0).permuted(np.tile(every_byte[:, None], 36), axis=0)
+    blocks[:, 1:4] = np.array([scale], "<f4").view(np.uint8)[1:]  # byte 0 names the pattern
+    data = blocks.flatten()
+    out = np.empty(256 * 256)
+    section = Section(INT1, 0, len(out), 0, 0, np.inf)
+    assert decode.load().decode(data, section, out) == len(out)
+    assert out.tobytes() == dequantize(INT1, data).tobytes()
+
+
 @pytest.mark.parametrize(("skipped", "count"), [(0, COUNT), (3, 700), (255, 2)])
 @pytest.mark.parametrize("factor", [1.0, 0.3])
 def test_decoding_and_summing_equal_numpy(skipped, count, factor):
