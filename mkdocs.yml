@@ -39,6 +39,8 @@ nav:
   - Overview: index.md
   - Try it:
       - guides/simulate.md
+      - guides/flower.md
+      - guides/nvflare.md
       - guides/custom-method.md
       - quickstart.md
       - guides/average.md
@@ -66,8 +68,6 @@ nav:
       - guides/compression.md
       - guides/large-model.md
       - guides/secure-aggregation.md
-      - guides/flower.md
-      - guides/nvflare.md
       - guides/troubleshooting-federation.md
   - Run a site:
       - guides/join.md
