@@ -108,8 +108,8 @@ models: .venv/ready $(KERNELS) .venv-torch/ready  ## Train, aggregate and run re
 jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 	$(BIN)/pytest tests/integration/client/test_jax.py $(ARGS)
 
-flower: .venv/ready $(KERNELS) .venv-flower/ready  ## Test gradsharding.flower, and compare our methods with Flower's
-	$(BIN)/pytest tests/integration/verification/test_against_flower.py tests/integration/flower $(ARGS)
+flower: .venv/ready $(KERNELS) .venv-flower/ready .venv-torch/ready  ## Test Flower apps, the example app and the adapter, and compare our methods with Flower's
+	$(BIN)/pytest tests/integration/verification/test_against_flower.py tests/integration/flower tests/integration/flower_apps tests/flower_example $(ARGS)
 
 nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready .venv-torch/ready  ## Test gradsharding.nvflare in trials and in NVFlare's simulator
 	$(BIN)/pytest tests/integration/nvflare $(ARGS)
