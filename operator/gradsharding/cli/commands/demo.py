@@ -45,7 +45,7 @@ def demo(
     """Train a digit classifier with federated learning on this machine and plot its accuracy.
 
     The demo has four parts: FedAvg with 128 MiB reducers, a comparison of methods when three of
-    ten clients are malicious, a series whose clients use only presigned URLs, and a round in which
+    ten sites are malicious, a series whose sites use only presigned URLs, and a round in which
     each update exceeds the reducer's memory. Means are compared with NumPy bit for bit.
     """
     with handle_interrupts("stopped the demo's store and removed its files") as interrupts:

@@ -21,7 +21,7 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding run round.yaml --platform lambda
 
-  gradsharding run series.yaml   [dim]# an AggregationSeries: docs/guides/series.md[/dim]
+  gradsharding run series.yaml   [dim]# an AggregationSeries: docs/guides/federation.md[/dim]
 
   gradsharding run round.yaml --endpoint http://127.0.0.1:9000   [dim]# a port-forward[/dim]
 
