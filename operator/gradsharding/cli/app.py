@@ -178,10 +178,9 @@ def _error_json(error: BaseException) -> dict[str, object]:
         message = error.format_message()
     document: dict[str, object] = {"succeeded": False, "reason": str(reason), "message": message}
     # Of plan's UnplannedRound, whose module a site without the operator's packages cannot import.
-    if site := getattr(error, "site", None):
-        document["site"] = site
-    if waiting_hour := getattr(error, "waiting_hour", None):
-        document["waiting_hour"] = waiting_hour
+    for name in ("site", "waiting_hour", "recommended"):
+        if value := getattr(error, name, None):
+            document[name] = value
     return document
 
 

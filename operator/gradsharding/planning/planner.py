@@ -11,8 +11,8 @@ Nothing here reads or writes the store. ``first_plan`` starts from the collected
 updates, or an upload was lost. It never adds an update, so any process can continue from the stored
 plan without listing the updates again. Both end in ``_sized``, which raises RoundFailed if the
 revision exceeds a limit, before any function runs for it. The predictions (``expected``,
-``assumed_plan`` and ``check_patch``) call the same two functions with placeholders, so they apply
-the same limits as a real round.
+``assumed_plan``, ``plan_before_updates`` and ``check_patch``) call the same two functions with
+placeholders, so they apply the same limits as a real round.
 """
 
 import math
@@ -29,6 +29,7 @@ from gradsharding.formats.names import client_of
 from gradsharding.planning.choice import among, chosen, with_measured
 from gradsharding.planning.equal_parts import with_equal_parts
 from gradsharding.planning.estimates.cost import aws_rates
+from gradsharding.planning.estimates.cpu import FOR_SHARD_COUNTS
 from gradsharding.planning.estimates.soonest import soonest_shards
 from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.inputs.dtypes import reelect
@@ -38,7 +39,7 @@ from gradsharding.planning.inputs.participant import ExcludedUpdate, Participant
 from gradsharding.planning.inputs.secure import SecurePlan, assumed_header, locate_words
 from gradsharding.planning.outputs.base_model import BaseModelPlan
 from gradsharding.planning.outputs.parts import PlannedPart, StateCut, assign_parts, cut
-from gradsharding.planning.outputs.patch import Lengths, shortest_parts
+from gradsharding.planning.outputs.patch import Lengths, PatchLayout, shortest_parts
 from gradsharding.planning.outputs.split import OutputFile, file_layout
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing import memory, refusal
@@ -47,7 +48,7 @@ from gradsharding.reason import Reason
 from gradsharding.secure.phases import Phase, message_key
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.methods.base import AggregationMethod
-from gradsharding_reducer.task import METHODS, Extent, Method, has_state
+from gradsharding_reducer.task import METHODS, Extent, Method, Span, has_state
 
 BODY_TOLERANCE = 1.1
 """Factor by which the part bodies may exceed the prediction. The memory reserve covers it."""
@@ -212,6 +213,30 @@ def assumed_plan(
     return first_plan(spec, request, tuning)
 
 
+def plan_before_updates(
+    spec: RoundSpec,
+    layout: TensorLayout,
+    base_model: BaseModelPlan | None,
+    updates: int,
+    tuning: Tuning = DEFAULT,
+) -> Plan:
+    """Predict the plan of a round without masks from its model. Never run it.
+
+    The updates are assumed to be encoded like the round's patch, as they are in a compressed
+    series. Raises RoundFailed as ``first_plan`` does.
+    """
+    spans: tuple[Span, ...] = ()
+    if base_model is not None and base_model.patch is not None:
+        with_roles = layout.with_roles(spec.aggregation.buffers, spec.updates.content)
+        spans = PatchLayout(with_roles, base_model.patch.encoding).spans
+    length = spans[-1].stored_end if spans else layout.size
+    extents = (Extent(0, length, 0, 0),)
+    everyone = [
+        Participant(str(number), "", None, 1, extents, spans=spans) for number in range(updates)
+    ]
+    return first_plan(spec, PlanRequest("", layout, everyone, base_model=base_model), tuning)
+
+
 def check_patch(
     spec: RoundSpec, layout: TensorLayout, base_model: BaseModelPlan, tuning: Tuning = DEFAULT
 ) -> None:
@@ -246,7 +271,8 @@ def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:
     if function.shards or not platform.requests_cost:
         return function.shards or function.max_concurrency
     work = workload(plan, function.timeout_seconds, tuning)
-    return soonest_shards(work, function.memory_mib, function.max_concurrency, aws_rates(platform))
+    rates = aws_rates(platform, FOR_SHARD_COUNTS)
+    return soonest_shards(work, function.memory_mib, function.max_concurrency, rates)
 
 
 def _patterns(spec: RoundSpec) -> dict[str, list[str]]:

@@ -1,6 +1,7 @@
 """Predict when a collecting round will close, and how many shards it will have. No I/O.
 
-A forecast only starts functions early. If it is wrong, the round has a cold start.
+A forecast starts functions early, and lets ``plan`` recommend their size. If it is wrong, the round
+is only slower.
 """
 
 from dataclasses import dataclass, replace
@@ -9,9 +10,8 @@ from itertools import cycle, islice
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
 from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import PlanRequest, assumed_plan, first_plan
+from gradsharding.planning.planner import assumed_plan, plan_before_updates
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.rounds.collection.base_model import BaseInputs
 from gradsharding.rounds.collection.collect import closing_count
@@ -19,7 +19,6 @@ from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.collection.propose import propose
 from gradsharding.rounds.state.step import Step
 from gradsharding.secure.phases import Phase
-from gradsharding_reducer.task import Extent
 
 
 class Sign(Enum):
@@ -48,9 +47,10 @@ class KnownInputs:
 
     def shards(self, updates: int) -> int:
         """Plan a round of this many updates, and count its shards. Raises RoundFailed."""
-        return len(self._plan(updates).shards)
+        return len(self.plan(updates).shards)
 
-    def _plan(self, updates: int) -> Plan:
+    def plan(self, updates: int) -> Plan:
+        """Predict the first plan of a round of this many updates. Raises RoundFailed."""
         spec = self.spec
         base = self.base.plan if self.base else None
         if spec.secure is not None and base is not None:
@@ -59,10 +59,7 @@ class KnownInputs:
             accepted = tuple(islice(cycle(self.collected.accepted), updates))
             complete = replace(self.collected, accepted=accepted, rejected=(), attendance=None)
             return propose(spec, "", complete, self.tuning, base)
-        extents = (Extent(0, self.layout.size, 0, 0),)
-        everyone = [Participant(str(number), "", None, 1, extents) for number in range(updates)]
-        request = PlanRequest("", self.layout, everyone, base_model=base)
-        return first_plan(spec, request, self.tuning)
+        return plan_before_updates(spec, self.layout, base, updates, self.tuning)
 
 
 @dataclass(frozen=True, slots=True)

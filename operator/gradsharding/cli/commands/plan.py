@@ -19,7 +19,8 @@ EPILOG = """[bold]Examples[/bold]
   gradsharding plan series.yaml --round 3
 
 Reads only the headers of updates, and writes nothing to the store. \
-For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting, even before the first update."""
+For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting, even before the first update. \
+On Lambda, it recommends more memory or concurrency if the round would be much faster."""
 
 
 def plan(
@@ -47,7 +48,7 @@ def plan(
     wiring: Wiring = context.obj
     with handle_interrupts(), wiring.runtime(profile, endpoint) as runtime:
         from gradsharding.cli.exits import DONE
-        from gradsharding.cli.ui.preview import print_comparison, rows, site_rows, waiting_rows
+        from gradsharding.cli.ui.preview import print_comparison, rows, unplanned_rows
         from gradsharding.cli.ui.terminal import print_json, print_table
         from gradsharding.sdk.inspection.plan import execute_plan
         from gradsharding.sdk.inspection.site_needs import UnplannedRound
@@ -59,7 +60,7 @@ def plan(
             document = execute_plan(resource, runtime, compare, number).to_dict()
         except UnplannedRound as error:
             if not as_json:
-                print_table([*site_rows(error.site), *waiting_rows(error.waiting_hour)])
+                print_table(unplanned_rows(error))
             raise
     if as_json:
         print_json(document)

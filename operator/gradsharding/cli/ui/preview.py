@@ -17,6 +17,7 @@ from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.platforms.aws_lambda.prices import PRICES
 from gradsharding.rounds.collection.candidates import describe_ignored
 from gradsharding.sdk.inspection.preview import preview as preview
+from gradsharding.sdk.inspection.site_needs import UnplannedRound
 
 _ASSUMPTIONS = (
     f"Estimates are for AWS Lambda on x86 in us-east-1, at prices of {PRICES.date} (functions on "
@@ -39,7 +40,16 @@ def rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if "site" in document:
         yield from site_rows(document["site"])
     yield from waiting_rows(document.get("waiting_hour"))
+    yield from _recommended_rows(document.get("recommended"))
     yield from warning_rows(document)
+
+
+def unplanned_rows(error: UnplannedRound) -> Iterator[tuple[str, str]]:
+    """Yield the rows for what is known before the first update."""
+    if error.site is not None:
+        yield from site_rows(error.site)
+    yield from waiting_rows(error.waiting_hour)
+    yield from _recommended_rows(error.recommended)
 
 
 def site_rows(site: Mapping[str, int]) -> Iterator[tuple[str, str]]:
@@ -166,7 +176,8 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             "estimate",
             f"{document['estimate']['seconds']:.1f} s, ${document['estimate']['usd']:.6f}; --compare shows other sizes",
         )
-        yield from _higher_limit_rows(document)
+        if "recommended" not in document:  # two kinds of advice would compete
+            yield from _higher_limit_rows(document)
         yield from egress_rows(document["estimate"])
     conflict = ": already exists, and a round never overwrites" if output["exists"] else ""
     yield "output", f"{output['bucket']}/{output['key']}, {format_bytes(output['bytes'])}{conflict}"
@@ -181,6 +192,27 @@ def _held_parts(held: Mapping[str, int]) -> str:
         f"{format_mib(held['patch'])} of the patch, which covers {covered}; "
         "the store accepts no shorter parts"
     )
+
+
+def _recommended_rows(change: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
+    """Yield the gain of a better function size, and then the steps to take."""
+    if change is None:
+        return
+    current = change["current"]
+    size = f"{format_count(change['shards'], 'function')} of {change['memory_mib']} MiB"
+    time = f"{change['seconds']:.1f} s instead of {current['seconds']:.1f} s"
+    cost = f"${change['usd']:.6f} instead of ${current['usd']:.6f}"
+    yield "recommended", f"{size} for {format_count(change['updates'], 'update')}: {time}, {cost}"
+    # The function comes first, because a round fails if it asks for more memory than that has.
+    if "command" in change:
+        yield "", "if the function is smaller, run this, with --method FILE for each custom method:"
+        yield "", f"  {change['command']}"
+    for field, value in change["fields"].items():
+        step = f"set {field} to {value}"
+        if field.endswith("maxConcurrency"):
+            otherwise = change["seconds_at_own_concurrency"]
+            step += f" if your account's quota allows it (otherwise {otherwise:.1f} s)"
+        yield "", step
 
 
 def _higher_limit_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -4,8 +4,8 @@ The model of one shard follows the reducer (``reduce.py``) and uses a platform's
 
     rate    = min(function_rate, prefetch * range / (request_seconds + range / connection_rate))
               when streaming: min(function_rate, min(prefetch, objects) * connection_rate)
-    read    = max(bytes / rate, CPU seconds / share)     prefetching, folding and hashing overlap
-    upload  = request_seconds + part / connection_rate + part * CPU_TO_WRITE / share     per part
+    read    = max(bytes / rate, CPU seconds / share)     transfers overlap the CPU's work
+    upload  = request_seconds + max(part / connection_rate, part * cpu.write / share)     per part
     stall   = max(0, upload - read / blocks)     an upload overlaps the next part's first block
     billed  = read + (parts - calls) * stall + calls * (start_seconds + upload + request_seconds)
               when streaming, plus calls * (time to connect to each object)
@@ -13,6 +13,7 @@ The model of one shard follows the reducer (``reduce.py``) and uses a platform's
 Here ``share = min(1, memory / mib_per_processor)`` is the function's CPU share. Each invocation
 uploads its last part and then its record after all reads have finished. Uploads do not reduce
 download bandwidth. A round takes the slowest shard of each wave, plus the operator's own requests.
+The CPU seconds cover receiving, decoding, folding, quantizing and hashing (``cpu.py``).
 Encoded updates shorten each read, but not the blocks, so they need as many requests as others.
 Request counts cover the clients' uploads, the reducers, the operator and the readers' downloads.
 
@@ -24,21 +25,20 @@ The counts were taken from fault-free rounds and are checked by a test.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import ceil
 from statistics import NormalDist
 from typing import NamedTuple
 
 from gradsharding.api.platforms import Capabilities
+from gradsharding.planning.estimates.cpu import XEON, CpuTimes
 from gradsharding.planning.outputs.parts import assign_parts
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.cheapest import (
     CONNECTION_RATE,
     CPU_TO_COMPARE,
-    CPU_TO_READ,
     CPU_TO_SORT,
-    CPU_TO_WRITE,
     FUNCTION_RATE,
     REQUEST_SECONDS,
     START_SECONDS,
@@ -83,8 +83,11 @@ class Rates:
     spread: float
     """Coefficient of variation of an invocation's duration, used to estimate stragglers."""
 
+    cpu: CpuTimes = XEON
+    """The speed of one whole core."""
 
-def aws_rates(platform: Capabilities) -> Rates:
+
+def aws_rates(platform: Capabilities, cpu: CpuTimes = XEON) -> Rates:
     """Return the speed of Lambda and S3, which the planner assumes wherever requests are billed."""
     return Rates(
         platform=platform,
@@ -94,6 +97,7 @@ def aws_rates(platform: Capabilities) -> Rates:
         start_seconds=START_SECONDS,
         # Fitted to the paper's table.
         spread=0.058,
+        cpu=cpu,
     )
 
 
@@ -149,6 +153,10 @@ class Work:
     """The size of the patch, if the method writes one."""
     opens_next_round: bool = False
     """Whether the time lasts until the sites of a series hold the output."""
+    decoded: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """The number of quantized values in all sources, by encoding."""
+    quantized: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """The number of quantized values in the patch, by encoding."""
 
     @property
     def base_objects(self) -> int:
@@ -318,8 +326,17 @@ def shard_time(
     written = output_bytes * work.writings
     received = read_bytes * work.density
     part_bytes = written / parts
+    upload = _upload_seconds(part_bytes, share, rates)
+    cpu_seconds = received * rates.cpu.read
+    if coding := rates.cpu.coding(work.decoded, work.quantized):
+        cpu_seconds += coding * read_bytes / (work.readings * work.size)
     hashed_meanwhile = written - part_bytes
-    read = max(received / rate, (received * CPU_TO_READ + hashed_meanwhile * CPU_TO_WRITE) / share)
+    if upload and rates.cpu.hashes_while_sending:
+        # The fold competes with an upload for one block. It then waits, which counts as a stall.
+        first_block = max(received / rate, cpu_seconds / share) / (parts * ranges)
+        hashed_meanwhile *= min(1.0, first_block / upload)
+    cpu_seconds += hashed_meanwhile * rates.cpu.write
+    read = max(received / rate, cpu_seconds / share)
     # Reading pauses while the ranges of all updates are sorted or compared.
     if work.method.shape is Shape.GATHER and work.method.outputs:
         read += read_bytes * CPU_TO_SORT / share
@@ -328,10 +345,6 @@ def shard_time(
     else:
         read += work.method.calculation(work.sources) * output_bytes / BYTES_PER_SECOND / share
     block = read / (parts * ranges)
-    upload = 0.0
-    if part_bytes:  # a measurement pass uploads nothing
-        upload = rates.request_seconds + part_bytes / rates.connection_rate
-        upload += part_bytes * CPU_TO_WRITE / share
     busy = read + parts * max(0.0, upload - block)
     # `busy` includes the rest of the last part's upload.
     overhead = rates.start_seconds + min(upload, block) + rates.request_seconds
@@ -339,6 +352,17 @@ def shard_time(
         overhead += to_open(work.objects, sizing.prefetch, rates.request_seconds, share)
     calls = ceil(busy / max(1.0, work.timeout_seconds - TIMEOUT_MARGIN - overhead))
     return ShardTime(calls * overhead + busy, calls)
+
+
+def _upload_seconds(part_bytes: float, share: float, rates: Rates) -> float:
+    """Return the time to hash and send one part of every output."""
+    if not part_bytes:  # a measurement pass uploads nothing
+        return 0.0
+    sending = part_bytes / rates.connection_rate
+    hashing = part_bytes * rates.cpu.write / share
+    if rates.cpu.hashes_while_sending:
+        return rates.request_seconds + max(sending, hashing)
+    return rates.request_seconds + sending + hashing
 
 
 def _reads(work: Work, loads: Sequence[tuple[int, int]]) -> Iterator[float | None]:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from gradsharding.planning.estimates.cost import Work
 from gradsharding.planning.estimates.traffic import planned_bytes
+from gradsharding_reducer.task import QUANTIZATIONS
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from gradsharding.planning.plan import Plan
     from gradsharding.planning.sizing.tuning import Tuning
+    from gradsharding_reducer.task import Span
 
 
 def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: bool = False) -> Work:
@@ -36,4 +41,24 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
         update_bytes=sizes.upload if sizes else None,
         patch_bytes=sizes.download if sizes and sizes.is_patch else 0,
         opens_next_round=in_series and not plan.measuring,
+        decoded=_decoded_values(plan),
+        quantized=_quantized_values(plan.patch_layout.spans if plan.patch_layout else ()),
     )
+
+
+def _decoded_values(plan: Plan) -> Counter[str]:
+    """Count the quantized values of all sources. Thousands of them may share one span table."""
+    sources_by_table = Counter(plan.encodings.numbers)
+    values = Counter[str]()
+    for number, spans in enumerate(plan.encodings.tables):
+        for encoding, count in _quantized_values(spans).items():
+            values[encoding] += count * sources_by_table[number]
+    return values
+
+
+def _quantized_values(spans: Iterable[Span]) -> Counter[str]:
+    values = Counter[str]()
+    for span in spans:
+        if span.encoding in QUANTIZATIONS:
+            values[span.encoding] += span.elements
+    return values

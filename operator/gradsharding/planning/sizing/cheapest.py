@@ -5,8 +5,8 @@ only one GET per object for all its parts. Function time is billed too: long ran
 memory for concurrent reads, and a function waits for whatever portion of a part's upload is not
 hidden behind the first block of the next part.
 
-``tests/unit/planning/test_calibration.py`` derives the first three coefficients from the published
-benchmark results, and reports the values to set after a new measurement. Timeouts do not depend on
+Changing a coefficient here changes the plans of existing rounds. The estimates that users see take
+the CPU time of reading and writing from ``estimates/cpu.py`` instead. Timeouts do not depend on
 this module: ``pace.py`` assumes a slow reducer without native kernels.
 """
 

@@ -146,7 +146,7 @@ def execute_plan(
             tuning = replace(tuning, site_part_bytes=_site_part_bytes(resource, spec, output))
         try:
             with explain_pruning(output, spec.output.key):
-                document = preview(spec, updates, output, compare, tuning, number)
+                document = preview(spec, updates, output, compare, tuning, number, runtime.profile)
         except RoundFailed as error:
             # Sites choose their disks before the first update exists.
             is_waiting = error.reason == Reason.QUORUM_NOT_MET
@@ -154,7 +154,8 @@ def execute_plan(
                 site = describe_site(resource, spec, output)
                 if site is not None:
                     waiting_hour = _waiting_hour(resource, spec, output)
-                    raise UnplannedRound(error, site, waiting_hour) from None
+                    recommended = error.recommended if isinstance(error, UnplannedRound) else None
+                    raise UnplannedRound(error, site, waiting_hour, recommended) from None
             raise
         if isinstance(resource, SeriesSpec):
             site = describe_site(resource, spec, output, document.get("output", {}).get("bytes"))

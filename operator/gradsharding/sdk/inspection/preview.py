@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.estimates.compare import Estimate, compare, together
 from gradsharding.planning.estimates.traffic import planned_bytes
-from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import assumed_plan, check_patch, expected, shard_count
+from gradsharding.planning.planner import assumed_plan, check_patch, expected
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.platforms.aws_lambda.prices import MEMORIES, PRICES, egress_usd, estimate
-from gradsharding.platforms.registry import pricing_of
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.base_model import read_base_inputs
 from gradsharding.rounds.collection.collect import Collector, closing_count
@@ -25,17 +20,15 @@ from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.collection.config_files import config_files, config_warnings
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.collection.propose import no_quorum, propose, quorum_failure
+from gradsharding.rounds.forecast import KnownInputs
 from gradsharding.rounds.rules.manifest import attendance_of, copied_of, roles_of
 from gradsharding.rounds.state.warnings import warnings_field, warnings_of
+from gradsharding.sdk.inspection.estimates import comparison, estimated, higher_limits
+from gradsharding.sdk.inspection.function_size import advise_size
+from gradsharding.sdk.inspection.site_needs import UnplannedRound
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.task import QUANTIZATIONS, OutputKind
-
-HIGHER_LIMITS = (16, 128, 512, 1000)
-"""The values of ``maxConcurrency`` that a plan may suggest. The last is the field's maximum."""
-
-WORTH_SUGGESTING = 0.9
-"""A limit is suggested only if it takes at most this share of the time of the next lower one."""
 
 
 def preview(
@@ -45,6 +38,7 @@ def preview(
     advise: bool = False,
     tuning: Tuning = DEFAULT,
     number: int | None = None,
+    profile: str | None = None,
 ) -> dict[str, Any]:
     """Plan a round on open buckets without writing anything.
 
@@ -55,6 +49,7 @@ def preview(
         advise: Add estimates for other Lambda sizes under `comparison`.
         tuning: Limits for partitioning the round.
         number: The round's number, if it belongs to a series.
+        profile: The AWS profile to name in a recommended command.
 
     Returns:
         The object that `gradsharding plan --json` prints.
@@ -73,8 +68,18 @@ def preview(
         check_patch(spec, base.layout, base.plan, tuning)
     collector = Collector.of(updates, spec, tuning.max_listed, output)
     collected = collector.collect(base.layout if base else None, spec.members)
+    in_series = number is not None
+    advice = None
+    if spec.function.aws_lambda is not None:
+        layout = base.layout if base else collected.layout or collector.expected.layout()
+        if layout is not None:
+            inputs = KnownInputs(spec, tuning, collected, base, layout)
+            advice = advise_size(inputs, in_series=in_series, profile=profile)
+    change = advice.change if advice else None
+    recommended = {"recommended": change} if change else {}
     if not collected.accepted and spec.secure is None:
-        raise quorum_failure(spec, collected)
+        failure = quorum_failure(spec, collected)
+        raise UnplannedRound(failure, recommended=change) if change else failure
     base_model = base.plan if base else None
     try:
         if base is not None and not collected.accepted:  # the base fixes a masked file's layout
@@ -87,9 +92,8 @@ def preview(
         # The method may need more updates than have arrived.
         if error.reason != Reason.QUORUM_NOT_MET or len(collected.accepted) >= limits.min_count:
             raise
-        return _without_plan(spec, collected)
+        return _without_plan(spec, collected) | recommended
     *measured, plan = passes
-    in_series = number is not None
     unused = collector.wanted.unused(collected)
     sizes = planned_bytes(plan)
     has_quorum = len(collected.accepted) >= limits.min_count
@@ -133,6 +137,8 @@ def preview(
         "predicted_peak_bytes": max(map(_peak, passes)),
         "timeout_seconds": spec.function.timeout_seconds,
     }
+    if advice is not None:
+        document["function"]["recommended_memory_mib"] = advice.memory_mib
     if plan.patch and QUANTIZATIONS[plan.patch.encoding].needs_long_parts:
         document["function"]["held_bytes"] = _held_bytes(plan)
     document["plan"] = {
@@ -154,7 +160,7 @@ def preview(
             document["higher_limits"] = faster
     if advise:
         document["comparison"] = comparison(spec, passes, tuning, in_series=in_series)
-    return document
+    return document | recommended
 
 
 def _planned_updates(plan: Plan, collected: Collected) -> dict[str, Any]:
@@ -257,93 +263,3 @@ def _message(spec: RoundSpec, collected: Collected, in_series: bool) -> str:
     if collected.attendance is not None:
         awaited = describe_members(collected.attendance.awaited)
     return f"the round would wait up to {limits.deadline_seconds} s for {awaited}{hint}"
-
-
-def estimated(
-    spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT, *, in_series: bool = False
-) -> dict[str, Any] | None:
-    """Estimate all passes of the round as specified; None if its platform has no prices.
-
-    Raises RoundFailed if the round does not fit its functions.
-    """
-    function = spec.function
-    prices = pricing_of(spec.function.platform)
-    if prices is None:
-        return None
-    timeout = function.timeout_seconds
-    works = [workload(plan, timeout, tuning, in_series=in_series) for plan in plans]
-    estimates = [
-        prices.estimate(
-            work, function.memory_mib, shard_count(plan, spec, tuning), function.max_concurrency
-        )
-        for work, plan in zip(works, plans, strict=True)
-    ]
-    return _row(together(estimates), _egress(plans[-1]))
-
-
-def higher_limits(
-    spec: RoundSpec,
-    plans: Sequence[Plan],
-    seconds: float,
-    tuning: Tuning = DEFAULT,
-    *,
-    in_series: bool = False,
-) -> list[dict[str, Any]]:
-    """Estimate a round that takes ``seconds`` with each higher ``maxConcurrency`` that shortens it."""
-    rows = []
-    for limit in HIGHER_LIMITS:
-        if limit <= spec.function.max_concurrency:
-            continue
-        wider = replace(spec, function=replace(spec.function, max_concurrency=limit))
-        row = estimated(wider, plans, tuning, in_series=in_series)
-        if row is not None and row["seconds"] <= seconds * WORTH_SUGGESTING:
-            rows.append({"max_concurrency": limit} | row)
-            seconds = row["seconds"]
-    return rows
-
-
-def comparison(
-    spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT, *, in_series: bool = False
-) -> dict[str, Any]:
-    """Compare function sizes on AWS Lambda, whatever the round's platform.
-
-    Raises RoundFailed if no size fits.
-    """
-    function = spec.function
-    timeout = function.timeout_seconds
-    works = [workload(plan, timeout, tuning, in_series=in_series) for plan in plans]
-    own = (max(MEMORIES[0], function.memory_mib), shard_count(plans[-1], spec, tuning))
-
-    def price(memory_mib: int, shards: int) -> Estimate:
-        return together(
-            [estimate(work, memory_mib, shards, function.max_concurrency) for work in works]
-        )
-
-    found = compare(price, function.max_concurrency, memories=MEMORIES, also=own)
-    egress = _egress(plans[-1])
-    return {
-        "prices": {"date": PRICES.date, "source": PRICES.source, "arch": "x86_64"},
-        "rows": [{**_row(row, egress), "marks": list(found.marks(row))} for row in found.rows],
-        "misfits": [
-            {"memory_mib": memory_mib, "message": message} for memory_mib, message in found.misfits
-        ],
-        "why": found.why,
-    }
-
-
-def _egress(plan: Plan) -> float:
-    return egress_usd(len(plan.participants), planned_bytes(plan).download)
-
-
-def _row(row: Estimate, egress: float) -> dict[str, Any]:
-    return {
-        "memory_mib": row.memory_mib,
-        "shards": row.shards,
-        "seconds": round(row.seconds, 2),
-        "usd": round(row.usd, 8),
-        "usd_functions": round(row.usd_functions, 8),
-        "usd_store": round(row.usd_store, 8),
-        "usd_egress": round(egress, 8),
-        "gets": row.gets,
-        "puts": row.puts,
-    }

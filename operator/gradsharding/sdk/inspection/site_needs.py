@@ -1,6 +1,7 @@
 """Describe what a series takes of each site, for ``plan``."""
 
 from dataclasses import asdict
+from typing import Any
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
@@ -17,22 +18,25 @@ from gradsharding.store import Bucket
 
 
 class UnplannedRound(RoundFailed):
-    """A round of a series cannot be planned, but what its sites need is known.
+    """A round has no update to plan with, but its model shows what sites or functions need.
 
     Attributes:
         site: The result of ``describe_site``.
         waiting_hour: The fields of the series' ``WaitingCost``.
+        recommended: The ``change`` of the round's ``SizeAdvice``.
     """
 
     def __init__(
         self,
         failure: RoundFailed,
-        site: dict[str, int],
+        site: dict[str, int] | None = None,
         waiting_hour: dict[str, float] | None = None,
+        recommended: dict[str, Any] | None = None,
     ) -> None:
         super().__init__(failure.reason, failure.message)
         self.site = site
         self.waiting_hour = waiting_hour
+        self.recommended = recommended
 
 
 def describe_site(

@@ -9,20 +9,25 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import AT_ONCE, make_round, run, spec, tensors, upload
 
+from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.estimates import cost
 from gradsharding.planning.estimates.compare import TIME_TOLERANCE, Estimate, compare, knee, pareto
 from gradsharding.planning.estimates.cost import Work, effort, of_updates, shard_time
+from gradsharding.planning.estimates.cpu import FOR_SHARD_COUNTS, CpuTimes
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_READ
 from gradsharding.planning.sizing.task_size import Tasks
-from gradsharding.platforms.aws_lambda.prices import MEMORIES, RATES, estimate
+from gradsharding.platforms.aws_lambda.prices import MEMORIES, estimate
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of
 from gradsharding_reducer.task import Extent, Noise, Run
 
 VGG = Work(537_206_056, 8_000, 20, timeout_seconds=300)
+
+RATES = cost.aws_rates(LAMBDA.capabilities, FOR_SHARD_COUNTS)
+"""The worked examples use the coefficients that never change."""
 
 
 def row(seconds, usd, memory_mib=128):
@@ -105,6 +110,18 @@ def test_small_cpu_share_limits_throughput():
     assert one.seconds == pytest.approx(
         1e9 * CPU_TO_READ / share + (0.074 + 100 / 60 + 0.16 / share) + 0.574
     )
+
+
+@pytest.mark.parametrize("parts", [1, 4])
+def test_cpu_bound_compressed_shard_takes_its_cpu_time_over_its_share(parts):
+    cpu = CpuTimes(read=2e-9, write=6e-9, decode={"int1": 1e-9}, quantize={"int1": 10e-9})
+    size = 400_000_000
+    work = Work(size, 0, 10, read_bytes=size, saved_bytes=9 * size)
+    work = dataclasses.replace(work, decoded={"int1": 10**9}, quantized={"int1": 10**8})
+    sizing = memory.Sizing(size // parts, 8_000_000, 4)
+    found = shard_time(work, sizing, 176.9, parts, size, dataclasses.replace(RATES, cpu=cpu))
+    # CPU seconds to read, decode, quantize and write, on a tenth of a core
+    assert found.seconds == pytest.approx((0.8 + 1.0 + 1.0 + 2.4) * 10, rel=0.03)
 
 
 def test_noise_adds_cpu_time():
@@ -250,11 +267,12 @@ def test_comparison_marks_cheapest_fastest_and_knee():
         "knee": 1,
     }
     knee_row, cheapest, fastest = found.knee, found.cheapest, found.fastest
-    assert re.findall(r"[0-9]+(?:\.[0-9]+)?", found.why) == [
-        str(knee_row.memory_mib), "16", f"{knee_row.seconds:.1f}", f"{cheapest.seconds:.1f}",
-        f"{(knee_row.usd / cheapest.usd - 1) * 100:.0f}",
-        str(fastest.memory_mib), "16", f"{knee_row.seconds - fastest.seconds:.1f}",
-        f"{(fastest.usd / knee_row.usd - 1) * 100:.0f}",
+    figures = [float(figure) for figure in re.findall(r"[0-9]+(?:\.[0-9]+)?", found.why)]
+    assert figures == [
+        knee_row.memory_mib, knee_row.shards, round(knee_row.seconds, 1), round(cheapest.seconds, 1),
+        pytest.approx((knee_row.usd / cheapest.usd - 1) * 100, abs=0.5),
+        fastest.memory_mib, fastest.shards, round(knee_row.seconds - fastest.seconds, 1),
+        pytest.approx((fastest.usd / knee_row.usd - 1) * 100, abs=0.5),
     ]  # fmt: skip
 
 

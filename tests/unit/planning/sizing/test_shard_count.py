@@ -3,7 +3,9 @@
 import pytest
 from support.round_kit import spec
 
-from gradsharding.planning.estimates.cost import Work
+from gradsharding.api.platforms import LAMBDA
+from gradsharding.planning.estimates.cost import Work, aws_rates, effort
+from gradsharding.planning.estimates.cpu import FOR_SHARD_COUNTS
 from gradsharding.planning.estimates.soonest import TOLERANCE
 from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.inputs.layout import TensorLayout
@@ -11,7 +13,7 @@ from gradsharding.planning.inputs.participant import Participant
 from gradsharding.planning.planner import PlanRequest, expected, first_plan, shard_count
 from gradsharding.planning.sizing.tuning import DEFAULT
 from gradsharding.platforms.aws_lambda.prices import estimate
-from gradsharding.sdk.inspection.preview import estimated, higher_limits
+from gradsharding.sdk.inspection.estimates import estimated, higher_limits
 from gradsharding_reducer.task import Extent
 
 RESNET, VGG = 44_726_568, 537_206_056
@@ -57,12 +59,24 @@ def test_shards_of_the_benchmark_models_on_lambda(size, limit, shards):
 def test_no_other_count_ends_a_pass_much_sooner(aggregation, size, limit, memory_mib):
     function = ON_LAMBDA | {"memoryMiB": memory_mib, "maxConcurrency": limit}
     wanted, first = planned(size, function, aggregation=aggregation, **TWENTY)
+    rates = aws_rates(LAMBDA.capabilities, FOR_SHARD_COUNTS)
     for plan in expected(first, wanted):
         work = workload(plan, wanted.function.timeout_seconds, DEFAULT)
-        seconds = [estimate(work, memory_mib, count + 1, limit).seconds for count in range(limit)]
+        seconds = [
+            effort(work, memory_mib, count + 1, limit, rates).seconds for count in range(limit)
+        ]
         chosen = estimated(wanted, [plan])
         assert chosen["shards"] == len(plan.shards)
-        assert chosen["seconds"] <= round(min(seconds) * TOLERANCE, 2)
+        assert seconds[shard_count(plan, wanted) - 1] <= min(seconds) * TOLERANCE
+
+
+@pytest.mark.parametrize(
+    ("size", "memory_mib", "shards"), [(16_969_268, 256, 3), (1_276_026_596, 1024, 229)]
+)
+def test_calibration_does_not_change_released_shard_counts(size, memory_mib, shards):
+    """Release 0.6.0 chose these counts. They are close calls, which other coefficients tip."""
+    function = ON_LAMBDA | {"memoryMiB": memory_mib, "maxConcurrency": 1000}
+    assert len(planned(size, function)[1].shards) == shards
 
 
 def test_shards_that_gain_little_are_left_out():

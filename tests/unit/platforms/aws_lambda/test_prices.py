@@ -11,6 +11,7 @@ from support.memory_store import MemoryStore
 from support.round_kit import document, make_round, run, spec, tensors, upload
 
 from gradsharding.planning.estimates.cost import Work
+from gradsharding.planning.estimates.cpu import XEON
 from gradsharding.platforms.aws_lambda.prices import PRICES, estimate, measured_cost
 from gradsharding.platforms.base import OutOfMemory, Throttled
 from gradsharding.platforms.registry import measured_cost as cost_of_any
@@ -30,8 +31,10 @@ def test_estimate_matches_worked_example():
     assert found.gets == 7 + 2 + 4 + 1 + 2 * 8
     assert found.puts == 12 + 2 + 1 + 2 * (4 + 3)
     share = 512 / 1769
-    upload = 0.074 + 32.0005 / 60 + 0.0320005 * 1.6 / share
-    read = 128.002e6 / 75e6
+    upload = 0.074 + max(32.0005 / 60, 32.0005e6 * XEON.write / share)
+    transfer = 128.002e6 / 75e6
+    hashed_meanwhile = 32.0005e6 * min(1, transfer / 2 / upload)
+    read = max(transfer, (128.002e6 * XEON.read + hashed_meanwhile * XEON.write) / share)
     busy = read + max(0, upload - read / 2) + upload + 0.574
     assert found.billed_seconds == pytest.approx(busy)
     assert found.seconds == pytest.approx(busy + 18 * 0.074 + 0.003)

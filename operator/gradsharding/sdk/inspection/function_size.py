@@ -1,0 +1,125 @@
+"""Recommend the memory and concurrency of a round on Lambda, for ``plan``.
+
+The advice is for all expected updates, so that it does not change while they arrive.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache
+from math import inf
+from typing import Any, NamedTuple
+
+from gradsharding.api.spec import RoundSpec
+from gradsharding.errors import RoundFailed
+from gradsharding.planning.estimates.recommendation import (
+    fast_concurrency,
+    fast_memory,
+    is_worth_changing,
+)
+from gradsharding.planning.plan import Plan
+from gradsharding.planning.planner import expected
+from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
+from gradsharding.platforms.aws_lambda.commands import UpdateCommands
+from gradsharding.platforms.aws_lambda.platform import region_of, unqualified
+from gradsharding.rounds.collection.collect import closing_count
+from gradsharding.rounds.forecast import KnownInputs
+from gradsharding.sdk.inspection.estimates import estimated
+
+
+class SizeAdvice(NamedTuple):
+    """The function size for a round.
+
+    Attributes:
+        memory_mib: The memory that makes the round fast with its own ``maxConcurrency``.
+        change: The ``recommended`` object of ``plan --json``. None if a change would gain little.
+    """
+
+    memory_mib: int
+    change: dict[str, Any] | None
+
+
+def advise_size(inputs: KnownInputs, *, in_series: bool, profile: str | None) -> SizeAdvice | None:
+    """Size a round on Lambda. Return None if it cannot be planned for the expected updates."""
+    spec = inputs.spec
+    try:
+        passes = expected(inputs.plan(_expected_updates(inputs)), spec, inputs.tuning)
+        return size_for(spec, passes, inputs.tuning, in_series=in_series, profile=profile)
+    except RoundFailed:  # the updates are a guess, which must not fail the command
+        return None
+
+
+def size_for(
+    spec: RoundSpec,
+    passes: Sequence[Plan],
+    tuning: Tuning = DEFAULT,
+    *,
+    in_series: bool = False,
+    profile: str | None = None,
+) -> SizeAdvice:
+    """Size the passes of a round on Lambda. Raises RoundFailed if its own functions do not fit."""
+    own = spec.function
+
+    @cache
+    def estimate(memory_mib: int, limit: int) -> dict[str, Any]:
+        function = replace(own, memory_mib=memory_mib, max_concurrency=limit)
+        row = estimated(replace(spec, function=function), passes, tuning, in_series=in_series)
+        assert row is not None  # Lambda has prices
+        return row
+
+    def seconds(memory_mib: int, limit: int) -> float:
+        try:
+            return float(estimate(memory_mib, limit)["seconds"])
+        except RoundFailed:
+            return inf
+
+    current = estimate(own.memory_mib, own.max_concurrency)
+    # Memory comes first, so that it also suits an account whose quota allows no more functions.
+    memory_mib = fast_memory(lambda size: seconds(size, own.max_concurrency), own.memory_mib)
+    limit = fast_concurrency(lambda count: seconds(memory_mib, count), own.max_concurrency)
+    if not is_worth_changing(seconds(memory_mib, own.max_concurrency), seconds(memory_mib, limit)):
+        limit = own.max_concurrency
+    if not is_worth_changing(current["seconds"], seconds(memory_mib, limit)):
+        return SizeAdvice(memory_mib, None)
+
+    section = "spec.template.function" if in_series else "spec.function"
+    fields: dict[str, int] = {}
+    faster = estimate(memory_mib, limit)
+    change = {
+        "memory_mib": memory_mib,
+        "max_concurrency": limit,
+        "shards": faster["shards"],
+        "seconds": faster["seconds"],
+        "usd": faster["usd"],
+        "updates": len(passes[-1].participants),
+        "current": {"seconds": current["seconds"], "usd": current["usd"]},
+        "fields": fields,
+    }
+    if memory_mib != own.memory_mib:
+        fields[f"{section}.memoryMiB"] = memory_mib
+        change["command"] = _commands(spec, profile).deploy(f"--memory {memory_mib}")
+    if limit != own.max_concurrency:
+        fields[f"{section}.maxConcurrency"] = limit
+        change["seconds_at_own_concurrency"] = seconds(memory_mib, own.max_concurrency)
+    return SizeAdvice(memory_mib, change)
+
+
+def _expected_updates(inputs: KnownInputs) -> int:
+    """Expect an update from every member. ``maxCount`` is only a cap, and may be far too high."""
+    collected = inputs.collected
+    members = closing_count(inputs.spec, collected) if collected.attendance else None
+    return max(members or 0, len(collected.accepted), inputs.spec.updates.min_count)
+
+
+def _commands(spec: RoundSpec, profile: str | None) -> UpdateCommands:
+    """Describe the function from the spec alone, because ``plan`` does not call Lambda."""
+    function = spec.function.aws_lambda
+    assert function is not None
+    name = unqualified(function.function_name)
+    custom = spec.aggregation.custom
+    return UpdateCommands(
+        name,
+        qualifier=function.function_name[len(name) + 1 :],
+        region=function.region or region_of(name) or spec.store.region,
+        profile=profile,
+        methods=(custom.file,) if custom else (),
+    )

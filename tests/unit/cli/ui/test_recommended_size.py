@@ -1,0 +1,174 @@
+"""``plan`` recommends a function size on Lambda, and the round then gets what it was promised."""
+
+import json
+import shlex
+
+import pytest
+import safetensors.numpy
+from support.large_model import enlarge
+from support.series_kit import series as series_resource
+from support.sized_series import tensors_of
+
+from gradsharding.planning.sizing.tuning import DEFAULT
+
+MODEL = "digits/0.safetensors"
+ON_LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
+MEAN = {"method": "FedAvg", "weighting": "Uniform"}
+MEMBERS = [f"site-{number}" for number in range(8)]
+
+
+def series(function=ON_LAMBDA, aggregation=MEAN, **fields):
+    template = {"function": dict(function), "aggregation": aggregation}
+    members = [{"name": name} for name in MEMBERS]
+    resource = series_resource(template=template, members=members, **fields)
+    template = resource["spec"]["template"]
+    template["updates"]["minCount"] = 5
+    del template["updates"]["maxCount"]
+    if "compression" not in fields:
+        del template["output"]["statePrefix"]
+    return resource
+
+
+def put_model(bucket, key=MODEL, size=1 << 30):
+    bucket.put(key, b"")
+    enlarge(bucket, key, size)
+
+
+def put_updates(bucket, names=MEMBERS):
+    for name in names:
+        put_model(bucket, f"digits/1/updates/{name}.safetensors")
+
+
+def follow(change, resource):
+    for path, value in change["fields"].items():
+        *parents, field = path.split(".")
+        section = resource
+        for parent in parents:
+            section = section[parent]
+        section[field] = value
+
+
+@pytest.fixture
+def printed(bucket, wired, command, tmp_path):
+    wired["tuning"] = DEFAULT  # S3's real part sizes, instead of the bucket's small ones
+
+    def printed(resource, *options):
+        file = tmp_path / "resource.yaml"
+        file.write_text(json.dumps(resource))
+        return command("plan", str(file), *options)[1]
+
+    return printed
+
+
+@pytest.fixture
+def plan(printed):
+    return lambda resource, *options: json.loads(printed(resource, "--json", *options))
+
+
+@pytest.mark.parametrize(
+    "method", [{}, {"method": "FedMedian"}, {"method": "Krum", "byzantine": 1}], ids=str
+)
+def test_advice_before_the_updates_holds_once_they_arrive(bucket, plan, method):
+    put_model(bucket)
+    resource = series(aggregation=MEAN | method)
+    early = plan(resource)
+    assert (early["succeeded"], early["reason"]) == (False, "QuorumNotMet")
+    change = early["recommended"]
+    assert change["updates"] == len(MEMBERS)
+
+    put_updates(bucket, MEMBERS[:1])
+    assert plan(resource)["recommended"]["fields"] == change["fields"]
+    put_updates(bucket)
+    before = plan(resource)["estimate"]
+    follow(change, resource)
+    after = plan(resource)
+
+    assert "recommended" not in after
+    assert after["shards"]["total"] == change["shards"]
+    assert after["estimate"]["seconds"] < before["seconds"] / 2
+    for figure in ("seconds", "usd"):
+        assert change["current"][figure] == pytest.approx(before[figure], rel=0.02)
+        assert change[figure] == pytest.approx(after["estimate"][figure], rel=0.02)
+
+
+@pytest.mark.parametrize("compression", ["Int8", "Int4", "Int1"])
+def test_compressed_series_is_given_more_memory(bucket, plan, compression):
+    put_model(bucket)
+    resource = series(compression=compression)
+    change = plan(resource)["recommended"]
+    assert 256 < change["memory_mib"] <= 1769
+    follow(change, resource)
+    assert "recommended" not in plan(resource)
+
+
+def test_text_gives_the_gain_and_then_the_steps_in_order(bucket, plan, printed):
+    put_model(bucket)
+    change = plan(series())["recommended"]
+    out = printed(series())
+    wanted = [f"{change['seconds']:.1f} s", change["command"], *change["fields"]]
+    positions = [out.index(text) for text in wanted]
+    assert positions == sorted(positions)
+
+
+def test_single_round_names_its_own_fields(bucket, plan):
+    put_updates(bucket)
+    template = json.dumps(series()["spec"]["template"]).replace("{round}", "1")
+    resource = series() | {"kind": "AggregationRound", "spec": json.loads(template)}
+    follow(plan(resource)["recommended"], resource)
+    after = plan(resource)
+    assert "recommended" not in after
+    assert after["function"]["memory_mib"] == after["function"]["recommended_memory_mib"] > 256
+
+
+def test_command_keeps_the_functions_alias_region_profile_and_method(bucket, plan):
+    put_model(bucket)
+    target = {"functionName": "gradsharding-reducer:live", "region": "eu-west-3"}
+    custom = {"file": "mine.py", "function": "aggregate", "sha256": "0" * 64}
+    resource = series(ON_LAMBDA | {"lambda": target}, MEAN | {"method": "Custom", "custom": custom})
+    change = plan(resource, "--profile", "research")["recommended"]
+    deploy, publish = change["command"].split(" && ")
+    options = shlex.split(deploy.removeprefix("gradsharding lambda deploy"))
+    assert dict(zip(options[::2], options[1::2], strict=True)) == {
+        "--function": "gradsharding-reducer",
+        "--memory": str(change["memory_mib"]),
+        "--method": "mine.py",
+        "--region": "eu-west-3",
+        "--profile": "research",
+    }
+    assert "--name live" in publish
+
+
+@pytest.mark.parametrize(
+    ("function", "field"), [({"memoryMiB": 4096}, "maxConcurrency"), ({"shards": 4}, "memoryMiB")]
+)
+def test_large_function_and_fixed_shards_are_left_alone(bucket, plan, function, field):
+    put_model(bucket)
+    change = plan(series(ON_LAMBDA | function))["recommended"]
+    assert list(change["fields"]) == [f"spec.template.function.{field}"]
+    assert ("command" in change) == (field == "memoryMiB")
+
+
+@pytest.mark.parametrize("fields", [{}, {"compression": "Int1"}], ids=str)
+def test_small_model_gets_no_advice(bucket, plan, fields):
+    bucket.put(MODEL, safetensors.numpy.save(tensors_of("F32")))
+    document = plan(series(**fields))
+    assert document["reason"] == "QuorumNotMet"
+    assert "recommended" not in document
+
+
+def test_knative_gets_no_advice(bucket, printed):
+    put_model(bucket)
+    put_updates(bucket)
+    out = printed(series({"platform": "Knative"}), "--json", "--compare")
+    assert json.loads(out)["succeeded"]
+    assert "recommended" not in out
+
+
+def test_plan_succeeds_if_only_the_expected_updates_would_not_fit(bucket, plan):
+    put_model(bucket)
+    put_updates(bucket, MEMBERS[:5])
+    resource = series(ON_LAMBDA | {"timeoutSeconds": 10})
+    resource["spec"]["members"] += [{"name": f"absent-{number}"} for number in range(100)]
+    document = plan(resource)
+    assert document["succeeded"]
+    assert "recommended" not in document
