@@ -27,6 +27,11 @@ SUITES = {
         "How long does a site wait for the next model, beside NVFlare and Flower?",
         "30 minutes; 8 GB of disk, 10 GB of memory; needs `make nvflare flower`",
     ),
+    "flower_app": Suite(
+        "suites.flower_app.main",
+        "What does a round of one Flower app take on Flower's runtime, and on ours?",
+        "4 minutes; 4 GB of memory; needs `make flower`",
+    ),
     "next_model": Suite(
         "suites.next_model.main",
         "How soon after the last update do 20 distant sites hold the next adapter?",
@@ -136,6 +141,11 @@ SUITES = {
         "suites.micro.methods",
         "How fast does each method fold?",
         "Minutes",
+    ),
+    "cpu_times": Suite(
+        "suites.micro.cpu_times",
+        "Which CPU time per byte and per quantized value should `plan` assume?",
+        "6 minutes; needs MinIO; 2 GB of disk",
     ),
     "paper_model": Suite(
         "reporting.paper_model",

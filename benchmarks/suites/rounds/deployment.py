@@ -85,6 +85,10 @@ class Deployment(contextlib.ExitStack):
         self.wait_for("a command to end", lambda: process.poll() == 0)
         self._logs.pop(process).unlink()
 
+    def output(self, process: subprocess.Popen[bytes]) -> str:
+        """Return what a process and its descendants have printed so far."""
+        return self._logs[process].read_text(errors="replace")
+
     def wait_for(self, what: str, is_reached: Callable[[], object]) -> None:
         """Wait for a condition. Exits with the logs if a process ends or it takes too long."""
         limit = time.monotonic() + _PATIENCE_SECONDS

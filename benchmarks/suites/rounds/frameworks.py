@@ -54,7 +54,7 @@ def start_nvflare(deployment: Deployment, quantizer: str | None = None) -> None:
     paths = [str(PROGRAMS)]
     if quantizer is not None:
         # PyTorch's environment comes last, so that it adds only what NVFlare's lacks.
-        paths += [_packages("nvflare"), _packages("torch")]
+        paths += [packages("nvflare"), packages("torch")]
         deployment.environment |= {QUANTIZER_VARIABLE: quantizer, "HF_HUB_OFFLINE": "1"}
     deployment.environment["PYTHONPATH"] = os.pathsep.join(paths)
     deployment.start(program("nvflare", "python"), PROGRAMS / "nvflare_job.py", str(port), *links)
@@ -62,16 +62,25 @@ def start_nvflare(deployment: Deployment, quantizer: str | None = None) -> None:
 
 def start_flower(deployment: Deployment) -> None:
     """Start a SuperLink, one SuperNode per site, and the run."""
-    home, app = deployment.folder / "home", deployment.folder / "app"
-    port, *node_ports = free_ports(1 + SITES)
-    home.mkdir()
-    (home / "config.toml").write_text(
-        f'[superlink.here]\naddress = "{HOST}:{port}"\ninsecure = true\n'
-    )
+    app = deployment.folder / "app"
     app.mkdir()
     (app / "pyproject.toml").write_text(_FLOWER_PROJECT)
     for name in ("flower_app.py", "workload.py"):
         shutil.copy(PROGRAMS / name, app)
+    port, *node_ports = free_ports(1 + SITES)
+    start_superlink(deployment, port)
+    for site, (link, own) in enumerate(zip(_addresses(deployment, port), node_ports, strict=True)):
+        start_supernode(deployment, link, own, f"site={site}")
+    deployment.start(program("flower", "flwr"), "run", app, "here", "--stream")
+
+
+def start_superlink(deployment: Deployment, port: int) -> subprocess.Popen[bytes]:
+    """Start a SuperLink, which ``flwr run`` knows as ``here``, and wait until it listens."""
+    home = deployment.folder / "home"
+    home.mkdir()
+    (home / "config.toml").write_text(
+        f'[superlink.here]\naddress = "{HOST}:{port}"\ninsecure = true\n'
+    )
     deployment.environment |= {
         "PATH": f"{program('flower', '')}{os.pathsep}{os.environ['PATH']}",
         "FLWR_HOME": str(home),
@@ -79,15 +88,21 @@ def start_flower(deployment: Deployment) -> None:
         "FLWR_DISABLE_UPDATE_CHECK": "1",
     }
     options = "--insecure", f"--port={port}", "--disable-runtime-dependency-installation"
-    deployment.start(program("flower", "flower-superlink"), *options)
+    superlink = deployment.start(program("flower", "flower-superlink"), *options)
     deployment.wait_for("the SuperLink", lambda: listens(port))
-    for site, (link, own) in enumerate(zip(_addresses(deployment, port), node_ports, strict=True)):
-        options = "--insecure", f"--superlink={link}", f"--port={own}", f"--node-config=site={site}"
-        deployment.start(program("flower", "flower-supernode"), *options)
-    deployment.start(program("flower", "flwr"), "run", app, "here", "--stream")
+    return superlink
 
 
-def _packages(system: str) -> str:
+def start_supernode(
+    deployment: Deployment, superlink: str, port: int, config: str
+) -> subprocess.Popen[bytes]:
+    """Start a SuperNode, which serves its own ClientApp on ``port``."""
+    options = "--insecure", f"--superlink={superlink}", f"--port={port}", f"--node-config={config}"
+    return deployment.start(program("flower", "flower-supernode"), *options)
+
+
+def packages(system: str) -> str:
+    """Return the folder of the packages in a framework's environment."""
     code = "import sysconfig; print(sysconfig.get_path('purelib'))"
     return subprocess.check_output([program(system, "python"), "-c", code], text=True).strip()
 

@@ -1,0 +1,1 @@
+"""The example Flower app, on Flower's deployment runtime and on ours."""
