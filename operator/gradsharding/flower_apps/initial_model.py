@@ -1,5 +1,7 @@
 """Read, check and reuse the initial model of a Flower app."""
 
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +14,7 @@ from gradsharding.client.sources.conversion import (
     needs_conversion,
 )
 from gradsharding.errors import StoreRefused
-from gradsharding.flower_apps.instructions import CONFIG_FILE, are_unnamed
+from gradsharding.flower_apps.instructions import CONFIG_FILE, are_unnamed, read_instructions
 from gradsharding.joining.errors import SetupError
 from gradsharding.joining.weights import Weights, in_order, read_weights
 from gradsharding.model_files.mapped import load
@@ -58,25 +60,32 @@ def adopt_stored_model(folder: Path, store: Access, prefix: str, *, with_config:
     """Replace the model in a folder by an earlier run's, because apps draw a new one each time.
 
     Returns whether that changed any values. A model with other tensors is not adopted, so that its
-    upload reports the conflict.
+    upload reports the conflict. ``with_config`` adopts the stored configs too, and not only the ID.
     """
     key = prefix + MODEL_FILE
-    try:
-        if store.head(key) is None:
-            return False
-    except StoreRefused:  # Without ListBucket, AWS denies requests for missing keys.
+    if not _is_stored(store, key):
         return False
     copy = folder / ".stored"
-    config = [CONFIG_FILE] if with_config else []
+    config = [CONFIG_FILE] if _is_stored(store, prefix + CONFIG_FILE) else []
     download(store, key, f"{copy}/", config=config)
     stored = load(copy / MODEL_FILE)
     drawn = load(folder / MODEL_FILE)
     if _shapes(stored) != _shapes(drawn):
         return False
     differs = not all(np.array_equal(stored[name], drawn[name]) for name in stored)
-    for name in (MODEL_FILE, *config):
-        (copy / name).replace(folder / name)
+    (copy / MODEL_FILE).replace(folder / MODEL_FILE)
+    with suppress(SetupError):  # The upload adds a missing config, and reports a foreign one.
+        earlier = read_instructions(copy)
+        kept = earlier if with_config else read_instructions(folder)
+        replace(kept, run_id=earlier.run_id).write(folder)
     return differs
+
+
+def _is_stored(store: Access, key: str) -> bool:
+    try:
+        return store.head(key) is not None
+    except StoreRefused:  # Without ListBucket, AWS denies requests for missing keys.
+        return False
 
 
 def _shapes(weights: Weights) -> dict[str, tuple[int, ...]]:

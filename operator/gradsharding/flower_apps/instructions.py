@@ -5,6 +5,7 @@
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -18,9 +19,11 @@ CONFIG_FILE = "config.json"
 TRAIN = "train"
 EVALUATE = "evaluate"
 
+_ROUND_NAME = re.compile(r"(?i)(server|current|global)?[-_]?(round|rnd)[-_]?(num|number|id)?")
 _BYTES = "$bytes"
 _CONFIG = scalar("an object", lambda value: isinstance(value, dict))
 _FIELDS = {
+    "run_id": text,
     "names": list_of(text),
     "is_legacy": scalar("true or false", lambda value: isinstance(value, bool)),
     "arrays_key": text,
@@ -36,6 +39,7 @@ class Instructions:
     """All that a site needs to build its messages.
 
     Attributes:
+        run_id: Random, so that sites keep no state from an earlier series at the same prefix.
         names: The arrays in the app's order. A model file sorts them.
         is_legacy: Whether the strategy talks to a ``NumPyClient``, whose records have fixed names.
         arrays_key: The name of a message's array record.
@@ -45,6 +49,7 @@ class Instructions:
         evaluate: The config with which clients score each round's model, or None if they do not.
     """
 
+    run_id: str
     names: list[str]
     is_legacy: bool
     arrays_key: str
@@ -101,8 +106,8 @@ def are_unnamed(names: Iterable[str]) -> bool:
 
 
 def _counts_rounds(name: str, configs: list[Config | None]) -> bool:
-    if len(configs) == 1 and "round" not in name.lower():
-        return False  # such as epochs=1
+    if not _ROUND_NAME.fullmatch(name):
+        return False  # A value such as the number of epochs may equal the first rounds' numbers.
     numbered = enumerate(configs, 1)
     return all(config is None or config.get(name) == number for number, config in numbered)
 

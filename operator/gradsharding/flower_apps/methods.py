@@ -50,8 +50,9 @@ def _check_replaceable(strategy: Any) -> None:
         if name.startswith(("DifferentialPrivacy", "DPFedAvg")):
             raise SetupError(
                 f"{name} protects the sites' privacy on Flower's server, and no --method would keep "
-                "that protection. Remove the wrapper and its mod, and set aggregation.clipping and "
-                f"aggregation.noise in the series file, {KEEP_SERVER}"
+                "that protection. Remove the wrapper and its mod, and set aggregation.clipping, "
+                "aggregation.noise and, for any statistics, aggregation.buffers in the series "
+                f"file, {KEEP_SERVER}"
             )
         if name.startswith("FedXgb"):
             raise SetupError(
@@ -74,13 +75,15 @@ def _nearest_method(strategy: Any) -> str | None:
 def _equal_method(strategy: Any, nearest: str | None) -> str:
     name = type(strategy).__name__
     # Bulyan takes the function with which it selects updates.
-    rule = getattr(strategy, "selection_rule", getattr(strategy, "first_aggregation_rule", None))
+    rule = getattr(strategy, "selection_rule", None)
     if has_own_code(strategy):
         reason = f"the strategy {name} has the app's own code"
     elif nearest is None or (rule is not None and not is_flowers(rule)):
         reason = f"no built-in method computes what this {name} does"
     elif nearest == "FedAdam":
         reason = "Flower's FedAdam corrects its bias and ours does not, so the models would differ"
+    elif hasattr(strategy, "first_aggregation_rule"):
+        reason = "the legacy Bulyan selects updates one by one, and ours selects them all at once"
     else:
         return nearest
     raise SetupError(

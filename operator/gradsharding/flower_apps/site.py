@@ -92,7 +92,7 @@ class FlowerSite:
                 task.on_event(Problem(f"no evaluation: the ClientApp's reply is invalid: {error}"))
         scores = _server_scores(number)
         if weight > 0:
-            scores |= metrics
+            scores = metrics | scores  # If there are too many, main() still gets the server's.
         return Scores(self._numbers(task, scores, "evaluation"), weight or None, may_be_empty=True)
 
     def _send(
@@ -104,8 +104,8 @@ class FlowerSite:
         content = _content(kind, model, config, instructions)
         # The final model is scored as if a further round began, because one may be added.
         open_round = task.assignment.round + int(task.pointer.has_ended)
-        workspace = task.workspace
-        state = CallState(workspace.folder, workspace.series, open_round, trains=kind == TRAIN)
+        directory = task.workspace.folder
+        state = CallState(directory, instructions.run_id, open_round, trains=kind == TRAIN)
         context = self._node.context(self._restore(task, state))
         self._before_call()
         reply = self._node.call(kind, number, content, context, instructions.is_legacy)

@@ -16,8 +16,8 @@ _STEPS_PER_ROUND = 2
 class CallState:
     """The serialized state before and after one call, in a site's working directory."""
 
-    def __init__(self, directory: Path, series: str, number: int, *, trains: bool) -> None:
-        digest = hashlib.sha256(series.encode()).hexdigest()
+    def __init__(self, directory: Path, run_id: str, number: int, *, trains: bool) -> None:
+        digest = hashlib.sha256(run_id.encode(errors="replace")).hexdigest()
         self.folder = directory / ".gradsharding-flower" / digest[:16]
         self._trains = trains
         self._first_of_round = number * _STEPS_PER_ROUND
@@ -41,7 +41,7 @@ class CallState:
         ):
             file.write(state)
         unused = [step for step in saved if step < self._first_of_round][:-1]
-        if self._trains:  # Later steps are those of a series that was deleted and created again.
+        if self._trains:  # Later steps are from before the series was run again.
             unused += [step for step in saved if step > self._step]
         for step in unused:
             self._file(step).unlink()

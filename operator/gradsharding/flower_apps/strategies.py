@@ -44,6 +44,7 @@ class StrategyRun(ABC):
     is_legacy: bool
     evaluates: bool
     weight_key: str
+    has_own_manager = False
     arrays_key = "arrays"
     config_key = "config"
 
@@ -170,6 +171,7 @@ class LegacyRun(StrategyRun):
             )
         super().__init__(server.strategy, arguments)
         self._server = server
+        self.has_own_manager = not is_flowers(type(server.client_manager()))
         self._started = time.monotonic()
         has_own_method = not is_flowers(self.strategy.evaluate)
         self.evaluates = has_own_method or self.option("evaluate_fn") is not None
@@ -234,7 +236,7 @@ def asking_strategy() -> Iterator[None]:
     except Exception as error:
         raise SetupError(
             f"the strategy raised {type(error).__name__} when it was asked for its model and the "
-            f"configs of all rounds, which must not depend on the rounds' results: {error}"
+            f"configs of all rounds, before its start() or any round had run: {error}"
         ) from error
     finally:
         logger.setLevel(level)

@@ -1,6 +1,7 @@
 """Turn a strategy into the settings of a series, and tell the user what differs from Flower."""
 
 import math
+import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -163,6 +164,7 @@ def _record_rounds(
                 )
             configs[kind].append(sent[0] if sent else None)
     instructions = Instructions(
+        run_id=secrets.token_hex(8),
         names=names,
         is_legacy=run.is_legacy,
         arrays_key=run.arrays_key,
@@ -201,7 +203,9 @@ def _summary(
     per_round = series.sample or request.sites
     yield "rounds", f"{series.rounds}, each with {per_round} of {request.sites} sites"
     if not request.is_trial:
-        yield "deadline", f"{series.deadline_seconds} s per round"
+        default = "a majority" if series.members else "all"
+        needed = f"{series.min_clients or default} of its sites"
+        yield "deadline", f"{series.deadline_seconds} s, by which a round needs {needed}"
     yield "arrays", f"{len(instructions.names)}, from {request.model or 'the app'}"
     for kind in (TRAIN, EVALUATE):
         if (config := instructions.config(kind, 1)) is not None:
@@ -219,6 +223,8 @@ def _left_out(
         yield f"the aggregation, choice of sites, logging and checkpoints of {name}"
     elif "method" in request.given:
         yield f"the aggregation of Flower's {name}, which --method replaces"
+    if run.has_own_manager:
+        yield "the choice of sites by the app's ClientManager; any member may train"
     for option in _METRIC_FUNCTIONS:
         function = run.option(option)
         if function is not None and not is_flowers(function):

@@ -65,10 +65,11 @@ def test_legacy_app_agrees_with_flower(simulate, on_flower, tmp_path, strategy):
     assert scored_metrics(tmp_path) == [[], ["loss"], ["loss"]]
 
 
-def test_killed_and_extended_trial_equals_an_uninterrupted_run(simulate, on_flower, tmp_path):
+def test_failed_and_extended_trial_equals_an_uninterrupted_run(simulate, on_flower, tmp_path):
     options = ("--run-config", "strategy='FedYogi'", "--max-trainers", "1")
-    (tmp_path / "kill-1-in-2").touch()
+    (tmp_path / "spoil-1").touch()
     simulate(MESSAGES, *options, status=3)
+    (tmp_path / "spoil-1").unlink()
     assert not (tmp_path / "result.json").exists()
     assert "--run-config" in simulate(MESSAGES, *options, "--run-config", "fails=true", status=2)
     simulate(MESSAGES, *options, "--rounds", "3")

@@ -4,10 +4,12 @@ import pytest
 
 from gradsharding.flower_apps.instructions import Instructions, read_instructions, with_settings
 from gradsharding.joining.errors import SetupError
+from gradsharding.sdk import UsageError
+from gradsharding.trials.flower.resuming import compare_configs
 
 
 def instructions(*train):
-    keys = {"arrays_key": "a", "config_key": "c", "weight_key": "w"}
+    keys = {"run_id": "r", "arrays_key": "a", "config_key": "c", "weight_key": "w"}
     return Instructions(names=["b", "a"], is_legacy=False, train=list(train), evaluate=[], **keys)
 
 
@@ -18,10 +20,22 @@ def test_values_keep_their_types(tmp_path):
 
 
 def test_added_rounds_count_on():
-    one = instructions({"server-round": 1, "epochs": 1})
-    assert one.config("train", 4) == {"server-round": 4, "epochs": 1}
-    two = instructions({"rnd": 1, "epochs": 2}, {"rnd": 2, "epochs": 2})
+    one = instructions({"server-round": 1, "num_rounds": 1})
+    assert one.config("train", 4) == {"server-round": 4, "num_rounds": 1}
+    two = instructions({"rnd": 1, "epochs": 1}, {"rnd": 2, "epochs": 2})
     assert two.config("train", 4) == {"rnd": 4, "epochs": 2}
+
+
+def test_resuming_rejects_an_edited_number_and_warns_of_other_changes():
+    first = {"lr": 0.1, "path": "monday"}
+    stored = instructions(first)
+    assert list(compare_configs(stored, instructions(first, first))) == []
+    changed = instructions(first | {"path": "tuesday"}, first | {"lr": 0.05})
+    of_path, of_added_round = compare_configs(stored, changed)
+    assert "tuesday" in of_path
+    assert "added rounds" in of_added_round
+    with pytest.raises(UsageError, match=r"lr=0\.2"):
+        list(compare_configs(stored, instructions(first | {"lr": 0.2})))
 
 
 def test_setting_keeps_a_float():

@@ -3,9 +3,9 @@
 from gradsharding.flower_apps.state import CallState
 
 
-def call(folder, name, series="bucket/latest.json"):
+def call(folder, name, run_id="first"):
     """Append the name of a call to the state, such as T2 for the training of round 2."""
-    state = CallState(folder, series, int(name[1:]), trains=name[0] == "T")
+    state = CallState(folder, run_id, int(name[1:]), trains=name[0] == "T")
     after = state.load() + name.encode()
     state.save(after)
     return after.decode()
@@ -24,8 +24,8 @@ def test_old_states_are_deleted(tmp_path):
     assert sum(path.is_file() for path in tmp_path.rglob("*")) == 3
 
 
-def test_other_or_recreated_series_starts_empty(tmp_path):
+def test_other_or_repeated_series_starts_empty(tmp_path):
     call(tmp_path, "T3")
-    assert call(tmp_path, "T4", "bucket/other.json") == "T4"
+    assert call(tmp_path, "T4", "second") == "T4"
     call(tmp_path, "T1")
     assert call(tmp_path, "T5") == "T1T5"

@@ -13,6 +13,7 @@ from gradsharding.cli.commands.client.trainers import setup_errors
 from gradsharding.cli.flower_options import print_translation
 from gradsharding.cli.ui.terminal import print_message
 from gradsharding.client.connection.store import open_store
+from gradsharding.errors import StoreRefused
 from gradsharding.flower_apps.initial_model import adopt_stored_model
 from gradsharding.flower_apps.project import FlowerApp
 
@@ -33,14 +34,16 @@ def app_series(
         # What the app prints would corrupt the output of --json.
         with setup_errors(), redirect_stdout(sys.stderr):
             series = _translate(app, model, wanted, given, folder)
-        if model is None:
-            style = series.addressing_style
-            store = open_store(series.bucket, series.endpoint, series.region, profile, style)
-            prefix = f"{series.prefix.removesuffix('/')}/0/"
-            if adopt_stored_model(folder, store, prefix, with_config=False):
-                print_message(
-                    f"keeping the initial model in {prefix}, instead of the app's new one"
+        style = series.addressing_style
+        store = open_store(series.bucket, series.endpoint, series.region, profile, style)
+        prefix = f"{series.prefix.removesuffix('/')}/0/"
+        if adopt_stored_model(folder, store, prefix, with_config=False):
+            if model is not None:
+                message = (
+                    f"{prefix} already holds another model than {model}. Choose another prefix."
                 )
+                raise StoreRefused(message, "KeyExists")
+            print_message(f"keeping the initial model in {prefix}, instead of the app's new one")
         yield folder, series
 
 

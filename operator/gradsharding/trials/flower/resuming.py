@@ -1,10 +1,12 @@
 """Continue a Flower trial with the initial model and the configs that it has stored."""
 
+from collections.abc import Iterator
+
 from gradsharding.api.series import SeriesSpec
 from gradsharding.client.connection.store import Store
 from gradsharding.flower_apps.initial_model import adopt_stored_model, require_buffers
-from gradsharding.flower_apps.instructions import EVALUATE, TRAIN, read_instructions
-from gradsharding.flower_apps.project import spell_config
+from gradsharding.flower_apps.instructions import EVALUATE, TRAIN, Instructions, read_instructions
+from gradsharding.flower_apps.project import Config, spell_config
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials.events import Edited, OnEvent, Warned
 from gradsharding.trials.job import Job
@@ -14,8 +16,9 @@ def adopt_stored(job: Job, series: SeriesSpec, store: Store, on_event: OnEvent) 
     """Put the stored files into ``job.model``, and say where the app now differs from them."""
     wanted = read_instructions(job.model)
     aggregation = series.round(series.first_round, None).aggregation
-    if aggregation.noise is not None:  # which only an edit of the series file can add
-        require_buffers(wanted.names, aggregation.buffers or job.series.buffers, "noise")
+    # Only an edit of the series file can add noise.
+    if aggregation.noise is not None and aggregation.buffers is None:
+        require_buffers(wanted.names, job.series.buffers, "noise")
     if adopt_stored_model(job.model, store, job.series.initial_folder, with_config=True):
         if job.given_model is not None:
             raise UsageError(
@@ -23,15 +26,31 @@ def adopt_stored(job: Job, series: SeriesSpec, store: Store, on_event: OnEvent) 
                 "model, or start another trial with --dir or --overwrite."
             )
         on_event(Edited("keeping the trial's initial model, instead of the app's new one"))
-    stored = read_instructions(job.model)
-    for number in range(1, job.series.rounds + 1):
+    if warnings := list(compare_configs(read_instructions(job.model), wanted)):
+        on_event(Warned(warnings[0]))
+
+
+def compare_configs(stored: Instructions, wanted: Instructions) -> Iterator[str]:
+    """Yield a warning for each config that differs. Raises UsageError for an edited number."""
+    for number in range(1, len(wanted.train) + 1):
         for kind in (TRAIN, EVALUATE):
-            kept = stored.config(kind, number)
-            if kept != wanted.config(kind, number):
-                message = (
-                    f"the app now has another {kind} config for round {number}, but a trial keeps "
-                    f"those that it started with ({spell_config(kept or {})}). Override values in "
-                    "spec.trainerSettings, or start again with --overwrite"
-                )
-                on_event(Warned(message))
-                return
+            kept = stored.config(kind, number) or {}
+            new = wanted.config(kind, number) or {}
+            if spell_config(kept) == spell_config(new):
+                continue
+            is_added = number > len(stored.train)
+            rule = "added rounds repeat the last one" if is_added else "the trial keeps its own"
+            message = (
+                f"the app's {kind} config for round {number} is {spell_config(new) or 'empty'}, "
+                f"but {rule}: {spell_config(kept) or 'empty'}. Change values in "
+                "spec.trainerSettings instead, or start again with --overwrite"
+            )
+            if not is_added and _without_text(kept) != _without_text(new):
+                raise UsageError(f"{message}.")
+            yield message
+
+
+def _without_text(config: Config) -> str:
+    """Text may differ at every start, such as a folder that is named after the time."""
+    others = {name: value for name, value in config.items() if not isinstance(value, str)}
+    return spell_config(others)

@@ -70,6 +70,8 @@ def train(message, context):
         "train_loss": loss(vector, partition),
         "calls": context.state["counter"]["calls"],
     }
+    if config["server-round"] == 2 and Path(f"spoil-{partition}").exists():
+        del metrics["rows"]  # so that the site fails after it has saved the state
     content = RecordDict({"trained": to_record(vector), "metrics": MetricRecord(metrics)})
     return Message(content, reply_to=message)
 

@@ -9,7 +9,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
-from flwr.server import ServerAppComponents, workflow
+from flwr.server import ServerAppComponents, SimpleClientManager, workflow
 from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp import strategy as new
@@ -26,6 +26,7 @@ from gradsharding.flower_apps.translation import Request, translate
 
 ZEROS = np.zeros(2, np.float32)
 NAMED = ArrayRecord({"w": Array(ZEROS)})
+COUNTS = {"w": np.zeros(2, np.int64)}
 INITIAL = {"initial_parameters": ndarrays_to_parameters([ZEROS])}
 
 
@@ -55,6 +56,10 @@ class Wrapping(new.FedAvg):
         self.inner = inner
 
 
+class OwnManager(SimpleClientManager):
+    pass
+
+
 def with_main(main):
     app = ServerApp()
     app.main()(main)
@@ -71,8 +76,8 @@ def starting(strategy, arrays=NAMED):
     return with_main(main)
 
 
-def legacy(strategy):
-    return ServerApp(server_fn=lambda context: ServerAppComponents(strategy=strategy))
+def legacy(strategy, **others):
+    return ServerApp(server_fn=lambda context: ServerAppComponents(strategy=strategy, **others))
 
 
 def translated(app, model=None, is_secure=False, **flags):
@@ -132,6 +137,10 @@ cases = {
     "adam": translated(starting(new.FedAdam())),
     "legacy adam": translated(legacy(old.FedAdam(**INITIAL))),
     "replaced adam": translated(starting(new.FedAdam(eta=0.3)), method="FedAdam"),
+    "legacy bulyan": translated(legacy(old.Bulyan(**INITIAL))),
+    "manager": translated(legacy(old.FedAvg(**INITIAL), client_manager=OwnManager())),
+    "fractions": error_of(reply_weights, RecordDict({"a": ArrayRecord([ZEROS + 0.5])}), COUNTS),
+    "counter": {"dtype": reply_weights(RecordDict({"a": NAMED}), COUNTS)["w"].dtype.name},
     "unknown": translated(starting(new.QFedAvg(0.1))),
     "trees": replaced(new.FedXgbBagging()),
     "privacy": replaced(private),
