@@ -1,5 +1,7 @@
 """The options that name a Flower app, which ``simulate``, ``init`` and ``join`` share."""
 
+import atexit
+import gc
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -55,6 +57,8 @@ def parse_app(
     from gradsharding.flower_apps.project import read_app
     from gradsharding.joining.errors import SetupError
 
+    # Commands skip the collection at exit, but an app's libraries, such as Triton, report leaks then.
+    atexit.unregister(gc.freeze)
     try:
         return read_app(folder, run_config or (), node_config or ())
     except SetupError as error:
