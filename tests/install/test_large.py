@@ -116,10 +116,11 @@ def test_nvflare_script_trains_without_a_server(install):
     np.testing.assert_allclose(weights, range(8), atol=0.1)
 
 
-def test_nvflare_example_trains(install):
+def test_nvflare_example_trains(install, monkeypatch):
     script = block("docs/guides/nvflare.md", "flare.init()")
     Path("train.py").write_text(script.replace("gradsharding.nvflare.client", "nvflare.client"))
     environment = install(*RECIPES["nvflare example"])
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/nvflare_loopback"))
     environment.python(block("docs/reference/adapters.md", "FedJob("))
     model = json.loads(Path("workspace/server/simulate_job/model.json").read_text())
     environment.shell(f"gradsharding download s3://federation/{model['key']}")

@@ -58,7 +58,9 @@ def valid(raw, dtype):
     """Turn arbitrary bytes into valid values of this dtype."""
     array = np.frombuffer(raw, NUMPY[dtype]).copy()
     if dtype in FLOATS:
-        array[~np.isfinite(array)] = ml_dtypes.finfo(NUMPY[dtype]).max
+        with np.errstate(invalid="ignore"):  # older ml_dtypes warn of a signaling NaN
+            is_finite = np.isfinite(array)
+        array[~is_finite] = ml_dtypes.finfo(NUMPY[dtype]).max
     elif dtype == "BOOL":
         array &= 1
     elif dtype == "I64":
