@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.address_check import guarded_path
 
 ROOT = Path(__file__).parents[3]
 FLOWER = ROOT / ".venv-flower"
@@ -35,7 +36,7 @@ def report(seaweedfs, bucket, tmp_path_factory):
         **os.environ,
         "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
         "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
-        "PYTHONPATH": os.pathsep.join((f"{ROOT}/operator", f"{ROOT}/reducer_image")),
+        "PYTHONPATH": guarded_path(ROOT / "operator", ROOT / "reducer_image"),
         "FLWR_TELEMETRY_ENABLED": "0",
     }
     program = Path(__file__).with_name("flower_app.py")

@@ -12,9 +12,12 @@ import numpy as np
 from initial_model import InitialModel
 from nvflare.apis.fl_context import FLContext
 from nvflare.app_common.abstract.fl_model import FLModel
+from nvflare.app_common.app_constant import AppConstants
 from nvflare.job_config.api import FedJob
 from nvflare.job_config.script_runner import FrameworkType, ScriptRunner
 
+from gradsharding.errors import RoundFailed
+from gradsharding.flower_nvflare import COMMAND, Rounds
 from gradsharding.nvflare import Place, StoreFedAvg, StoreFilter
 from gradsharding.nvflare.server import RoundAggregator
 
@@ -45,9 +48,21 @@ def without_a_simulator():
         controller.run()
 
 
+def without_any_result():
+    rounds = Rounds("nvflare", PLACE, "mute", None, {}, {}, 1, COMMAND)
+    rounds.begin({"bias": np.zeros(3)})
+    context = FLContext()
+    context.set_prop(AppConstants.CURRENT_ROUND, 0, sticky=False)
+    try:
+        RoundAggregator(rounds, context).aggregate_model()
+    except RoundFailed as error:
+        sys.stdout.write(f"without any result: {error.reason}\n")
+
+
 if __name__ == "__main__":
     if sys.argv[2] == "trained":
         without_a_simulator()
+        without_any_result()
         simulate("trained", 3, InitialModel(), num_rounds=9, stop_cond="round >= 3")
     else:
         begun = {"initial_model": "begun.safetensors", "start_round": 7}

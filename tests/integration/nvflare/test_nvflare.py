@@ -14,11 +14,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from install.environments import block
+from support.address_check import guarded_path
 
 from gradsharding.client import Store, download, load, upload
 
 ROOT = Path(__file__).parents[3]
 NVFLARE = ROOT / ".venv-nvflare"
+LOOPBACK = ROOT / "tests/support/nvflare_loopback"
 pytestmark = [
     pytest.mark.framework,
     pytest.mark.skipif(not (NVFLARE / "ready").exists(), reason="no NVFlare here: make nvflare"),
@@ -38,8 +41,9 @@ WITHOUT_STORE = {  # replacements that turn the example into a plain NVFlare job
 
 def example(folder, changes):
     """Write the two documented files into a new folder."""
-    page = (ROOT / "docs/guides/nvflare.md").read_text()
-    train, job = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)[:2]
+    train = block("docs/guides/nvflare.md", "flare.init()")
+    train = train.replace("gradsharding.nvflare.client", "nvflare.client")
+    job = block("docs/reference/adapters.md", "FedJob(")
     for one, other in changes.items():
         assert one in job
         job = job.replace(one, other)
@@ -63,7 +67,7 @@ class Ran:
             "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
             "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
             "PATH": f"{ROOT}/.venv/bin{os.pathsep}{os.environ['PATH']}",
-            "PYTHONPATH": os.pathsep.join((f"{ROOT}/operator", f"{ROOT}/reducer_image")),
+            "PYTHONPATH": guarded_path(LOOPBACK, ROOT / "operator", ROOT / "reducer_image"),
         }
         wrong = Path(__file__).with_name("nvflare_jobs.py")
         changes = {'"federation"': f'"{self.bucket.name}"'}
@@ -220,3 +224,11 @@ def test_misconfigured_job_reports_a_fix(ran):
     assert re.search("site-9 is skipped.*StoreFilter", log)
     assert re.search("StoreFedAvg.*persistor.*initial_model", log)
     assert re.search("StoreFedAvg.*aggregation_weights.*aggregation=", log)
+
+
+def test_round_fails_if_every_client_fails(ran):
+    assert "without any result: QuorumNotMet" in ran.logs["trained"]
+
+
+def test_job_with_a_persistor_warns_where_the_trained_model_is(ran):
+    assert re.search(f"WARNING.*persistor.*{ran.last}", ran.of_server("trained", "server/log.txt"))

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from install.environments import block
+from support.address_check import guarded_path
 
 from gradsharding.client import load
 
@@ -26,12 +27,8 @@ SOURCES = [ROOT / "operator", ROOT / "reducer_image"]
 @pytest.fixture(autouse=True)
 def _in_nvflare_environment(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", joined([NVFLARE / "bin", ROOT / ".venv/bin"]), prepend=os.pathsep)
-    monkeypatch.setenv("PYTHONPATH", joined(SOURCES))
-
-
-def joined(folders):
-    return os.pathsep.join(map(str, folders))
+    monkeypatch.setenv("PATH", f"{NVFLARE}/bin{os.pathsep}{ROOT}/.venv/bin", prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", guarded_path(*SOURCES))
 
 
 def shell(commands, status=0):
@@ -44,7 +41,7 @@ def simulate_steps(library, options, path=SOURCES):
     """Run two rounds, each of which adds (1 * 3 + 2 * 6) / 3 = 5 to the weights."""
     np.savez("initial.npz", w=np.zeros((64, 256), np.float32), count=np.array(7))
     program = str(Path(__file__).with_name("stepping_site.py"))
-    script = shlex.join(["env", f"PYTHONPATH={joined(path)}", "python", program, library])
+    script = shlex.join(["env", f"PYTHONPATH={guarded_path(*path)}", "python", program, library])
     shell(
         f"gradsharding simulate initial.npz --rounds 2 --setting step=3 {options} "
         f"--script {shlex.quote(script)}"
