@@ -204,6 +204,7 @@ class Bench:
             keys = work.update_keys()
             for client in range(work.distinct, work.clients):
                 self._store.link(keys[client % work.distinct], keys[client])
+        os.sync()  # Otherwise writing the inputs to disk could slow the first functions.
         self._stored = (work, form)
 
     def _upload_deltas(self, deltas: Deltas) -> None:
