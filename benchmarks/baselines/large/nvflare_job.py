@@ -11,6 +11,7 @@ from pathlib import Path
 import torch
 from nvflare.app_opt.pt.recipes.fedavg import FedAvgRecipe
 from nvflare.client.config import ExchangeFormat
+from nvflare.private.fed import authenticator
 from nvflare.private.fed.app.simulator.simulator_runner import SimulatorRunner
 from safetensors.torch import load_file
 
@@ -35,6 +36,8 @@ def main(model: str) -> int:
         client_memory_gc_rounds=1,
     )
     recipe.export("jobs")
+    # NVFlare would find this address by connecting a socket to one outside this machine.
+    authenticator._get_client_ip = lambda: "127.0.0.1"
     return SimulatorRunner("jobs/fedavg", "workspace", n_clients=1, threads=1).run()
 
 

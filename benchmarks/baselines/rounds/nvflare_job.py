@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from nvflare.fuel.utils.constants import FrameworkType
+from nvflare.private.fed import authenticator
 from nvflare.private.fed.app.deployer.simulator_deployer import SimulatorDeployer
 from nvflare.private.fed.app.simulator.simulator_runner import SimulatorRunner
 from nvflare.recipe.fedavg import FedAvgRecipe
@@ -59,6 +60,8 @@ def main(port: int, links: list[str]) -> int:
     if quantizer := os.environ.get(QUANTIZER_VARIABLE):
         add_quantizer(recipe, quantizer)
     recipe.export("jobs")
+    # NVFlare would find this address by connecting a socket to one outside this machine.
+    authenticator._get_client_ip = lambda: "127.0.0.1"
     runner = SimulatorRunner(
         "jobs/fedavg", "workspace", n_clients=SITES, threads=SITES, log_config="concise"
     )

@@ -28,8 +28,9 @@ def measure(mib: int, folder: Path) -> dict[str, Any]:
     model = folder / "initial.safetensors"
     write_model(model, mib)
     (packages,) = (ROOT / ".venv-nvflare").glob("lib/*/site-packages")
+    path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(packages))))
     # NVFlare recommends two arenas for a client.
-    variables = {"PYTHONPATH": str(packages), "TMPDIR": str(folder), "MALLOC_ARENA_MAX": "2"}
+    variables = {"PYTHONPATH": path, "TMPDIR": str(folder), "MALLOC_ARENA_MAX": "2"}
     log = folder / "nvflare.log"
     peak = 0
     with contextlib.ExitStack() as stack:

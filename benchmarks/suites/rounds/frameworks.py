@@ -51,12 +51,12 @@ def start_nvflare(deployment: Deployment, quantizer: str | None = None) -> None:
     """Start the simulator, which runs each site in a process of its own, connected over TCP."""
     (port,) = free_ports(1)
     links = _addresses(deployment, port)
-    paths = [str(PROGRAMS)]
+    paths = [os.environ.get("PYTHONPATH"), str(PROGRAMS)]
     if quantizer is not None:
         # PyTorch's environment comes last, so that it adds only what NVFlare's lacks.
         paths += [packages("nvflare"), packages("torch")]
         deployment.environment |= {QUANTIZER_VARIABLE: quantizer, "HF_HUB_OFFLINE": "1"}
-    deployment.environment["PYTHONPATH"] = os.pathsep.join(paths)
+    deployment.environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     deployment.start(program("nvflare", "python"), PROGRAMS / "nvflare_job.py", str(port), *links)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.address_check import guarded_path
 from support.flower_deployment import FLOWER, ROOT, Deployment, marked
 
 APP = Path(__file__).with_name("deployed")
@@ -27,7 +28,7 @@ def test_two_rounds_on_two_nodes(seaweedfs, tmp_path):
         **os.environ,
         "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
         "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
-        "PYTHONPATH": os.pathsep.join((f"{ROOT}/operator", f"{ROOT}/reducer_image")),
+        "PYTHONPATH": guarded_path(ROOT / "operator", ROOT / "reducer_image"),
         "APP_ENDPOINT": seaweedfs.endpoint,
         "APP_BUCKET": bucket.name,
         "APP_COMMAND": str(ROOT / ".venv/bin/gradsharding"),
