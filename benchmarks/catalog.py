@@ -30,7 +30,7 @@ SUITES = {
     "flower_app": Suite(
         "suites.flower_app.main",
         "What does a round of one Flower app take on Flower's runtime, and on ours?",
-        "4 minutes; 4 GB of memory; needs `make flower`",
+        "5 minutes; needs `make flower`",
     ),
     "next_model": Suite(
         "suites.next_model.main",

@@ -28,7 +28,7 @@ from suites.trials.memory import running_pids, tree_bytes
 
 # The mirrored order cancels a steady drift of the machine's speed.
 _ORDER = ("flower", "bridge", "function", "function", "bridge")
-_TIMED_ROUNDS = {"flower": 3, "bridge": 25, "function": 25}
+_TIMED_ROUNDS = {"flower": 2, "bridge": 15, "function": 15}
 _SAMPLE_SECONDS = 1
 
 
