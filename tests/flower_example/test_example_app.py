@@ -49,7 +49,7 @@ def frameworks(monkeypatch):
 
 
 def simulate(folder, *options):
-    command = sys.executable, "-m", "gradsharding", "simulate", "--flower", APP, "--max-trainers=1"
+    command = sys.executable, "-m", "gradsharding", "simulate", "--flower", APP
     subprocess.run([*command, *options], cwd=folder, check=True)
     return json.loads((folder / "trial/report.json").read_text())
 
@@ -78,13 +78,13 @@ def test_first_round_agrees_with_flowers_deployment(frameworks, tmp_path):
         assert (folder / "final_model.pt").exists(), f"{done}\n{deployment.logs()}"
     assert "aggregate_evaluate: Received 2 results" in done.stdout
 
-    simulate(tmp_path, "--sites=2", one_round)
+    simulate(tmp_path, "--sites=2", "--max-trainers=1", one_round)
 
     subprocess.run([sys.executable, "-c", COMPARE_MODELS], cwd=tmp_path, check=True)
 
 
 def test_secure_trial_learns(frameworks, tmp_path):
-    report = simulate(tmp_path, "--sites=3", "--secure", "--buffers=*.running_*")
+    report = simulate(tmp_path, "--sites=3", "--secure")
 
     assert_learned(report, ["site-0", "site-1", "site-2"])
     assert all(row["secure"] for row in report["rounds"])
