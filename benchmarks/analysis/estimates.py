@@ -3,17 +3,60 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import MODELS
 from harness.updates import workload_named
 
 from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
+from gradsharding.planning.estimates.cpu import XEON as XEON
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
 
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
 CLIENTS = 20
+MAX_ERROR = 0.3
 _HEADER_BYTES = 8_000
+
+
+class Prediction(NamedTuple):
+    """Today's estimate for a measured round. The errors are shares of the measured figures."""
+
+    planned: PlannedRound
+    functions: int
+    time_error: float
+    cost_error: float
+
+    @property
+    def is_close(self) -> bool:
+        """Return whether both errors are within ``MAX_ERROR``."""
+        return max(abs(self.time_error), abs(self.cost_error)) <= MAX_ERROR
+
+
+def predictions(table: Mapping[str, Any]) -> list[Prediction]:
+    """Estimate our rounds in the latest run of each model, given ``table_rows.models``."""
+    found = []
+    for name, model in table.items():
+        layout = MODELS[name].layout
+        for row in model.current.values():
+            if row.max_concurrency is None:  # Only our rounds record their settings.
+                continue
+            planned = PlannedRound(
+                layout, CLIENTS, row.encoding, row.memory_mib, row.max_concurrency
+            )
+            time_error = planned.seconds / row.seconds - 1
+            cost_error = 1000 * planned.usd / row.usd - 1
+            found.append(Prediction(planned, row.functions, time_error, cost_error))
+    return found
+
+
+def default_round(model: str, encoding: str | None) -> PlannedRound:
+    """Return a round of a model of the paper's table, with the default functions."""
+    return PlannedRound(MODELS[model].layout, CLIENTS, encoding)
 
 
 def egress_per_round(model: str, encoding: str = "F32") -> float:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gradsharding.planning.estimates.cost import Work
-from gradsharding.platforms.aws_lambda.prices import estimate
+from analysis.planned_rounds import PlannedRound
+from harness.layouts import Layout
+
 from gradsharding.site_needs import SeriesKind, SiteNeeds, site_needs
 
 if TYPE_CHECKING:
@@ -20,7 +22,8 @@ KINDS = {
 }
 SITES = 3
 _BF16_BYTES = 2
-_HEADER_BYTES = 100_000
+_AGGREGATED = (("7B", None, 256), ("7B", "int8", 256), ("7B", "int1", 512), ("70B", None, 256))
+"""Each round's model, encoding and memory to start from. Int1 does not fit into the default."""
 
 
 class Row(NamedTuple):
@@ -51,7 +54,11 @@ def rows() -> list[Row]:
     return table
 
 
-def aggregation_seconds(model: str) -> float:
-    """Return the planner's estimate for a plain round on Lambda, with the default functions."""
-    work = Work(_BF16_BYTES * PARAMETERS[model], _HEADER_BYTES, SITES, timeout_seconds=300)
-    return estimate(work, memory_mib=256, shards=16, concurrency=16).seconds
+def aggregations() -> list[tuple[PlannedRound, PlannedRound]]:
+    """Return rounds on Lambda with the recommended memory, on up to 16 and up to 128 functions."""
+    pairs = []
+    for model, encoding, least_mib in _AGGREGATED:
+        layout = Layout(model, (("weight", (PARAMETERS[model],)),), "BF16")
+        sized = PlannedRound(layout, SITES, encoding, least_mib).with_recommended_memory()
+        pairs.append((sized, replace(sized, max_concurrency=128)))
+    return pairs

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from gradsharding.planning.estimates.cpu import XEON
 from gradsharding.planning.sizing import cheapest as cpu
 from gradsharding.planning.sizing import pace
+from gradsharding_reducer.task import QUANTIZATIONS
 
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results" / "micro"
 
@@ -19,14 +21,8 @@ def latest(benchmark, name):
     return run["options"], run["results"][name]
 
 
-def to_read():
-    """The reducer's CPU seconds per GB read over HTTPS, without those for its output."""
-    _, tls = latest("reducer", "tls")
-    return tls["https"] - cpu.CPU_TO_WRITE * 1e9 / tls["updates"]
-
-
 def beyond_mean(fold):
-    """A fold's CPU seconds per GB read, without those of the mean, which ``to_read`` includes."""
+    """A fold's CPU seconds per GB read, without those of the mean, which reading includes."""
     found = latest("methods", fold)[1]["F32"]
     return max(0.0, 1 - found["ratio"]) * 1000 / found["mb_per_second"]
 
@@ -39,7 +35,6 @@ def to_compare():
 @pytest.mark.parametrize(
     ("name", "per_gb"),
     [
-        ("CPU_TO_READ", to_read),
         ("CPU_TO_SORT", lambda: beyond_mean("FedMedian")),
         ("CPU_TO_COMPARE", to_compare),
     ],
@@ -49,5 +44,16 @@ def test_coefficient_matches_published_result(name, per_gb):
     assert getattr(cpu, name) * 1e9 == pytest.approx(per_gb(), rel=0.1), remedy
 
 
+@pytest.mark.parametrize("name", ["read", "write", "decode", "quantize"])
+def test_estimates_assume_the_measured_cpu_times(name):
+    measured = latest("cpu_times", "coefficients")[1][name]
+    remedy = f"set XEON's {name} to {measured} in planning/estimates/cpu.py"
+    assert getattr(XEON, name) == pytest.approx(measured, rel=0.1), remedy
+
+
+def test_every_quantization_is_calibrated():
+    assert set(XEON.decode) == set(XEON.quantize) == set(QUANTIZATIONS)
+
+
 def test_timeouts_assume_no_faster_reducer_than_estimates():
-    assert pace.CPU_SECONDS >= cpu.CPU_TO_READ
+    assert max(cpu.CPU_TO_READ, XEON.read) <= pace.CPU_SECONDS

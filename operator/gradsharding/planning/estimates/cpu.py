@@ -36,10 +36,11 @@ class CpuTimes:
 
 
 XEON = CpuTimes(
-    read=1.9e-9,
+    read=2.0e-9,
     write=13e-9,
-    decode={"int8": 0.76e-9, "int4": 0.94e-9, "int1": 1.4e-9},
-    quantize={"int8": 0.0, "int4": 0.0, "int1": 5.7e-9},
+    decode={"int8": 0.50e-9, "int4": 0.84e-9, "int1": 1.15e-9},
+    # Int8 and Int4 also write a residual, whose bytes already account for the measured time.
+    quantize={"int8": 0.0, "int4": 0.0, "int1": 7.5e-9},
 )
 """The slower of the benchmarks' processors, a 2.0 GHz Xeon without SHA instructions. Every estimate
 that users see assumes it, so that a recommended function is rather too large than too small."""

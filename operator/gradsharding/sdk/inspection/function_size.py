@@ -74,12 +74,17 @@ def size_for(
 
     current = estimate(own.memory_mib, own.max_concurrency)
     # Memory comes first, so that it also suits an account whose quota allows no more functions.
-    memory_mib = fast_memory(lambda size: seconds(size, own.max_concurrency), own.memory_mib)
-    limit = fast_concurrency(lambda count: seconds(memory_mib, count), own.max_concurrency)
-    if not is_worth_changing(seconds(memory_mib, own.max_concurrency), seconds(memory_mib, limit)):
+    fast_mib = fast_memory(lambda size: seconds(size, own.max_concurrency), own.memory_mib)
+    limit = fast_concurrency(lambda count: seconds(fast_mib, count), own.max_concurrency)
+    if not is_worth_changing(seconds(fast_mib, own.max_concurrency), seconds(fast_mib, limit)):
         limit = own.max_concurrency
+    needs_memory = any(
+        is_worth_changing(seconds(own.memory_mib, count), seconds(fast_mib, count))
+        for count in (own.max_concurrency, limit)
+    )
+    memory_mib = fast_mib if needs_memory else own.memory_mib
     if not is_worth_changing(current["seconds"], seconds(memory_mib, limit)):
-        return SizeAdvice(memory_mib, None)
+        return SizeAdvice(fast_mib, None)
 
     section = "spec.template.function" if in_series else "spec.function"
     fields: dict[str, int] = {}
@@ -100,7 +105,7 @@ def size_for(
     if limit != own.max_concurrency:
         fields[f"{section}.maxConcurrency"] = limit
         change["seconds_at_own_concurrency"] = seconds(memory_mib, own.max_concurrency)
-    return SizeAdvice(memory_mib, change)
+    return SizeAdvice(fast_mib, change)
 
 
 def _expected_updates(inputs: KnownInputs) -> int:

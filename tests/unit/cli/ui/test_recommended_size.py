@@ -148,6 +148,14 @@ def test_large_function_and_fixed_shards_are_left_alone(bucket, plan, function, 
     assert ("command" in change) == (field == "memoryMiB")
 
 
+def test_memory_that_gains_little_is_not_worth_a_deployment(bucket, plan):
+    put_model(bucket)
+    put_updates(bucket)
+    document = plan(series(ON_LAMBDA | {"memoryMiB": 360}))
+    assert document["function"]["recommended_memory_mib"] > 360
+    assert list(document["recommended"]["fields"]) == ["spec.template.function.maxConcurrency"]
+
+
 @pytest.mark.parametrize("fields", [{}, {"compression": "Int1"}], ids=str)
 def test_small_model_gets_no_advice(bucket, plan, fields):
     bucket.put(MODEL, safetensors.numpy.save(tensors_of("F32")))
