@@ -28,6 +28,7 @@ class Prediction(NamedTuple):
 
     planned: PlannedRound
     functions: int
+    excess_seconds: float
     time_error: float
     cost_error: float
 
@@ -50,7 +51,8 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             )
             time_error = planned.seconds / row.seconds - 1
             cost_error = 1000 * planned.usd / row.usd - 1
-            found.append(Prediction(planned, row.functions, time_error, cost_error))
+            excess = planned.seconds - row.seconds
+            found.append(Prediction(planned, row.functions, excess, time_error, cost_error))
     return found
 
 

@@ -1,0 +1,36 @@
+"""Compare today's estimates and recommendations with the stored rounds of the paper's table."""
+
+from dataclasses import replace
+
+import pytest
+from analysis import estimates, table_rows
+from harness.results import TABLE_RESULTS, read_json
+
+RECOMMENDED = ("ours", "ours-int8", "ours-int1", "ours-int1-wide")
+
+LATENCY_SECONDS = 3
+"""About what an estimate allows for the coordinator's requests to S3, whose latency is not emulated."""
+
+
+@pytest.fixture(scope="module")
+def table():
+    return table_rows.models(read_json(TABLE_RESULTS))
+
+
+def test_estimates_are_close_to_the_measured_rounds(table):
+    predictions = estimates.predictions(table)
+    assert {row.planned.encoding for row in predictions} >= {None, "int8", "int1"}
+    for row in predictions:
+        cell = (row.planned.layout.name, row.planned.encoding, row.planned.memory_mib)
+        assert abs(row.cost_error) <= 0.3, cell
+        assert abs(row.time_error) <= 0.3 or 0 < row.excess_seconds <= LATENCY_SECONDS, cell
+
+
+def test_table_measures_the_sizes_that_plan_recommends(table):
+    for name, model in table.items():
+        for system, row in model.current.items():
+            if system in RECOMMENDED and row.max_concurrency is not None:
+                planned = estimates.default_round(name, row.encoding)
+                planned = replace(planned, max_concurrency=row.max_concurrency)
+                recommended = planned.with_recommended_memory()
+                assert recommended.memory_mib == row.memory_mib, (name, system)
