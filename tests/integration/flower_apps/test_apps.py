@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 from safetensors.numpy import load_file
 
 HERE = Path(__file__).parent
@@ -63,6 +64,21 @@ def test_legacy_app_agrees_with_flower(simulate, on_flower, tmp_path, strategy):
     simulate(LEGACY, "--run-config", f"strategy='{strategy}'", "--buffers", "none")
     assert_close(result_in(tmp_path), on_flower(LEGACY, strategy=strategy))
     assert scored_metrics(tmp_path) == [[], ["loss"], ["loss"]]
+
+
+def test_noise_on_unnamed_arrays_needs_buffers(simulate, tmp_path):
+    options = (LEGACY, "--run-config", "strategy='FedAvg'", "--max-trainers", "1")
+    simulate(*options, "--rounds", "1")
+    file = tmp_path / "trial/series.yaml"
+    series = yaml.safe_load(file.read_text())
+    series["spec"]["template"]["aggregation"] = {
+        "weighting": "Uniform",
+        "clipping": {"maxNorm": 1},
+        "noise": {"multiplier": 1, "secretName": "noise"},
+    }
+    file.write_text(yaml.safe_dump(series))
+    output = simulate(*options, "--rounds", "2", status=2, GRADSHARDING_NOISE_SECRET="5e" * 32)
+    assert "--buffers" in output
 
 
 def test_failed_and_extended_trial_equals_an_uninterrupted_run(simulate, on_flower, tmp_path):
