@@ -15,7 +15,7 @@ SUITES = {
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's, on its four models?",
-        "3 to 50 minutes a model, resumable; needs MinIO; up to 40 GB of disk, 22 GiB of memory",
+        "5 to 90 minutes a model, resumable; needs MinIO; up to 40 GB of disk, 22 GiB of memory",
     ),
     "side_by_side": Suite(
         "suites.comparison.main",

@@ -85,6 +85,10 @@ class ModelRows(NamedTuple):
             return None
         return by_size[fast_memory(lambda size: by_size[size].seconds, least_mib)]
 
+    def composed_ratio(self, system: str) -> float:
+        """Return a system's composed time divided by the time of its concurrent round."""
+        return self.current[system].seconds / self.concurrent[system].elapsed_seconds
+
 
 def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, ModelRows]:
     """Return every model of the main table or of a variant, whether or not it was measured."""
