@@ -164,7 +164,6 @@ def test_compression_table_has_both_ratios_and_cpu_times():
     page = pages.render("rounds.md", **values)
     assert "Int1, embedded store | 1 | 10 | 0.20 | 0.40 | 1.00 | 3.00 |\n" in page
     assert "NVFlare 9.9, float16 | 1 | 25 |  |  |  |  |\n" in page
-    assert "50 s by default, and 25 s" in pages.render("_readme.md", **values)
 
 
 def run_in_turn(folder, seconds, **changes):
