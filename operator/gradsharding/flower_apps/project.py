@@ -124,7 +124,7 @@ def _parse_argument(option: str, argument: str) -> Config:
 
 def _read_toml(file: Path) -> Config:
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
+        return tomllib.loads(file.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError) as error:
         raise SetupError(f"cannot read {file}: {error}.") from None
 

@@ -33,6 +33,11 @@ def test_run_config_overrides_the_project():
     assert read_app(Path(), [spell_config(app.overrides)], []) == app
 
 
+def test_run_config_may_be_saved_by_windows():
+    Path("more.toml").write_text("lr = 0.5\n", encoding="utf-8-sig", newline="\r\n")
+    assert read_app(Path(), ["more.toml"], []).overrides == {"lr": 0.5}
+
+
 @pytest.mark.parametrize(
     ("command", "named"),
     [
