@@ -52,13 +52,13 @@ def render_run():
     """Return a function that renders one run of a component benchmark, and checks that no figure is missing."""
     from reporting import formatting, pages
 
-    def render(name, run):
+    def render(name, run, version=None):
         run = json.loads(json.dumps(run))
         run["surroundings"]["machine"] = "another machine"
         text = pages.render(f"micro/{name}.md", micro={name: [run]})
         assert formatting.MISSING not in text
         assert run["surroundings"]["machine"] in text
-        assert run["surroundings"]["release"] in text
+        assert (version or run["surroundings"]["release"]) in text
         return text
 
     return render

@@ -226,4 +226,5 @@ def test_system_sends_one_model_each_way_through_its_relays(launch, render_run, 
     assert status == 0, output
     (run,) = json.loads(file.read_text())
     assert [round(size / 2**22) for size in run["results"]["relayed_bytes"]] == [1, 1]
-    assert "| 4 MiB at 100 Mbit/s |" in render_run(main.NAME, run)
+    version = frameworks.version(system) if system in frameworks.START else None
+    assert "| 4 MiB at 100 Mbit/s |" in render_run(main.NAME, run, version)
