@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import signal
 from functools import partial
 from pathlib import Path
@@ -56,6 +57,26 @@ def test_message_app_agrees_with_flower(simulate, on_flower, tmp_path):
     assert_close(result_in(tmp_path), on_flower(MESSAGES, strategy="FedProx"))
     both = ["loss", "round", "server_loss"]
     assert scored_metrics(tmp_path) == [["server_loss"], both, both]
+
+
+@pytest.mark.parametrize("strategy", ["FedAdagrad", "FedMedian", "Bulyan"])
+def test_other_strategies_give_flowers_model(simulate, on_flower, tmp_path, strategy):
+    simulate(MESSAGES, "--run-config", f"strategy='{strategy}'", "--min-clients", "3")
+    assert_close(result_in(tmp_path)["model"], on_flower(MESSAGES, strategy=strategy)["model"])
+
+
+def test_app_that_draws_a_seed_resumes_with_a_setting(simulate, on_flower, tmp_path):
+    app = shutil.copytree(MESSAGES, tmp_path / "app")
+    code = app / "messages_app.py"
+    code.write_text(code.read_text().replace('{"scale"', '{"seed": os.getpid(), "scale"'))
+    simulate(app, "--rounds", "1")
+    assert "trainerSettings" in simulate(app, "--rounds", "2", status=2)
+    file = tmp_path / "trial/series.yaml"
+    series = yaml.safe_load(file.read_text())
+    series["spec"]["trainerSettings"] = {"seed": 1}
+    file.write_text(yaml.safe_dump(series))
+    simulate(app, "--rounds", "2")
+    assert_close(result_in(tmp_path), on_flower(MESSAGES))
 
 
 @pytest.mark.parametrize("strategy", ["FedAvgM", "FedTrimmedAvg"])

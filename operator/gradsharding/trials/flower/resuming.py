@@ -1,11 +1,18 @@
 """Continue a Flower trial with the initial model and the configs that it has stored."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.client.connection.store import Store
 from gradsharding.flower_apps.initial_model import adopt_stored_model, require_buffers
-from gradsharding.flower_apps.instructions import EVALUATE, TRAIN, Instructions, read_instructions
+from gradsharding.flower_apps.instructions import (
+    EVALUATE,
+    TRAIN,
+    Instructions,
+    read_instructions,
+    with_settings,
+)
 from gradsharding.flower_apps.project import Config, spell_config
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials.events import Edited, OnEvent, Warned
@@ -26,24 +33,30 @@ def adopt_stored(job: Job, series: SeriesSpec, store: Store, on_event: OnEvent) 
                 "model, or start another trial with --dir or --overwrite."
             )
         on_event(Edited("keeping the trial's initial model, instead of the app's new one"))
-    if warnings := list(compare_configs(read_instructions(job.model), wanted)):
+    stored = read_instructions(job.model)
+    if warnings := list(compare_configs(stored, wanted, series.trainer_settings)):
         on_event(Warned(warnings[0]))
 
 
-def compare_configs(stored: Instructions, wanted: Instructions) -> Iterator[str]:
-    """Yield a warning for each config that differs. Raises UsageError for an edited number."""
+def compare_configs(
+    stored: Instructions, wanted: Instructions, settings: Mapping[str, Any] | None = None
+) -> Iterator[str]:
+    """Yield a warning for each config that differs. Raises UsageError for an edited number.
+
+    ``settings`` override both configs, so an app that draws a new seed at every start can resume.
+    """
     for number in range(1, len(wanted.train) + 1):
         for kind in (TRAIN, EVALUATE):
-            kept = stored.config(kind, number) or {}
-            new = wanted.config(kind, number) or {}
+            kept = with_settings(stored.config(kind, number) or {}, settings or {})
+            new = with_settings(wanted.config(kind, number) or {}, settings or {})
             if spell_config(kept) == spell_config(new):
                 continue
             is_added = number > len(stored.train)
             rule = "added rounds repeat the last one" if is_added else "the trial keeps its own"
             message = (
                 f"the app's {kind} config for round {number} is {spell_config(new) or 'empty'}, "
-                f"but {rule}: {spell_config(kept) or 'empty'}. Change values in "
-                "spec.trainerSettings instead, or start again with --overwrite"
+                f"but {rule}: {spell_config(kept) or 'empty'}. Set the values that differ in "
+                "spec.trainerSettings of the trial's series.yaml, or start again with --overwrite"
             )
             if not is_added and _without_text(kept) != _without_text(new):
                 raise UsageError(f"{message}.")

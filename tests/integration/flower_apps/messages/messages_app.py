@@ -14,6 +14,7 @@ from flwr.serverapp import ServerApp, strategy
 NAMES = [f"block{index}" for index in range(12)]
 FEATURES = 2 * len(NAMES)
 OPTIONS = {
+    "FedAdagrad": {"eta": 0.05, "tau": 0.1},
     "FedProx": {"proximal_mu": 0.5},
     "FedYogi": {"eta": 0.05, "beta_1": 0.5, "tau": 0.1},
 }
