@@ -22,6 +22,18 @@ pytestmark = [
     pytest.mark.timeout(1000),
 ]
 SOURCES = [ROOT / "operator", ROOT / "reducer_image"]
+KILLED_ONCE = """
+import os, signal
+import gradsharding.nvflare.client as flare
+
+flare.init()
+while flare.is_running():
+    model = flare.receive()
+    if model.current_round == 1 and flare.get_site_name() == "site-1" and os.path.exists("kill"):
+        os.remove("kill")
+        os.kill(os.getpid(), signal.SIGKILL)
+    flare.send(flare.FLModel(params={"w": model.params["w"] + 10**model.current_round}))
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -57,6 +69,16 @@ def test_guide_learns_the_labels():
     Path("train.py").write_text(block(GUIDE, "flare.init()"))
     shell(block(GUIDE, "gradsharding simulate"))
     np.testing.assert_allclose(load("trial/model.safetensors")["numpy_key"], range(8), atol=0.1)
+
+
+def test_killed_script_resumes_without_repeating_a_round():
+    Path("train.py").write_text(KILLED_ONCE)
+    Path("kill").touch()
+    np.savez("initial.npz", w=np.zeros(4))
+    command = "gradsharding simulate initial.npz --sites 2 --rounds 3 --script 'python train.py'"
+    shell(command, status=3)
+    shell(command)
+    np.testing.assert_array_equal(load("trial/model.safetensors")["w"], [111] * 4)
 
 
 def test_compressed_series_averages_weights_and_differences_and_scores_every_model():
