@@ -35,7 +35,7 @@ FINAL_POLL_SECONDS = 2.0
 """The time between checks while a series only waits for evaluations."""
 
 RECENT_MODELS = 10
-"""How many of the latest open models sites may upload scores for, and each step checks for scores.
+"""The number of recent open models that accept scores. Each step checks them for new scores.
 An absent member keeps many models open, and checking all of them would make steps slow."""
 
 

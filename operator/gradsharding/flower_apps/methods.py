@@ -19,7 +19,7 @@ _ATTRIBUTES = {
     "byzantine": ("num_malicious_nodes", "num_malicious_clients"),
     "keep": ("num_nodes_to_select", "num_clients_to_keep"),
 }
-"""Where a strategy keeps each of our parameters. The defaults differ between Flower's APIs."""
+"""The strategy's attribute for each of our parameters. Defaults differ between Flower's APIs."""
 
 
 def choose_method(run: StrategyRun, given: str | None) -> tuple[str, Config]:

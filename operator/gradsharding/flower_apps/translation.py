@@ -47,7 +47,7 @@ _METRIC_FUNCTIONS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What the command line says.
+    """The command-line options that affect the translation.
 
     Attributes:
         series: The settings from the flags and their defaults.

@@ -1,4 +1,4 @@
-"""What an NVFlare site uses: the client API over a series, or a filter for a job with a server.
+"""NVFlare's client API over a series, and the site's filter for a job that keeps its server.
 
     import gradsharding.nvflare.client as flare  # instead of nvflare.client
 

@@ -25,7 +25,7 @@ OptionValue = str | int | bool | list[str] | None
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """What to run. It has one of ``function``, ``trainer``, ``script`` and ``flower``.
+    """A trial's definition, with one of ``function``, ``trainer``, ``script`` and ``flower``.
 
     Attributes:
         has_temporary_model: Whether the user gave arrays, and has never seen the path ``model``.

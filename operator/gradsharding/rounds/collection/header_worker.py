@@ -38,7 +38,7 @@ IN_PLACE_BYTES = 64 * 1024
 """Documents and metadata up to this size are parsed in process, which is faster than the pipe."""
 
 MEMORY_BYTES = 176 << 20
-"""What the subprocess may allocate. That is enough to parse a 16 MiB header full of tensors. An
+"""The subprocess's memory limit. It is enough to parse a 16 MiB header full of tensors. An
 operator that runs 300 series still has this much left of its default limit of 512 MiB."""
 
 IDLE_SECONDS = 60.0
