@@ -83,7 +83,6 @@ def run(name: str, folder: Path, store: EmbeddedStore, rounds: int) -> list[floa
     """Run one series and return the accuracy of the initial model and after each round."""
     file, results = folder / f"{name}.yaml", folder / f"{name}.json"
     file.write_text(yaml.safe_dump(series(name, METHODS[name], store.endpoint, rounds)))
-    paths = os.pathsep.join((str(ROOT / "operator"), str(ROOT / "reducer_image")))
     environment = {
         **os.environ,
         "AWS_ACCESS_KEY_ID": store.access_key,
@@ -92,7 +91,7 @@ def run(name: str, folder: Path, store: EmbeddedStore, rounds: int) -> list[floa
     arguments = [folder / "digits.npz", f"{name.lower()}/latest.json", store.endpoint, "digits"]
     clients = subprocess.Popen(
         [TORCH, HERE / "clients.py", *arguments, results],
-        env=environment | {"PYTHONPATH": paths},
+        env=environment | {"PYTHONPATH": python_path()},
     )
     try:
         program = [sys.executable, "-m", "gradsharding", "run", file]
@@ -106,16 +105,21 @@ def run(name: str, folder: Path, store: EmbeddedStore, rounds: int) -> list[floa
     return accuracies
 
 
+def python_path() -> str:
+    """Add this example and the checkout to PYTHONPATH, because PyTorch's environment lacks them."""
+    folders = HERE, ROOT / "operator", ROOT / "reducer_image", os.environ.get("PYTHONPATH")
+    return os.pathsep.join(str(folder) for folder in folders if folder)
+
+
 def upload_initial_model(folder: Path, store: EmbeddedStore) -> None:
     """Upload the initial model that both series start from."""
-    paths = os.pathsep.join((str(HERE), str(ROOT / "operator"), str(ROOT / "reducer_image")))
     write = (
         "import sys; from clients import network; from gradsharding.torch import save_update;"
         "save_update(network(), sys.argv[1], num_examples=1)"
     )
     initial = folder / "initial.safetensors"
     command = [TORCH, "-c", write, initial]
-    subprocess.run(command, env={**os.environ, "PYTHONPATH": paths}, check=True)
+    subprocess.run(command, env={**os.environ, "PYTHONPATH": python_path()}, check=True)
     store.create_bucket("digits").put("initial.safetensors", initial.read_bytes())
 
 

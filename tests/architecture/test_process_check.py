@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.address_check import guarded_path
 from support.process_check import ProcessCheck
 
 CONFTEST = """
@@ -48,7 +49,10 @@ def test_only_quick_tests_fail_for_a_store_or_a_command(tmp_path):
     for folder in ("integration", "unit"):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / f"test_{folder}.py").write_text(TESTS)
-    settings = {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    settings = {
+        "PYTHONPATH": guarded_path(Path(__file__).parents[1]),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q"],
         cwd=tmp_path,

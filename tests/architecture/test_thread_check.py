@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.address_check import guarded_path
 from support.thread_check import ThreadCheck
 
 CONFTEST = """
@@ -75,7 +76,7 @@ def test_only_the_tests_that_own_a_running_thread_fail(tmp_path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_sample.py").write_text(TESTS)
     environment = os.environ | {
-        "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[1]), str(libraries)]),
+        "PYTHONPATH": guarded_path(Path(__file__).parents[1], libraries),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_ADDOPTS": "--color=no",
     }

@@ -7,6 +7,7 @@ import tomllib
 
 import pytest
 from packaging.requirements import Requirement
+from support.address_check import guarded_path
 from support.doc_pages import ROOT
 from support.install_commands import RECIPES
 
@@ -64,7 +65,7 @@ def test_commands_show_help_and_usage_errors(oldest):
 def test_results_are_the_same(oldest, tests):
     """NumPy 2 changed how scalars are promoted, which could change an encoding's bits."""
     (packages,) = oldest.bin.parent.glob("lib/python*/site-packages")
-    variables = os.environ | {"PYTHONPATH": str(packages)}
+    variables = os.environ | {"PYTHONPATH": guarded_path(packages)}
     # This Typer imports names that Click has deprecated since.
     run = [sys.executable, "-m", "pytest", "-W", "ignore:'click.:DeprecationWarning", *tests]
     subprocess.run(run, cwd=ROOT, env=variables, check=True)

@@ -9,6 +9,7 @@ import pytest
 from simulation.features import MOMENTUM
 from simulation.oracle import wrong_models
 from simulation.seeds import run_seed
+from support.address_check import guarded_path
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -18,7 +19,10 @@ def test_invariants_hold(seed):
 
 def test_seeds_replay_exactly_in_another_process():
     command = [sys.executable, "-m", "simulation", "0", "4", "--trace"]
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONHASHSEED": "1"}
+    environment = os.environ | {
+        "PYTHONPATH": guarded_path(Path(__file__).parents[1]),
+        "PYTHONHASHSEED": "1",
+    }
     replay = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     trace = [line for seed in range(4) for line in run_seed(seed).trace]
     assert replay.stdout.splitlines()[: len(trace)] == trace

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
+from support.address_check import guarded_path
 from support.gateways.process import Process
 
 ROUNDS = 3
@@ -104,7 +105,7 @@ def test_three_unlike_sites_reach_the_weighted_mean(mount, start, coordinator, t
     scanner = start("scanner", *WINE, WINDOWS_PYTHON, f"Z:{SCANNER}", "windows")
     scanner.wait_for("scanning")
     windows = join_on_windows(start, tmp_path)
-    old = join_on_linux(start, "old", PYTHONPATH=os.environ["OLD_NUMPY"])
+    old = join_on_linux(start, "old", PYTHONPATH=guarded_path(os.environ["OLD_NUMPY"]))
     cluster = join_on_linux(start, "cluster", mount, tmp_path / "server")
     sites = (windows, old, cluster)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING
 
@@ -14,4 +15,5 @@ if TYPE_CHECKING:
 def torch_command(*arguments: str | Path) -> list[str | Path]:
     """Return the command of a Python that has both GradsSharding and PyTorch."""
     (packages,) = (ROOT / ".venv-torch").glob("lib/*/site-packages")
-    return ["env", f"PYTHONPATH={packages}", sys.executable, *arguments]
+    path = os.pathsep.join(filter(None, (str(packages), os.environ.get("PYTHONPATH"))))
+    return ["env", f"PYTHONPATH={path}", sys.executable, *arguments]

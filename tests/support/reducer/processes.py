@@ -7,9 +7,11 @@ import os
 import subprocess
 import sys
 
+from support.address_check import REFUSED_HOSTS
+
 
 def environment(server=None, **more):
-    names = {"PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV"}
+    names = {"PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", REFUSED_HOSTS}
     env = {name: value for name, value in os.environ.items() if name in names}
     if server is not None:
         env["GRADSHARDING_ALLOWED_ORIGINS"] = server.origin

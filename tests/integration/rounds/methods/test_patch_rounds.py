@@ -7,6 +7,7 @@ import sys
 
 import numpy as np
 import pytest
+from support.address_check import guarded_path
 from support.earlier_release import RELEASE, export
 from support.encoded_updates import decoded, encoded_update
 from support.inline_platform import InlinePlatform
@@ -330,7 +331,7 @@ def test_earlier_reducer_rejects_every_new_kind_of_task(bucket, tmp_path, releas
     parsed = subprocess.run(
         [sys.executable, "-c", PARSE],
         input=b"\n".join(task.to_json() for task in tasks),
-        env=os.environ | {"PYTHONPATH": str(root)},
+        env=os.environ | {"PYTHONPATH": guarded_path(root)},
         capture_output=True,
         check=True,
     )
