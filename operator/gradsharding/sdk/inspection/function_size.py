@@ -21,6 +21,7 @@ from gradsharding.planning.planner import expected
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
 from gradsharding.platforms.aws_lambda.platform import region_of, unqualified
+from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collect import closing_count
 from gradsharding.rounds.forecast import KnownInputs
 from gradsharding.sdk.inspection.estimates import estimated
@@ -32,20 +33,29 @@ class SizeAdvice(NamedTuple):
     Attributes:
         memory_mib: The memory that makes the round fast with its own ``maxConcurrency``.
         change: The ``recommended`` object of ``plan --json``. None if a change would gain little.
+        misfit: The reason why the expected updates cannot be planned, and get no advice.
     """
 
-    memory_mib: int
-    change: dict[str, Any] | None
+    memory_mib: int | None = None
+    change: dict[str, Any] | None = None
+    misfit: str = ""
+
+    def added_to(self, message: str) -> str:
+        """Return a plan's message, followed by the ``misfit`` if there is one."""
+        return f"{message.removesuffix('.')}. {self.misfit}" if self.misfit else message
 
 
-def advise_size(inputs: KnownInputs, *, in_series: bool, profile: str | None) -> SizeAdvice | None:
-    """Size a round on Lambda. Return None if it cannot be planned for the expected updates."""
+def advise_size(inputs: KnownInputs, *, in_series: bool, profile: str | None) -> SizeAdvice:
+    """Size a round on Lambda for the expected updates."""
     spec = inputs.spec
+    updates = _expected_updates(inputs)
     try:
-        passes = expected(inputs.plan(_expected_updates(inputs)), spec, inputs.tuning)
+        passes = expected(inputs.plan(updates), spec, inputs.tuning)
         return size_for(spec, passes, inputs.tuning, in_series=in_series, profile=profile)
-    except RoundFailed:  # the updates are a guess, which must not fail the command
-        return None
+    except RoundFailed as error:  # the updates are a guess, which must not fail the command
+        if error.reason == Reason.QUORUM_NOT_MET:
+            return SizeAdvice()
+        return SizeAdvice(misfit=f"With {updates} updates, the round may fail: {error.message}")
 
 
 def size_for(

@@ -24,7 +24,7 @@ from gradsharding.rounds.forecast import KnownInputs
 from gradsharding.rounds.rules.manifest import attendance_of, copied_of, roles_of
 from gradsharding.rounds.state.warnings import warnings_field, warnings_of
 from gradsharding.sdk.inspection.estimates import comparison, estimated, higher_limits
-from gradsharding.sdk.inspection.function_size import advise_size
+from gradsharding.sdk.inspection.function_size import SizeAdvice, advise_size
 from gradsharding.sdk.inspection.site_needs import UnplannedRound
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
@@ -69,16 +69,18 @@ def preview(
     collector = Collector.of(updates, spec, tuning.max_listed, output)
     collected = collector.collect(base.layout if base else None, spec.members)
     in_series = number is not None
-    advice = None
+    advice = SizeAdvice()
     if spec.function.aws_lambda is not None:
         layout = base.layout if base else collected.layout or collector.expected.layout()
         if layout is not None:
             inputs = KnownInputs(spec, tuning, collected, base, layout)
             advice = advise_size(inputs, in_series=in_series, profile=profile)
-    change = advice.change if advice else None
+    change = advice.change
     recommended = {"recommended": change} if change else {}
     if not collected.accepted and spec.secure is None:
         failure = quorum_failure(spec, collected)
+        if advice.misfit:
+            raise RoundFailed(failure.reason, advice.added_to(failure.message))
         raise UnplannedRound(failure, recommended=change) if change else failure
     base_model = base.plan if base else None
     try:
@@ -92,7 +94,8 @@ def preview(
         # The method may need more updates than have arrived.
         if error.reason != Reason.QUORUM_NOT_MET or len(collected.accepted) >= limits.min_count:
             raise
-        return _without_plan(spec, collected) | recommended
+        waiting = _without_plan(spec, collected)
+        return waiting | {"message": advice.added_to(waiting["message"])} | recommended
     *measured, plan = passes
     unused = collector.wanted.unused(collected)
     sizes = planned_bytes(plan)
@@ -100,7 +103,7 @@ def preview(
     document: dict[str, Any] = {
         "succeeded": True,
         "reason": Reason.PLANNED if has_quorum else Reason.NO_QUORUM_YET,
-        "message": _message(spec, collected, in_series),
+        "message": advice.added_to(_message(spec, collected, in_series)),
         "output": {
             "bucket": spec.output.bucket,
             "key": spec.output.key,
@@ -137,7 +140,7 @@ def preview(
         "predicted_peak_bytes": max(map(_peak, passes)),
         "timeout_seconds": spec.function.timeout_seconds,
     }
-    if advice is not None:
+    if advice.memory_mib is not None:
         document["function"]["recommended_memory_mib"] = advice.memory_mib
     if plan.patch and QUANTIZATIONS[plan.patch.encoding].needs_long_parts:
         document["function"]["held_bytes"] = _held_bytes(plan)

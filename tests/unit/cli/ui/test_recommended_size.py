@@ -6,6 +6,7 @@ import shlex
 import pytest
 import safetensors.numpy
 from support.large_model import enlarge
+from support.secure_kit import SERIES_ID, identity_of
 from support.series_kit import series as series_resource
 from support.sized_series import tensors_of
 
@@ -101,6 +102,18 @@ def test_compressed_series_is_given_more_memory(bucket, plan, compression):
     assert "recommended" not in plan(resource)
 
 
+def test_secure_series_gets_the_promised_time(bucket, plan):
+    put_model(bucket)
+    resource = series(secureAggregation={"id": SERIES_ID, "range": 8})
+    for member in resource["spec"]["members"]:
+        member["publicKey"] = identity_of(member["name"]).public_key
+    change = plan(resource)["recommended"]
+    follow(change, resource)
+    after = plan(resource)
+    assert "recommended" not in after
+    assert after["estimate"]["seconds"] == pytest.approx(change["seconds"], rel=0.02)
+
+
 def test_text_gives_the_gain_and_then_the_steps_in_order(bucket, plan, printed):
     put_model(bucket)
     change = plan(series())["recommended"]
@@ -172,11 +185,18 @@ def test_knative_gets_no_advice(bucket, printed):
     assert "recommended" not in out
 
 
-def test_plan_succeeds_if_only_the_expected_updates_would_not_fit(bucket, plan):
+@pytest.mark.parametrize("arrived", [0, 5])
+def test_plan_only_warns_if_the_expected_updates_would_not_fit(bucket, plan, arrived):
     put_model(bucket)
-    put_updates(bucket, MEMBERS[:5])
+    put_updates(bucket, MEMBERS[:arrived])
     resource = series(ON_LAMBDA | {"timeoutSeconds": 10})
+    fitting = plan(resource)
+    assert "timeoutSeconds" not in fitting["message"]
+
     resource["spec"]["members"] += [{"name": f"absent-{number}"} for number in range(100)]
     document = plan(resource)
-    assert document["succeeded"]
+
+    assert (document["succeeded"], document["reason"]) == (arrived > 0, fitting["reason"])
+    assert "108 updates" in document["message"]
+    assert "timeoutSeconds" in document["message"]
     assert "recommended" not in document
