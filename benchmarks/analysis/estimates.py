@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CLIENTS = 20
-MAX_ERROR = 0.3
 _HEADER_BYTES = 8_000
 
 
@@ -28,14 +27,11 @@ class Prediction(NamedTuple):
 
     planned: PlannedRound
     functions: int
-    excess_seconds: float
+    function_error: float
     time_error: float
     cost_error: float
-
-    @property
-    def is_close(self) -> bool:
-        """Return whether both errors are within ``MAX_ERROR``."""
-        return max(abs(self.time_error), abs(self.cost_error)) <= MAX_ERROR
+    coordinator_seconds: float
+    """The measured time outside the slowest function."""
 
 
 def predictions(table: Mapping[str, Any]) -> list[Prediction]:
@@ -49,10 +45,15 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             planned = PlannedRound(
                 layout, CLIENTS, row.encoding, row.memory_mib, row.max_concurrency
             )
-            time_error = planned.seconds / row.seconds - 1
-            cost_error = 1000 * planned.usd / row.usd - 1
-            excess = planned.seconds - row.seconds
-            found.append(Prediction(planned, row.functions, excess, time_error, cost_error))
+            prediction = Prediction(
+                planned,
+                row.functions,
+                function_error=planned.function_seconds / row.function_seconds - 1,
+                time_error=planned.seconds / row.seconds - 1,
+                cost_error=1000 * planned.usd / row.usd - 1,
+                coordinator_seconds=row.seconds - row.function_seconds,
+            )
+            found.append(prediction)
     return found
 
 

@@ -10,8 +10,9 @@ from baselines.ours import ON_LAMBDA
 from harness.specs import round_spec
 from harness.updates import Workload
 
-from gradsharding.planning.estimates.cost import of_readers, of_updates
+from gradsharding.planning.estimates.cost import coordinator_seconds, of_readers, of_updates
 from gradsharding.planning.estimates.traffic import planned_bytes
+from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.outputs.base_model import (
@@ -23,7 +24,8 @@ from gradsharding.planning.outputs.base_model import (
     state_layout,
 )
 from gradsharding.planning.planner import plan_before_updates
-from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding.planning.sizing.tuning import DEFAULT
+from gradsharding.platforms.aws_lambda.prices import PRICES, RATES
 from gradsharding.sdk.inspection.estimates import estimated
 from gradsharding.sdk.inspection.function_size import size_for
 from gradsharding_reducer.task import DELTAS, RESIDUAL, Extent
@@ -51,6 +53,12 @@ class PlannedRound:
         return self._estimate["seconds"]
 
     @property
+    def function_seconds(self) -> float:
+        """Return the estimated time without the coordinator's part."""
+        work = workload(self._plan, self._spec.function.timeout_seconds, DEFAULT)
+        return self.seconds - coordinator_seconds(work, len(self._plan.shards), RATES)
+
+    @property
     def usd(self) -> float:
         """Return the estimated cost of the aggregation, without the sites' requests."""
         sizes = planned_bytes(self._plan)
@@ -61,7 +69,9 @@ class PlannedRound:
 
     def with_recommended_memory(self) -> PlannedRound:
         """Return the same round in functions of the size that ``plan`` recommends."""
-        return replace(self, memory_mib=size_for(self._spec, [self._plan]).memory_mib)
+        memory_mib = size_for(self._spec, [self._plan]).memory_mib
+        assert memory_mib is not None  # `size_for` raises if the round does not fit
+        return replace(self, memory_mib=memory_mib)
 
     @cached_property
     def _estimate(self) -> dict[str, float]:

@@ -35,6 +35,8 @@ class Row(NamedTuple):
     at_once: int
     seconds: float
     elapsed_seconds: float
+    function_seconds: float
+    """The time of the slowest function."""
     usd: float
     clients_usd: float
     idle_share: float
@@ -146,6 +148,7 @@ def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
         at_once=min(functions, max(result["at_once"] for result in rounds)),
         seconds=middle("seconds"),
         elapsed_seconds=middle("elapsed_seconds"),
+        function_seconds=median(max(result["function_seconds"]) for result in rounds),
         usd=1000 * middle("usd"),
         clients_usd=1000 * clients_usd(model, system, functions, encoding),
         idle_share=middle("idle_share"),

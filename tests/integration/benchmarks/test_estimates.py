@@ -8,9 +8,6 @@ from harness.results import TABLE_RESULTS, read_json
 
 RECOMMENDED = ("ours", "ours-int8", "ours-int1", "ours-int1-wide")
 
-LATENCY_SECONDS = 3
-"""About what an estimate allows for the coordinator's requests to S3, whose latency is not emulated."""
-
 
 @pytest.fixture(scope="module")
 def table():
@@ -23,7 +20,8 @@ def test_estimates_are_close_to_the_measured_rounds(table):
     for row in predictions:
         cell = (row.planned.layout.name, row.planned.encoding, row.planned.memory_mib)
         assert abs(row.cost_error) <= 0.3, cell
-        assert abs(row.time_error) <= 0.3 or 0 < row.excess_seconds <= LATENCY_SECONDS, cell
+        # The rest of the estimated time is S3's latency, which the measured rounds do not have.
+        assert abs(row.function_error) <= 0.3, cell
 
 
 def test_table_measures_the_sizes_that_plan_recommends(table):

@@ -56,7 +56,14 @@ def test_paper_is_offered_every_size_that_plan_considers(model):
     ],
 )
 def test_best_size_of_the_paper_is_chosen_within_one_run(larger, best_mib):
-    result = {"functions": 16, "at_once": 2, "elapsed_seconds": 1, "usd": 1, "idle_share": 0.5}
+    result = {
+        "functions": 16,
+        "at_once": 2,
+        "elapsed_seconds": 1,
+        "function_seconds": [1],
+        "usd": 1,
+        "idle_share": 0.5,
+    }
     rounds = {
         "paper-our-shards": [{**result, "memory_mib": 1056, "seconds": 100}],
         "paper-1769": [{**result, "memory_mib": 1769, **larger}],
@@ -103,6 +110,7 @@ def test_variant_is_read_from_its_own_run():
         "at_once": 4,
         "seconds": 1.0,
         "elapsed_seconds": 32.0,
+        "function_seconds": [1],
         "usd": 0.002,
         "idle_share": 0.5,
     }

@@ -254,9 +254,6 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (work.base_objects if outputs else 0, BEFORE),
         (0 if outputs else len(loads), SHARD),
     )
-    waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
-    if work.opens_next_round:
-        waves += SERIES_WAVES - ROUND_WAVES
     update_bytes = work.update_bytes or work.size + work.header_bytes
     updates = of_updates(update_bytes, clients, work.folders, work.tuning.site_part_bytes)
     headers = max(outputs, work.files)
@@ -267,8 +264,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         memory_mib=memory_mib,
         shards=len(loads),
         sizing=sizing,
-        seconds=rates.request_seconds * waves
-        + SHARD_SECONDS * len(loads)
+        seconds=coordinator_seconds(work, len(loads), rates)
         + ceil(len(loads) / concurrency)
         * max(time.seconds for time in times)
         * straggling(at_once, rates.spread),
@@ -277,6 +273,15 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         gets=operator.gets + updates.gets + reads + headers + reading,
         puts=operator.puts + updates.puts + parts * outputs + records,
     )
+
+
+def coordinator_seconds(work: Work, shards: int, rates: Rates) -> float:
+    """Estimate the part of a round that passes before and after its functions run."""
+    outputs = work.method.outputs
+    waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
+    if work.opens_next_round:
+        waves += SERIES_WAVES - ROUND_WAVES
+    return rates.request_seconds * waves + SHARD_SECONDS * shards
 
 
 def _sizing(work: Work, memory_mib: int, shards: int, platform: Capabilities) -> memory.Sizing:

@@ -36,11 +36,11 @@ class CpuTimes:
 
 
 XEON = CpuTimes(
-    read=2.0e-9,
-    write=13e-9,
-    decode={"int8": 0.50e-9, "int4": 0.84e-9, "int1": 1.15e-9},
-    # Int8 and Int4 also write a residual, whose bytes already account for the measured time.
-    quantize={"int8": 0.0, "int4": 0.0, "int1": 7.5e-9},
+    read=2.5e-9,
+    write=11.5e-9,
+    decode={"int8": 0.75e-9, "int4": 0.85e-9, "int1": 1.2e-9},
+    # Int8 and Int4 also write a residual, whose bytes account for nearly all of the measured time.
+    quantize={"int8": 0.0, "int4": 1.0e-9, "int1": 17e-9},
 )
 """The slower of the benchmarks' processors, a 2.0 GHz Xeon without SHA instructions. Every estimate
 that users see assumes it, so that a recommended function is rather too large than too small."""
