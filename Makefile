@@ -7,7 +7,8 @@ INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required, and $(PYTHON) is older. Use make PYTHON=python3.12 ..."; exit 1; }
 KERNELS := reducer_image/gradsharding_reducer/kernels/libkernels-x86_64.so
 QUICK := $(addprefix tests/,architecture compatibility docs fuzz golden protocol simulation unit)
-INTEGRATION := $(addprefix tests/,chaos chart contract integration upgrade)
+INTEGRATION := $(addprefix tests/,chart contract integration)
+OF_TOOLS := $(addprefix tests/,chaos upgrade contract/test_strict_s3.py integration/cluster_scripts integration/test_generate.py)
 # Collecting all quick tests only to find the slow ones would take longer than many of them.
 WITH_SLOW = tests/simulation $(shell grep -rl --include="test_*.py" mark.slow $(filter-out tests/simulation,$(QUICK)))
 SMOKE := tests/integration/test_smoke.py
@@ -23,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -45,14 +46,17 @@ bench-workers: .venv/ready  ## Time a round on one, two and three workers, on a 
 test: .venv/ready $(KERNELS)  ## Run the quick tests, and one real round, series and trial
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR) and not integration and not slow" $(QUICK) $(SMOKE) $(ARGS)
 
-integration: integration-slow integration-real  ## Run both of the following
+integration: integration-slow integration-real integration-tools  ## Run the three following targets
 
 integration-slow: .venv/ready $(KERNELS)  ## Run the simulation and the slow unit tests
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR) and slow" $(WITH_SLOW) $(ARGS)
 
 # These tests often wait for a process, so four workers keep two cores busy.
 integration-real: .venv/ready $(KERNELS)  ## Run the tests with real stores and processes, the guides' commands and all earlier releases
-	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) --ignore=$(BENCHMARKS) $(ARGS)
+	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) $(addprefix --ignore=,$(BENCHMARKS) $(OF_TOOLS)) $(ARGS)
+
+integration-tools: .venv/ready $(KERNELS)  ## Test the project's own scripts and test tools
+	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR)" $(OF_TOOLS) $(ARGS)
 
 install-test: .venv/ready $(KERNELS)  ## Run the manual's install commands in empty environments, and test the oldest libraries that we allow
 	TESTS_INSTALL=1 $(BIN)/pytest -n 2 --dist worksteal -m "not framework" tests/install $(ARGS)

@@ -99,7 +99,13 @@ def limit(pod):
     return container["resources"]["limits"]["memory"]
 
 
-@pytest.mark.parametrize("name", list(stores()))
+STORES = [
+    pytest.param(name, marks=pytest.mark.soak if position else ())
+    for position, name in enumerate(stores())
+]
+
+
+@pytest.mark.parametrize("name", STORES)
 def test_result_matches_local_run(name, namespace, request, tmp_path):
     federation = make_store(stores()[name]).federation()
     request.addfinalizer(federation.remove)

@@ -1,3 +1,4 @@
+import os
 from dataclasses import replace
 
 import pytest
@@ -13,6 +14,8 @@ def eager(world):
 
 @pytest.fixture
 def world(monkeypatch, tmp_path):
+    # The mock API speaks plain HTTP, but each of its clients would parse the system's certificates.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     with collected():
         world = World(monkeypatch, tmp_path)
         yield world
