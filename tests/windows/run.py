@@ -42,6 +42,8 @@ def start_wine(prefix):
 
 def run_site_tests(python, arguments):
     pytest = ["wine", python, "-m", "pytest", "-p", "no:cacheprovider", "-m", SITE_MARKERS]
+    # Wine allocates sparse files in full, so each run would leave gigabytes in the cache.
+    pytest += ["-o", "tmp_path_retention_policy=failed"]
     command = [*pytest, "-o", f"testpaths={' '.join(SITE_TESTS)}", *arguments]
     # pytest's bytecode holds the tests' paths, so Wine and Linux must not share it.
     environment = os.environ | {"PYTHONPYCACHEPREFIX": f"Z:{python.with_name('bytecode')}"}
