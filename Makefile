@@ -7,8 +7,10 @@ INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required, and $(PYTHON) is older. Use make PYTHON=python3.12 ..."; exit 1; }
 KERNELS := reducer_image/gradsharding_reducer/kernels/libkernels-x86_64.so
 QUICK := $(addprefix tests/,architecture compatibility docs fuzz golden protocol simulation unit)
-INTEGRATION := $(addprefix tests/,chart contract integration)
-OF_TOOLS := $(addprefix tests/,chaos upgrade contract/test_strict_s3.py integration/cluster_scripts integration/test_generate.py)
+INTEGRATION := $(addprefix tests/,chaos chart contract integration)
+OF_TOOLS := $(addprefix tests/,chaos/test_checks.py chaos/test_faults.py chaos/test_run.py contract/test_strict_s3.py upgrade)
+OF_TOOLS += $(addprefix tests/integration/,architecture/test_wheel.py cluster_scripts test_generate.py)
+OF_TOOLS += $(addprefix tests/integration/platforms/aws_lambda/,test_stack.py test_stack_template.py)
 # Collecting all quick tests only to find the slow ones would take longer than many of them.
 WITH_SLOW = tests/simulation $(shell grep -rl --include="test_*.py" mark.slow $(filter-out tests/simulation,$(QUICK)))
 SMOKE := tests/integration/test_smoke.py
@@ -55,7 +57,7 @@ integration-slow: .venv/ready $(KERNELS)  ## Run the simulation and the slow uni
 integration-real: .venv/ready $(KERNELS)  ## Run the tests with real stores and processes, the guides' commands and all earlier releases
 	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) $(addprefix --ignore=,$(BENCHMARKS) $(OF_TOOLS)) $(ARGS)
 
-integration-tools: .venv/ready $(KERNELS)  ## Test the project's own scripts and test tools
+integration-tools: .venv/ready $(KERNELS)  ## Test the project's scripts, packaging, AWS stack and test tools
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR)" $(OF_TOOLS) $(ARGS)
 
 install-test: .venv/ready $(KERNELS)  ## Run the manual's install commands in empty environments, and test the oldest libraries that we allow

@@ -16,9 +16,7 @@ pytestmark = [
     pytest.mark.cluster,
     pytest.mark.timeout(600),
     pytest.mark.skipif("MINIO_ENDPOINT" not in os.environ, reason="needs MinIO's users"),
-    pytest.mark.parametrize(
-        "is_secure", [pytest.param(False, marks=pytest.mark.soak), True], ids=["plain", "secure"]
-    ),
+    pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "secure"]),
 ]
 
 BACKUP = "backup.md"
