@@ -200,3 +200,19 @@ def test_plan_only_warns_if_the_expected_updates_would_not_fit(bucket, plan, arr
     assert "108 updates" in document["message"]
     assert "timeoutSeconds" in document["message"]
     assert "recommended" not in document
+
+
+@pytest.mark.parametrize("arrived", [0, 1, 5])
+def test_warning_about_the_expected_updates_is_printed(bucket, wired, command, tmp_path, arrived):
+    """Krum needs five updates, so these counts give no plan, a partial one and a whole one."""
+    wired["tuning"] = DEFAULT
+    put_model(bucket)
+    put_updates(bucket, MEMBERS[:arrived])
+    resource = series(ON_LAMBDA | {"timeoutSeconds": 10}, MEAN | {"method": "Krum", "byzantine": 1})
+    resource["spec"]["members"] += [{"name": f"absent-{number}"} for number in range(100)]
+    file = tmp_path / "resource.yaml"
+    file.write_text(json.dumps(resource))
+
+    _, out, errors = command("plan", str(file))
+
+    assert "With 108 updates" in " ".join((out + errors).split())
