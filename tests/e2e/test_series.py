@@ -100,14 +100,13 @@ def test_metrics_retention_and_changed_learning_rate(rough_namespace, operators,
         best={"metric": "loss"},
         retention={"rounds": 2},
     )
-    # Any two clients may be selected. If those of round 1 reported a lower loss in round 3,
-    # retention would keep model 2 as their best.
     for number, loss in enumerate([1.0, 0.25, 1.5, 0.5], 1):
         at = series.until(number)
         if number == 2:
             series.manifest["spec"]["template"]["aggregation"]["serverLearningRate"] = 0.5
             rough_namespace.apply(series.manifest)
-        series.send(at, {"loss": loss})
+        # With a third client, timing would choose the pair, and retention keeps each pair's best.
+        series.send(at, {"loss": loss}, clients=2)
     series.until_reason("Finished")
     status = series.get()["status"]
     assert status["metrics"] == {"loss": 0.5}
@@ -117,6 +116,7 @@ def test_metrics_retention_and_changed_learning_rate(rough_namespace, operators,
     assert rates == [0.1, 0.1, 0.5, 0.5]
     assert [bool(one["state_before"]) for one in manifests] == [False, True, True, True]
     assert [len(one["participants"]) for one in manifests] == [2] * 4
+    wait_for("round 2 is pruned", lambda: not bucket.stat(key(2)))
     assert [number for number in range(5) if bucket.stat(key(number))] == [0, 1, 3, 4]
     assert not list(bucket.list("training/1/state/"))
     assert verify(bucket, bucket, key(4)).difference is None

@@ -70,10 +70,10 @@ class Series:
 
         wait_for(f"round {number} is planned", planned, seconds)
 
-    def send(self, pointer, metrics=None):
-        """Upload all clients' updates for a round and return their expected mean."""
+    def send(self, pointer, metrics=None, clients=CLIENTS):
+        """Upload the clients' updates for a round and return their expected mean."""
         rows = []
-        for client in range(CLIENTS):
+        for client in range(clients):
             values = tensors(2, 100 * pointer.round + client)
             metadata = {"num_examples": str(10 + client)}
             if metrics:
