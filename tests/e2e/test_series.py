@@ -116,7 +116,6 @@ def test_metrics_retention_and_changed_learning_rate(rough_namespace, operators,
     assert rates == [0.1, 0.1, 0.5, 0.5]
     assert [bool(one["state_before"]) for one in manifests] == [False, True, True, True]
     assert [len(one["participants"]) for one in manifests] == [2] * 4
-    wait_for("round 2 is pruned", lambda: not bucket.stat(key(2)))
     assert [number for number in range(5) if bucket.stat(key(number))] == [0, 1, 3, 4]
     assert not list(bucket.list("training/1/state/"))
     assert verify(bucket, bucket, key(4)).difference is None
