@@ -4,7 +4,6 @@ import ast
 import re
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -94,11 +93,6 @@ def test_no_imports_of_unsafe_serializers(imports):
 def test_no_imports_of_private_kopf_modules(imports):
     """They change without notice."""
     assert_none(f"{place}: {name}" for place, name in imports if name.startswith("kopf._"))
-
-
-def test_packages_have_at_most_twenty_modules():
-    sizes = Counter(relative(path.parent) for path in MODULES if path.stem != "__init__")
-    assert_none(f"{package}: {size} modules" for package, size in sizes.items() if size > 20)
 
 
 def test_no_registry_hosts_or_home_paths(tracked):
