@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.model_files.writing import CHUNK_BYTES
 from gradsharding.numpy import chosen_arrays, replacements
@@ -134,15 +134,15 @@ def _check(name: str, array: Any) -> None:
 
     if array.dtype == jax.dtypes.float0:
         raise UpdateError(
-            f"tensor {shown(name)} is a gradient of integers (float0) and holds no data: "
+            f"tensor {quoted(name)} is a gradient of integers (float0) and holds no data: "
             "add it to exclude"
         )
     if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
         raise UpdateError(
-            f"tensor {shown(name)} holds PRNG keys, which cannot be averaged: add it to exclude"
+            f"tensor {quoted(name)} holds PRNG keys, which cannot be averaged: add it to exclude"
         )
     if not getattr(array, "is_fully_addressable", True):
         raise UpdateError(
-            f"tensor {shown(name)} is sharded across processes: gather it first "
+            f"tensor {quoted(name)} is sharded across processes: gather it first "
             "with jax.experimental.multihost_utils.process_allgather"
         )

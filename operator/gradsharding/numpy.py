@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.metadata.metrics import metrics_mark
 from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.formats.serialize import bytes_of, check_no_mask
@@ -225,7 +225,7 @@ def arrays_by_name(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
         if isinstance(leaf, type) or not (hasattr(leaf, "dtype") or isinstance(leaf, _NUMBERS)):
             continue
         if name in arrays:
-            raise UpdateError(f"duplicate array name {shown(name)} in the tree: rename a key")
+            raise UpdateError(f"duplicate array name {quoted(name)} in the tree: rename a key")
         arrays[name] = leaf if hasattr(leaf, "dtype") else _number_array(leaf)
     return arrays
 
@@ -262,7 +262,7 @@ def _map(function: Callable[[str, Any], Any], tree: Any, path: str) -> Any:
 
 def _dtype(array: Any, name: str) -> str:
     if str(array.dtype).startswith("torch."):
-        raise UpdateError(f"{shown(name)} is a PyTorch tensor: use gradsharding.torch.save_update")
+        raise UpdateError(f"{quoted(name)} is a PyTorch tensor: use gradsharding.torch.save_update")
     return dtype_in_files(array.dtype.name, name)
 
 

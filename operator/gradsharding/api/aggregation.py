@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from gradsharding.api import validation as names
 from gradsharding.api.constraints import methods_that
 from gradsharding.api.custom import read_custom
-from gradsharding.api.fields import Fields, shown
+from gradsharding.api.fields import Fields, describe_value
 from gradsharding.api.sections import (
     AggregationSpec,
     BaseSpec,
@@ -71,7 +71,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
     share = at.number("maxWeightShare") if at.given("maxWeightShare") else None
     if share is not None and not MIN_SHARE <= share <= 1:
         raise ResourceError(
-            f"{at.path('maxWeightShare')} must be from {MIN_SHARE} to 1, not {shown(share)}"
+            f"{at.path('maxWeightShare')} must be from {MIN_SHARE} to 1, not {describe_value(share)}"
         )
     if share is not None and weighting == "Uniform":
         raise ResourceError(
@@ -92,7 +92,7 @@ def read_aggregation(spec: Fields) -> AggregationSpec:
     for name, value in given.items():
         if not accepted[name].accepts(value):
             raise ResourceError(
-                f"{at.path(name)} must be {accepted[name].must}, not {shown(value)}"
+                f"{at.path(name)} must be {accepted[name].must}, not {describe_value(value)}"
             )
     parameters = method.completed(given)
     refusal = method.refusal(parameters)
@@ -146,12 +146,12 @@ def check_share(updates: UpdatesSpec, aggregation: AggregationSpec) -> None:
     if share is not None and combined is not None and combined < min_participants(share):
         raise ResourceError(
             "spec.aggregation.maxWeightShare must be at least 1 / keep for MultiKrum and 1 for "
-            f"Krum, because only the selected updates are averaged; got {shown(share)}"
+            f"Krum, because only the selected updates are averaged; got {describe_value(share)}"
         )
     if share is not None and max_count is not None and max_count < min_participants(share):
         raise ResourceError(
             "spec.aggregation.maxWeightShare must be at least 1 / maxCount, because the shares "
-            f"must add up to 1; got {shown(share)} with maxCount {max_count}"
+            f"must add up to 1; got {describe_value(share)} with maxCount {max_count}"
         )
 
 
@@ -177,7 +177,7 @@ def number_between(at: Fields, name: str, low: float, high: float) -> float:
     value = at.number(name)
     if not low <= value <= high:
         raise ResourceError(
-            f"{at.path(name)} must be a number from {low} to {high:.0f}, not {shown(value)}"
+            f"{at.path(name)} must be a number from {low} to {high:.0f}, not {describe_value(value)}"
         )
     return value
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from gradsharding.api.fields import Fields, join_or, shown
+from gradsharding.api.fields import Fields, describe_value, join_or
 from gradsharding.api.sections import NEVER, AggregationSpec, UpdatesSpec
 from gradsharding.api.validation import Rule
 from gradsharding.errors import ResourceError
@@ -83,7 +83,9 @@ def _parameters(custom: Fields) -> dict[str, Value]:
         raise ResourceError(f"{path} must have at most {MAX_PARAMETERS} entries, not {len(names)}")
     for name in names:
         if not isinstance(name, str) or not _NAME.holds(name):
-            raise ResourceError(f"{path} has the key {shown(name)}, which {_NAME.description}")
+            raise ResourceError(
+                f"{path} has the key {describe_value(name)}, which {_NAME.description}"
+            )
     at = custom.section("parameters", None)
     return {name: _value(at, name) for name in names if at.given(name)}
 

@@ -26,7 +26,7 @@ class Fields:
         if not isinstance(value, Mapping):
             with_names = f" with {', '.join(names)}" if names else ""
             raise ResourceError(
-                f"{path or 'the manifest'} must be a mapping{with_names}, not {shown(value)}"
+                f"{path or 'the manifest'} must be a mapping{with_names}, not {describe_value(value)}"
             )
         self._values = value
         self._path = path
@@ -38,7 +38,7 @@ class Fields:
     def path(self, name: object) -> str:
         """Return the full path of a field."""
         plain = isinstance(name, str) and re.fullmatch(r"[\w.-]{1,63}", name)
-        text = name if plain else shown(name)
+        text = name if plain else describe_value(name)
         return f"{self._path}.{text}" if self._path else str(text)
 
     def given(self, name: str) -> bool:
@@ -61,7 +61,7 @@ class Fields:
         path = self.path(name)
         if not isinstance(values, list):
             raise ResourceError(
-                f"{path} must be a list of entries such as '- {names[0]}: ...', not {shown(values)}"
+                f"{path} must be a list of entries such as '- {names[0]}: ...', not {describe_value(values)}"
             )
         if len(values) > max_items:
             raise ResourceError(f"{path} must have at most {max_items} entries, not {len(values)}")
@@ -86,7 +86,7 @@ class Fields:
         if isinstance(value, bool) or not isinstance(value, int) or value not in bounds:
             raise ResourceError(
                 f"{self.path(name)} must be an integer from {bounds[0]} to {bounds[-1]}, "
-                f"not {shown(value)}"
+                f"not {describe_value(value)}"
             )
         return value
 
@@ -110,12 +110,14 @@ class Fields:
         value = self._require(name)
         if not isinstance(value, str):
             hint = ": put it in quotes" if isinstance(value, int | float) else ""
-            raise ResourceError(f"{self.path(name)} must be a string, not {shown(value)}{hint}")
+            raise ResourceError(
+                f"{self.path(name)} must be a string, not {describe_value(value)}{hint}"
+            )
         for rule in rules:
             if not rule.holds(value):
                 raise ResourceError(
                     f"{self.path(name)} {rule.description}"
-                    + ("" if hide else f"; got {shown(value)}")
+                    + ("" if hide else f"; got {describe_value(value)}")
                 )
         return value
 
@@ -123,7 +125,7 @@ class Fields:
         """Read a required mapping without validating its fields."""
         value = self._require(name)
         if not isinstance(value, Mapping):
-            raise ResourceError(f"{self.path(name)} must be a mapping, not {shown(value)}")
+            raise ResourceError(f"{self.path(name)} must be a mapping, not {describe_value(value)}")
         return dict(value)
 
     def integers(self, name: str, bounds: range, max_items: int) -> dict[str, int]:
@@ -152,7 +154,7 @@ class Fields:
         if not isinstance(values, list) or len(values) > max_items:
             raise ResourceError(
                 f"{self.path(name)} must be a list of at most {max_items} {kind}, "
-                f"not {shown(values)}"
+                f"not {describe_value(values)}"
             )
         return Fields({str(i): value for i, value in enumerate(values)}, self.path(name), None)
 
@@ -163,7 +165,7 @@ class Fields:
             with suppress(OverflowError):
                 if isfinite(number := float(value)):
                     return number
-        raise ResourceError(f"{self.path(name)} must be a number, not {shown(value)}")
+        raise ResourceError(f"{self.path(name)} must be a number, not {describe_value(value)}")
 
     def choice(self, name: str, choices: Sequence[str], default: str) -> str:
         """Read one of the allowed strings."""
@@ -181,7 +183,7 @@ class Fields:
         value = self._require(name)
         if not isinstance(value, int | float | str):
             raise ResourceError(
-                f"{self.path(name)} must be a number or a string, not {shown(value)}"
+                f"{self.path(name)} must be a number or a string, not {describe_value(value)}"
             )
         return value
 
@@ -189,7 +191,9 @@ class Fields:
         """Read a boolean."""
         value = self._values[name] if self.given(name) else default
         if not isinstance(value, bool):
-            raise ResourceError(f"{self.path(name)} must be true or false, not {shown(value)}")
+            raise ResourceError(
+                f"{self.path(name)} must be true or false, not {describe_value(value)}"
+            )
         return value
 
     def _require(self, name: str) -> object:
@@ -200,7 +204,7 @@ class Fields:
 
 def not_among(path: str, value: object, choices: Sequence[str]) -> str:
     """Build the error message for a value that is not one of the allowed choices."""
-    return f"{path} must be {join_or(choices)}, not {shown(value)}{_suggestion(value, choices)}"
+    return f"{path} must be {join_or(choices)}, not {describe_value(value)}{_suggestion(value, choices)}"
 
 
 def join_or(names: Sequence[str]) -> str:
@@ -208,7 +212,7 @@ def join_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def shown(value: object) -> str:
+def describe_value(value: object) -> str:
     """Format a value for an error message, truncated and escaped.
 
     Collections are never traversed, because YAML aliases can make them huge.
@@ -244,3 +248,6 @@ def _suggestion(name: object, names: Sequence[str], similarity: float = 0.6) -> 
     by_lower_case = {known.lower(): known for known in names}
     close = difflib.get_close_matches(name[:80].lower(), by_lower_case, 1, similarity)
     return f": did you mean {by_lower_case[close[0]]}?" if close else ""
+
+
+shown = describe_value

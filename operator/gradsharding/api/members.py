@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from gradsharding.api import validation as names
-from gradsharding.api.fields import Fields, shown
+from gradsharding.api.fields import Fields, describe_value
 from gradsharding.api.sections import quantization_of
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
@@ -70,7 +70,9 @@ def read_members(
     for index, at in enumerate(rows):
         name = at.text("name", names.MEMBER)
         if name in members:
-            raise ResourceError(f"{spec.path('members')}[{index}] repeats the name {shown(name)}")
+            raise ResourceError(
+                f"{spec.path('members')}[{index}] repeats the name {describe_value(name)}"
+            )
         is_evaluator = at.choice("role", (TRAINER, EVALUATOR), TRAINER) == EVALUATOR
         if is_evaluator and has_keys:
             raise ResourceError(f"{spec.path('members')} {NO_SECURE_EVALUATOR}; {name} is one")

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.secure import DEFAULT_RANGE
 from gradsharding.api.series import KIND, NUMBER, load_series
 from gradsharding.api.spec import API_VERSION
@@ -343,12 +343,12 @@ class SeriesTemplate:
         for name, value in self.parameters.items():
             if name not in known:
                 raise ResourceError(
-                    f"--parameter: {self.method} has no parameter {shown(name)}; its parameters: "
+                    f"--parameter: {self.method} has no parameter {describe_value(name)}; its parameters: "
                     f"{', '.join(known) or 'none'}. For a value that trainers read, use --setting."
                 )
             if not isinstance(value, int | float | str) or not known[name].accepts(value):
                 raise ResourceError(
-                    f"--parameter {name} must be {known[name].must}, not {shown(value)}"
+                    f"--parameter {name} must be {known[name].must}, not {describe_value(value)}"
                 )
         defaults = {name: parameter.default for name, parameter in known.items()}
         values = {**defaults, **self.parameters}

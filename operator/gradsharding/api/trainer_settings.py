@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from gradsharding.abbreviation import and_more
-from gradsharding.api.fields import Fields, shown
+from gradsharding.api.fields import Fields, describe_value
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
 
@@ -88,7 +88,7 @@ def _check_names(mapping: dict[object, object], path: str) -> None:
         if value is None and type(name) in (int, float):
             raise ResourceError(f"{path} has {_split_number(name)}")
         raise ResourceError(
-            f"{path} has a name that YAML reads as {shown(name)}, not as text: put it in quotes"
+            f"{path} has a name that YAML reads as {describe_value(name)}, not as text: put it in quotes"
         )
 
 
@@ -113,7 +113,7 @@ def _typos(name: str, value: object) -> Iterator[str]:
             yield from _typos(name, item)
     elif isinstance(value, str) and _is_number_with_comma(value):
         yield (
-            f"the text {shown(value)} for {shown(name)}, which is not a number: {_WRITE_NUMBERS}, "
+            f"the text {describe_value(value)} for {describe_value(name)}, which is not a number: {_WRITE_NUMBERS}, "
             "and lists in brackets"
         )
 
@@ -124,13 +124,13 @@ def _name_typos(name: str, value: object) -> Iterator[str]:
     if _NUMBER.fullmatch(name):
         yield _split_number(name)
     elif _SEPARATOR.search(name):
-        yield f"the name {shown(name)} without a value: {_WRITE_PAIRS}"
+        yield f"the name {describe_value(name)} without a value: {_WRITE_PAIRS}"
 
 
 def _split_number(name: object) -> str:
     """Describe what is left of ``{lr: 0,01}``, which YAML reads as ``{lr: 0, 1: null}``."""
     return (
-        f"the name {shown(name)} without a value, probably because a comma has split a number: "
+        f"the name {describe_value(name)} without a value, probably because a comma has split a number: "
         f"{_WRITE_NUMBERS}"
     )
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from gradsharding.abbreviation import and_more
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.tensor_roles import quantized
@@ -91,9 +91,9 @@ def _adapter_base_warnings(models: Sequence[StoredModel]) -> list[ModelWarning]:
         base = config.get("base_model_name_or_path")
         revision = config.get("revision")
         if isinstance(base, str) and base:
-            names.setdefault(_model_name(base), f"{shown(base)} in {model.name}")
+            names.setdefault(_model_name(base), f"{quoted(base)} in {model.name}")
         if isinstance(revision, str) and revision not in ("", "main"):
-            revisions.setdefault(revision, f"revision {shown(revision)} in {model.name}")
+            revisions.setdefault(revision, f"revision {quoted(revision)} in {model.name}")
     differing = names if len(names) > 1 else revisions
     if len(differing) < 2:
         return []
@@ -253,25 +253,25 @@ def _compare(
             _PLACEHOLDER.fullmatch(theirs)
         ):
             raise UpdateError(
-                f"{model.name}: token {number} is {shown(ours)} in its tokenizer, but "
-                f"{shown(theirs)} in that of {first.name}, so the average would mix the weights of "
+                f"{model.name}: token {number} is {quoted(ours)} in its tokenizer, but "
+                f"{quoted(theirs)} in that of {first.name}, so the average would mix the weights of "
                 "different tokens: train all models with the same tokenizer"
             )
-        doubt = doubt or f"token {number} is {shown(ours)} instead of {shown(theirs)}"
+        doubt = doubt or f"token {number} is {quoted(ours)} instead of {quoted(theirs)}"
     if doubt:
         return doubt
     if found.is_complete and expected.is_complete:
         if unshared := found.tokens.keys() ^ expected.tokens.keys():
             number = min(unshared)
             token = found.tokens.get(number) or expected.tokens.get(number, "")
-            return f"only one has token {number}, {shown(token)}"
+            return f"only one has token {number}, {quoted(token)}"
         if "tokenizer.json" in model.files and "tokenizer.json" in first.files:
             return None  # loaders prefer it to the other files
     names = sorted(filter(_OPAQUE.fullmatch, model.files.keys() & first.files.keys()))
     own = _digests(model, names)
     other = _digests(first, names)
     return next(
-        (f"{shown(name)} has other content" for name in names if own[name] != other[name]), None
+        (f"{quoted(name)} has other content" for name in names if own[name] != other[name]), None
     )
 
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 
 from gradsharding.api.aggregation import MAX_UPDATES
-from gradsharding.api.fields import not_among, shown
+from gradsharding.api.fields import describe_value, not_among
 from gradsharding.api.spec import API_VERSION, KIND, RoundSpec, parse_round
 from gradsharding.averaging.inputs import CONFIG_FROM, UPDATES
 from gradsharding.errors import ModelWarning, ResourceError
@@ -51,7 +51,7 @@ def round_of(
     for name in parameters:
         if name not in known:
             raise ResourceError(
-                f"{method} has no parameter {shown(name)}; its parameters: "
+                f"{method} has no parameter {describe_value(name)}; its parameters: "
                 f"{', '.join(known) or 'none'}"
             )
     limit = METHODS[method].most_updates or MAX_UPDATES
@@ -124,4 +124,4 @@ def _positive(weight: object) -> Fraction:
             return Fraction(str(weight))
     except ValueError:
         pass
-    raise ResourceError(f"weights must be positive numbers, not {shown(weight)}")
+    raise ResourceError(f"weights must be positive numbers, not {describe_value(weight)}")

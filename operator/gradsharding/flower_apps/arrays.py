@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gradsharding.errors import UpdateError
 from gradsharding.flower_apps.internals import NUMPY, Parameters, records
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.serialize import bytes_of
 from gradsharding.joining.weights import Weights
 
@@ -58,7 +58,7 @@ def _decode(name: str, data: bytes) -> NDArray[Any]:
         values = np.frombuffer(data, dtype, math.prod(shape), stream.tell())
     except ValueError:
         raise UpdateError(
-            f"the array {shown(name)} is not in NumPy's format, so it cannot be averaged. "
+            f"the array {quoted(name)} is not in NumPy's format, so it cannot be averaged. "
             "Remove the app's own serialization; --compression makes updates smaller"
         ) from None
     return values.reshape(shape, order="F" if is_fortran else "C")

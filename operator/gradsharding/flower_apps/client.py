@@ -11,7 +11,7 @@ from gradsharding.flower_apps.arrays import from_record
 from gradsharding.flower_apps.instructions import Instructions, are_unnamed
 from gradsharding.flower_apps.internals import GET_PARAMETERS, records
 from gradsharding.flower_apps.project import Config, FlowerApp
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.header import listed
 from gradsharding.joining.errors import TrainerCrashed
 from gradsharding.joining.functions import without_promotion
@@ -86,7 +86,7 @@ def reply_weights(reply: Any, model: Weights) -> Weights:
         elif dtypes[name].kind in "iu" and array.dtype != dtypes[name]:
             if (array % 1).any():
                 raise UpdateError(
-                    f"the array {shown(name)} has fractions, but is an integer array in the model: "
+                    f"the array {quoted(name)} has fractions, but is an integer array in the model: "
                     "give the initial array a floating-point dtype"
                 )
             weights[name] = array.astype(dtypes[name])

@@ -18,7 +18,7 @@ from gradsharding.api.spec import API_VERSION
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
 from gradsharding.flower_nvflare.models import fetch, send
 from gradsharding.flower_nvflare.place import Place
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.reason.stored import read_reason
 from gradsharding_reducer.methods import METHODS
@@ -219,7 +219,7 @@ def unnamed_statistics(
         if len(shape) == 1 and shape == getattr(other, "shape", ()):
             return ModelWarning(
                 WarningCode.BUFFERS_UNMATCHED,
-                f"the arrays are named by position, and {shown(first)} and {shown(second)} may "
+                f"the arrays are named by position, and {quoted(first)} and {quoted(second)} may "
                 "belong to a normalization layer. Its statistics would be treated as parameters, "
                 "and a variance could turn negative. Name the arrays as the model does, or list "
                 "the statistics' positions in aggregation.buffers ([] if there are none).",

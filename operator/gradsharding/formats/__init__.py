@@ -4,7 +4,7 @@ Each format is a module or object that implements ``Format``. A caller reads the
 file, calls ``header_length`` to learn the size of the header, and passes the header to ``parse``.
 """
 
-from gradsharding.formats.header import TensorEntry, UpdateHeader, shown
+from gradsharding.formats.header import TensorEntry, UpdateHeader, quoted
 from gradsharding.formats.registry import FORMATS, Format, format_of, suffixes
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "UpdateHeader",
     "format_of",
     "header_reader",
+    "quoted",
     "shown",
     "suffixes",
 ]
@@ -26,6 +27,9 @@ HeaderReader = Format
 
 header_reader = format_of
 """Alias of ``format_of``."""
+
+shown = quoted
+"""Alias of ``quoted``."""
 
 FRONT_BYTES = 64 * 1024
 """Size of the first read, which is enough for most headers."""

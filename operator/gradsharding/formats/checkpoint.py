@@ -15,7 +15,7 @@ from pathlib import PurePath
 from typing import Any
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import AdditionalFile, TensorEntry, UpdateHeader, shown
+from gradsharding.formats.header import AdditionalFile, TensorEntry, UpdateHeader, quoted
 from gradsharding.formats.json_text import read_object
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.metrics import METRICS
@@ -63,7 +63,7 @@ def parse_index(text: bytes) -> Index:
     for name, file in document["weight_map"].items():
         if not isinstance(file, str) or not (file in tensors or _is_checkpoint_file(file)):
             raise UpdateError(
-                f"the index maps tensor {shown(name)} to an invalid file name: expected a file in "
+                f"the index maps tensor {quoted(name)} to an invalid file name: expected a file in "
                 "the same folder, named like model-00001-of-00002.safetensors"
             )
         tensors.setdefault(file, set()).add(name)
@@ -109,7 +109,7 @@ def check_complete(index: Index, present: Collection[str]) -> None:
     missing = [file for file in index.tensors if file not in present]
     if missing:
         raise UpdateError(
-            f"incomplete checkpoint: the index lists {shown(missing[0])}, which is missing from "
+            f"incomplete checkpoint: the index lists {quoted(missing[0])}, which is missing from "
             f"its folder (missing files: {len(missing)})"
         )
 
@@ -144,8 +144,8 @@ def _check_names(file: str, named: frozenset[str], actual: Sequence[TensorEntry]
     differing = named.symmetric_difference(tensor.name for tensor in actual)
     if differing:
         raise UpdateError(
-            f"the index and the header of {shown(file)} disagree on whether that file contains "
-            f"tensor {shown(min(differing))}: save the checkpoint again"
+            f"the index and the header of {quoted(file)} disagree on whether that file contains "
+            f"tensor {quoted(min(differing))}: save the checkpoint again"
         )
 
 

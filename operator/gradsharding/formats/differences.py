@@ -10,7 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from gradsharding.abbreviation import and_more
-from gradsharding.formats.header import shown
+from gradsharding.formats.header import quoted
 from gradsharding_reducer.task import has_state
 
 TensorKind = tuple[str, str, tuple[int, ...]]
@@ -52,17 +52,17 @@ def difference(
     if renamed is not None:
         clause, names = renamed
         examples = (
-            f"{shown(found_name)} instead of {shown(name)}" for name, found_name in names.items()
+            f"{quoted(found_name)} instead of {quoted(name)}" for name, found_name in names.items()
         )
         kinds.append(Mismatch(clause, len(names), examples))
     else:
         names = {}
         if missing:
             clause = f"missing {_count_of(len(missing), len(wanted))}"
-            kinds.append(Mismatch(clause, len(missing), map(shown, missing)))
+            kinds.append(Mismatch(clause, len(missing), map(quoted, missing)))
         if unexpected:
             clause = f"{len(unexpected)} unexpected tensor{'s' * (len(unexpected) != 1)}"
-            kinds.append(Mismatch(clause, len(unexpected), map(shown, unexpected)))
+            kinds.append(Mismatch(clause, len(unexpected), map(quoted, unexpected)))
     pairs = {name: names.get(name, name) for name in wanted if names.get(name, name) in found}
     kinds += _shapes({name: (found[to][1], wanted[name][1]) for name, to in pairs.items()})
     dtypes = {name: (found[to][0], wanted[name][0]) for name, to in pairs.items()}
@@ -85,16 +85,16 @@ def _renamed(
     rules: list[tuple[str, Callable[[str], str], Callable[[str], str]]] = []
     if len(first_unexpected) > len(first) and first_unexpected.endswith(first):
         prefix = first_unexpected[: len(first_unexpected) - len(first)]
-        clause = f"unexpected name prefix {shown(prefix)} in {where}"
+        clause = f"unexpected name prefix {quoted(prefix)} in {where}"
         rules.append((clause, lambda name: prefix + name, _same))
     if len(first) > len(first_unexpected) and first.endswith(first_unexpected):
         lacking = first[: len(first) - len(first_unexpected)]
-        clause = f"missing name prefix {shown(lacking)} in {where}"
+        clause = f"missing name prefix {quoted(lacking)} in {where}"
         rules.append((clause, _same, lambda name: lacking + name))
     for wrapper in _WRAPPERS:
-        clause = f"unexpected wrapper name {shown(wrapper)} in {where}"
+        clause = f"unexpected wrapper name {quoted(wrapper)} in {where}"
         rules.append((clause, _same, _without(wrapper)))
-        clause = f"missing wrapper name {shown(wrapper)} in {where}"
+        clause = f"missing wrapper name {quoted(wrapper)} in {where}"
         rules.append((clause, _without(wrapper), _same))
     for clause, expected_key, actual_key in rules:
         by_key = {actual_key(name): name for name in unexpected}
@@ -130,7 +130,7 @@ def _shapes(shapes: Mapping[str, tuple[tuple[int, ...], tuple[int, ...]]]) -> It
 
 def _shape_examples(shapes: Mapping[str, tuple[tuple[int, ...], tuple[int, ...]]]) -> Iterator[str]:
     for name, (found, wanted) in shapes.items():
-        yield f"{shown(name)} is {_shape(found)} instead of {_shape(wanted)}"
+        yield f"{quoted(name)} is {_shape(found)} instead of {_shape(wanted)}"
 
 
 def _dtypes(dtypes: Mapping[str, tuple[str, str]]) -> Iterator[Mismatch]:
@@ -144,11 +144,11 @@ def _dtypes(dtypes: Mapping[str, tuple[str, str]]) -> Iterator[Mismatch]:
         yield Mismatch(
             f"dtype mismatch ({found} instead of {wanted}) in {where}",
             len(changed),
-            map(shown, changed),
+            map(quoted, changed),
         )
     else:
         examples = (
-            f"{shown(name)} is {found} instead of {wanted}"
+            f"{quoted(name)} is {found} instead of {wanted}"
             for name, (found, wanted) in changed.items()
         )
         yield Mismatch(f"dtype mismatch in {where}", len(changed), examples)
@@ -184,8 +184,8 @@ def unrelated(names: Sequence[str], model: Collection[str]) -> str | None:
     if not names or not model or any(name in model for name in names):
         return None
     clause = (
-        f"it shares no tensor name with the model: it has {shown(min(names))}, and the model has "
-        f"{shown(min(model))}"
+        f"it shares no tensor name with the model: it has {quoted(min(names))}, and the model has "
+        f"{quoted(min(model))}"
     )
     return (
         f"{clause}; save the model's own tensors under their names, or start from the model that "

@@ -83,7 +83,7 @@ class UpdateHeader:
     encodings: Mapping[str, str] = field(default_factory=dict)
 
 
-def shown(text: str) -> str:
+def quoted(text: str) -> str:
     """Format untrusted text for use in a message.
 
     Args:
@@ -97,33 +97,33 @@ def shown(text: str) -> str:
 
 def listed(names: Sequence[str], limit: int = 3) -> str:
     """Format names as ``'a', 'b', 'c' and 2 more``."""
-    return abbreviate(names, limit, shown)
+    return abbreviate(names, limit, quoted)
 
 
 def unsupported(dtype: str, name: str) -> UpdateError:
     """Create the error for an unsupported dtype."""
-    plain = dtype if re.fullmatch(r"[<>|=]?\w{1,20}", dtype, re.ASCII) else shown(dtype)
-    return UpdateError(f"unsupported dtype {plain} in tensor {shown(name)}")
+    plain = dtype if re.fullmatch(r"[<>|=]?\w{1,20}", dtype, re.ASCII) else quoted(dtype)
+    return UpdateError(f"unsupported dtype {plain} in tensor {quoted(name)}")
 
 
 def byte_length(dtype: str, shape: list[Any] | tuple[Any, ...], name: str) -> int:
     """Return the size of a tensor of a supported dtype. Raises UpdateError for an invalid shape."""
     if len(shape) > MAX_DIMENSIONS:
         raise UpdateError(
-            f"tensor {shown(name)} has {len(shape)} dimensions; "
+            f"tensor {quoted(name)} has {len(shape)} dimensions; "
             f"at most {MAX_DIMENSIONS} are supported"
         )
     for dimension in shape:
         # Not isinstance(), which would accept bool.
         if type(dimension) is not int or not 0 <= dimension <= MAX_EXTENT:
             raise UpdateError(
-                f"invalid shape of tensor {shown(name)}: expected integers from 0 to 2^63 - 1"
+                f"invalid shape of tensor {quoted(name)}: expected integers from 0 to 2^63 - 1"
             )
     # NumPy cannot create even an empty array if its other dimensions overflow.
     length: int = math.prod(filter(None, shape)) * DTYPES[dtype]
     if length > MAX_EXTENT:
         raise UpdateError(
-            f"tensor {shown(name)} is too large: its shape requires more than 2^63 - 1 bytes"
+            f"tensor {quoted(name)} is too large: its shape requires more than 2^63 - 1 bytes"
         )
     return 0 if 0 in shape else length
 

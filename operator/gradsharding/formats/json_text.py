@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import shown
+from gradsharding.formats.header import quoted
 
 MAX_BRACKETS = 1_000_000
 """Maximum arrays and objects. Two bytes of text can take 200 bytes of memory once parsed. A valid
@@ -30,7 +30,7 @@ def read_object(
         if len(fields) != len(pairs):
             seen: set[str] = set()
             name = next(name for name, _ in pairs if name in seen or seen.add(name))  # type: ignore[func-returns-value]
-            raise UpdateError(f"the {what} has a duplicate key {shown(name)}")
+            raise UpdateError(f"the {what} has a duplicate key {quoted(name)}")
         return fields if pack is None else pack(fields)
 
     def reject_constant(constant: str) -> NoReturn:

@@ -16,7 +16,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import shown
+from gradsharding.formats.header import quoted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -137,7 +137,7 @@ def marked_meaning(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     except (ValueError, RecursionError):
         pass
     raise UpdateError(
-        f"{CONFIG} in the metadata is {shown(text)}; expected a JSON object of at most "
+        f"{CONFIG} in the metadata is {quoted(text)}; expected a JSON object of at most "
         f"{MAX_FIELDS} fields and {MAX_ENCODED} characters: upload the model's folder again"
     )
 
@@ -151,7 +151,7 @@ def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str | None
         found = encoded(ours[name])
         expected = encoded(theirs[name])
         if found != expected:
-            return f"config field {shown(name)} is {found} instead of {expected}"
+            return f"config field {quoted(name)} is {found} instead of {expected}"
     return None
 
 

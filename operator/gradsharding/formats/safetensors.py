@@ -21,7 +21,7 @@ from gradsharding.formats.header import (
     byte_length,
     check_data_length,
     check_header_length,
-    shown,
+    quoted,
     unsupported,
 )
 from gradsharding.formats.json_text import read_object
@@ -112,7 +112,7 @@ def parse(header: bytes, object_size: int) -> UpdateHeader:
             kind = "a gap" if tensor.start > end else "an overlap"
             start = tensor.start if tensor.start <= MAX_EXTENT else "more than 2^63 - 1"
             raise UpdateError(
-                f"the data has {kind} before tensor {shown(tensor.name)}, "
+                f"the data has {kind} before tensor {quoted(tensor.name)}, "
                 f"which starts at {start} instead of {end}"
             )
         end = tensor.end
@@ -142,7 +142,7 @@ def _metadata(value: Any) -> dict[str, str]:
             raise UpdateError(
                 f'num_examples in __metadata__ must be a string: write "{number}", not {number}'
             )
-        raise UpdateError(f"the value of {shown(name)} in __metadata__ must be a string")
+        raise UpdateError(f"the value of {quoted(name)} in __metadata__ must be a string")
     return value
 
 
@@ -174,34 +174,34 @@ def _unpacked(value: Any) -> Any:
 def _tensor(name: str, fields: Any) -> TensorEntry:
     if len(name) > MAX_NAME:
         raise UpdateError(
-            f"the name of tensor {shown(name)} has {len(name)} characters; "
+            f"the name of tensor {quoted(name)} has {len(name)} characters; "
             f"at most {MAX_NAME} are supported"
         )
     if not isinstance(fields, dict) or fields.keys() != _FIELDS:
         raise UpdateError(
-            f"invalid entry for tensor {shown(name)}: "
+            f"invalid entry for tensor {quoted(name)}: "
             "expected an object with exactly dtype, shape and data_offsets"
         )
     dtype = fields["dtype"]
     shape = fields["shape"]
     offsets = fields["data_offsets"]
     if not isinstance(dtype, str):
-        raise UpdateError(f"invalid dtype of tensor {shown(name)}: expected a string")
+        raise UpdateError(f"invalid dtype of tensor {quoted(name)}: expected a string")
     if dtype not in DTYPES:
         raise unsupported(dtype, name)
     if not isinstance(shape, list):
-        raise UpdateError(f"invalid shape of tensor {shown(name)}: expected a list of integers")
+        raise UpdateError(f"invalid shape of tensor {quoted(name)}: expected a list of integers")
     length = byte_length(dtype, shape, name)
     if (
         not isinstance(offsets, list)
         or len(offsets) != 2
         or not type(offsets[0]) is type(offsets[1]) is int
     ):
-        raise UpdateError(f"invalid data_offsets of tensor {shown(name)}: expected two integers")
+        raise UpdateError(f"invalid data_offsets of tensor {quoted(name)}: expected two integers")
     start, end = offsets
     if start < 0 or end - start != length:
         raise UpdateError(
-            f"the data_offsets of tensor {shown(name)} do not match its shape and dtype, "
+            f"the data_offsets of tensor {quoted(name)} do not match its shape and dtype, "
             f"which require {length} bytes"
         )
     return TensorEntry(name, sys.intern(dtype), tuple(shape), start, end)

@@ -15,7 +15,7 @@ import numpy as np
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import npy, safetensors
-from gradsharding.formats.header import IN_FILES, shown, unsupported
+from gradsharding.formats.header import IN_FILES, quoted, unsupported
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, written
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def check_no_mask(array: Any, name: str) -> None:
     """Raise ValueError for a masked array, since files cannot store masks."""
     if np.ma.isMaskedArray(array):
         raise ValueError(
-            f"tensor {shown(name)} is a masked array, which cannot be saved: use its filled() values"
+            f"tensor {quoted(name)} is a masked array, which cannot be saved: use its filled() values"
         )
 
 

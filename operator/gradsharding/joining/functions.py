@@ -15,7 +15,7 @@ import numpy as np
 
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.metadata.metrics import validated
 from gradsharding.formats.metadata.num_examples import is_zero, split_num_examples
 from gradsharding.formats.selection import TensorPatterns
@@ -216,7 +216,7 @@ class FunctionTrainer(_SiteFunction):
         ):
             self._warn_once(
                 task,
-                f"{shown(local)} is excluded, but seems tied to the aggregated {shown(shared)}: "
+                f"{quoted(local)} is excluded, but seems tied to the aggregated {quoted(shared)}: "
                 f"{self} trained both to the same values. Loading the weights into one tensor "
                 "overwrites either the average or the site's own values. Exclude both or neither, "
                 "or untie them",

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.formats.serialize import safetensors_layout, to_buffers
 from gradsharding.model_files.filesystem import explain_full_disk, replacing
@@ -119,7 +119,7 @@ def as_arrays(weights: object, what: str) -> Weights:
         try:
             arrays[name] = safetensors_layout(_as_array(value), name)
         except (TypeError, ValueError, RuntimeError) as error:
-            raise UpdateError(f"cannot store {shown(name)} of {what}: {error}") from None
+            raise UpdateError(f"cannot store {quoted(name)} of {what}: {error}") from None
     return arrays
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.metadata.content import CONTENT, marked_content
 from gradsharding.formats.metadata.encoding import BF16, ENCODINGS, chosen_encodings, describe
 from gradsharding.formats.tensor_roles import quantized, statistics
@@ -51,7 +51,7 @@ def content_mark(content: str | None, *, as_delta: bool, is_module: bool = False
         UpdateError: ``content`` is invalid or contradicts the other arguments.
     """
     if content not in (None, WEIGHTS, DELTAS):
-        raise UpdateError(f"content is {shown(str(content))}; expected {WEIGHTS!r} or {DELTAS!r}")
+        raise UpdateError(f"content is {quoted(str(content))}; expected {WEIGHTS!r} or {DELTAS!r}")
     if as_delta and content == WEIGHTS:
         raise UpdateError(f"content={WEIGHTS!r} contradicts as_delta: remove one of them")
     if is_module and not as_delta and content == DELTAS:
@@ -72,7 +72,7 @@ def check_encoding(encoding: str | None, mark: Mapping[str, str]) -> None:
         return
     if encoding not in ENCODINGS:
         known = ", ".join(map(repr, ENCODINGS))
-        raise UpdateError(f"encoding is {shown(str(encoding))}; expected one of {known}, or None")
+        raise UpdateError(f"encoding is {quoted(str(encoding))}; expected one of {known}, or None")
     if mark.get(CONTENT) != DELTAS:
         raise UpdateError(
             f"encoding={encoding!r} applies only to deltas: set as_delta to the model that "
@@ -110,7 +110,7 @@ def plan_delta(
     for name in absent:
         if name in differences or name in packed:
             raise UpdateError(
-                f"{path} has no tensor {shown(name)} of shape {list(tensors[name][1])}: as_delta "
+                f"{path} has no tensor {quoted(name)} of shape {list(tensors[name][1])}: as_delta "
                 "must be the model that training started from"
             )
     warn_left_out(absent, f"which {path} lacks or has in another shape")
@@ -353,6 +353,6 @@ def _check_range(name: str, delta: Doubles, limit: float, offset: int) -> None:
         value = float(delta[bad[0]])
         problem = f"exceeds {limit:.3g}" if math.isfinite(value) else "is not finite"
         raise NonFiniteDelta(
-            f"the delta of tensor {shown(name)} {problem} ({value:.3g} at element "
+            f"the delta of tensor {quoted(name)} {problem} ({value:.3g} at element "
             f"{offset + int(bad[0])}) and cannot be encoded: check whether training diverged"
         )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import safetensors, shown
+from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import IN_MEMORY
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.masked import MASKED, MaskedKind, MaskedTensor, masked_tensors
@@ -298,6 +298,6 @@ def _check_range(tensor: TensorToMask, tile: NDArray[Any], limit: float, offset:
     elif math.isfinite(value):
         fix += ", or ask the series' owner to raise spec.secureAggregation.range"
     raise ValueOutOfRange(
-        f"{what} {shown(tensor.masked.name)} {problem} ({value:.6g} at element "
+        f"{what} {quoted(tensor.masked.name)} {problem} ({value:.6g} at element "
         f"{offset + int(bad[0])}) and cannot be masked: {fix}"
     )

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import IN_FILES, listed, shown
+from gradsharding.formats.header import IN_FILES, listed, quoted
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.model_files.left_out import warn
 from gradsharding.reason import WarningCode
@@ -60,7 +60,7 @@ def matching_tensors(
     for name, tensor in fits.items():
         if tuple(tensor.shape) != tuple(model[name].shape):
             raise UpdateError(
-                f"tensor {shown(name)} has shape {list(tensor.shape)} in {path} but "
+                f"tensor {quoted(name)} has shape {list(tensor.shape)} in {path} but "
                 f"{list(model[name].shape)} in the model: check that the file belongs to this model"
             )
     return fits

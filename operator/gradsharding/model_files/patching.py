@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, UpdateHeader, safetensors, shown
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, UpdateHeader, quoted, safetensors
 from gradsharding.formats.differences import difference
 from gradsharding.formats.metadata.encoding import logical
 from gradsharding.formats.metadata.patch import patch_target
@@ -57,7 +57,7 @@ def apply_patch(
             raise UpdateError("the base is an encoded update, not a model")
         for name, change in changes.items():
             if change.encoding not in (change.dtype, *QUANTIZATIONS):
-                raise UpdateError(f"tensor {shown(name)} is neither quantized nor verbatim")
+                raise UpdateError(f"tensor {quoted(name)} is neither quantized nor verbatim")
     except UpdateError as error:
         raise UpdateError(f"{patch.path} is not a valid patch for {base}: {error}") from None
     yield new_header

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.model_files import floats
 from gradsharding.model_files.writing import TensorToWrite
 from gradsharding_reducer.task import DTYPES, QUANTIZATIONS, stored_bytes
@@ -86,7 +86,7 @@ class StoredTensor(NamedTuple):
         values = floats.decoded(data, self.encoding)
         if self.encoding in QUANTIZATIONS and not np.isfinite(values).all():
             raise UpdateError(
-                f"tensor {shown(self.name)} in {self.path} has a scale that is not finite: "
+                f"tensor {quoted(self.name)} in {self.path} has a scale that is not finite: "
                 "the file is damaged"
             )
         return values

@@ -11,7 +11,7 @@ from nvflare.app_common.np.constants import NPConstants
 
 from gradsharding.client import load
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -65,7 +65,7 @@ def _global_model(offer: Offer) -> dict[str, NDArray[Any]]:
 def _add_difference(name: str, start: NDArray[Any] | None, change: NDArray[Any]) -> NDArray[Any]:
     if start is None or start.shape != change.shape:
         raise UpdateError(
-            f"the global model has no tensor {shown(name)} of shape {change.shape} to add the DIFF "
+            f"the global model has no tensor {quoted(name)} of shape {change.shape} to add the DIFF "
             "to: start the series from this script's model"
         )
     return np.asarray(start + change)

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.platforms import declared
 from gradsharding.api.shares import min_participants
 from gradsharding.api.spec import RoundSpec
@@ -469,5 +469,5 @@ def _check_dtypes(method: AggregationMethod, layout: TensorLayout, *, has_patch:
             raise RoundFailed(
                 Reason.METHOD_REFUSES_DTYPE,
                 f"{method.name} supports only {', '.join(others)} and {last}, "
-                f"but tensor {shown(tensor.name)} is {tensor.dtype}",
+                f"but tensor {describe_value(tensor.name)} is {tensor.dtype}",
             )

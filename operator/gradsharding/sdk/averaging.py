@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from gradsharding.api import validation
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.averaging.inputs import S3, Inputs
 from gradsharding.averaging.job import Job
 from gradsharding.averaging.settings import integer_weights, round_of
@@ -152,7 +152,7 @@ def execute_average(
     names = request.inputs
     base = request.base
     if not isinstance(request.parameters, Mapping):
-        raise UsageError(f"parameters must be a mapping, not {shown(request.parameters)}.")
+        raise UsageError(f"parameters must be a mapping, not {describe_value(request.parameters)}.")
     paths = names if base is None else [*names, base]
     if "" in paths:
         raise UsageError("an input is an empty string. Specify a path or an s3:// URL.")
@@ -207,7 +207,9 @@ def _check_content(request: AverageRequest) -> None:
     if request.content is None:
         return
     if request.content not in (WEIGHTS, DELTAS):
-        raise UsageError(f"content must be {WEIGHTS} or {DELTAS}, not {shown(request.content)}.")
+        raise UsageError(
+            f"content must be {WEIGHTS} or {DELTAS}, not {describe_value(request.content)}."
+        )
     if request.base is None:
         raise UsageError("content applies only with a base. Specify one, or omit content.")
 
@@ -255,11 +257,11 @@ def _open_bucket(options: StoreOptions, name: str) -> Bucket:
 
 def _listed(name: str, values: object) -> list[object]:
     if isinstance(values, str | bytes | Mapping | set) or not isinstance(values, Iterable):
-        raise UsageError(f"{name} must be a list, not {shown(values)}.")
+        raise UsageError(f"{name} must be a list, not {describe_value(values)}.")
     return list(values)
 
 
 def _path_text(name: str, value: object) -> str:
     if not isinstance(value, str | os.PathLike) or "\0" in os.fsdecode(value):
-        raise UsageError(f"{name} must be a path, not {shown(value)}.")
+        raise UsageError(f"{name} must be a path, not {describe_value(value)}.")
     return os.fsdecode(value)

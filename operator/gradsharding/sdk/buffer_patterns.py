@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache
 
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.header import listed
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.formats.tensor_roles import statistics
@@ -46,11 +46,11 @@ def _check_matches(pattern: str, names: Collection[str], aggregated: Sequence[st
         return
     if statistics(names, [pattern]):
         raise UsageError(
-            f"--buffers {shown(pattern)} matches only tensors that --exclude leaves at the sites. "
+            f"--buffers {quoted(pattern)} matches only tensors that --exclude leaves at the sites. "
             "Remove the pattern from one of the two."
         )
     raise UsageError(
-        f"--buffers {shown(pattern)} matches none of the model's tensors, which are "
+        f"--buffers {quoted(pattern)} matches none of the model's tensors, which are "
         f"{listed(sorted(names), 8)}. Give each pattern separately, case-sensitive and for whole "
         "names, such as '*.variance'."
     )

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TextIO
 from urllib.parse import urlsplit
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.invitation import Invitation
@@ -115,7 +115,7 @@ def execute_invite(
         )
     if member not in [listed_member.name for listed_member in series.members or ()]:
         raise UsageError(
-            f"{shown(member)} is not a member of the series {series.name}: add "
+            f"{describe_value(member)} is not a member of the series {series.name}: add "
             f'"- name: {member!s:.63}" to spec.members, then invite it.'
         )
     first = series.round(series.first_round, None)

@@ -18,7 +18,7 @@ from gradsharding.client.connection.store import Store, open_store
 from gradsharding.custom_methods.method_file import declare, is_reference
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
-from gradsharding.formats import TensorEntry, shown
+from gradsharding.formats import TensorEntry, quoted
 from gradsharding.formats.header import listed
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.rounds.collection.config_files import CONFIGS, copied_names
@@ -179,7 +179,7 @@ def _check_exclude(patterns: Sequence[str], tensors: Sequence[TensorEntry]) -> N
     for pattern in patterns:
         if not any(map(TensorPatterns(include=[pattern]).takes, names)):
             raise UsageError(
-                f"--exclude {shown(pattern)} matches none of the model's tensors, which are "
+                f"--exclude {quoted(pattern)} matches none of the model's tensors, which are "
                 f"{listed(names, 8)}. Give a case-sensitive pattern for whole names, such as "
                 "'head.*', and repeat the option for each one."
             )

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.client.connection.waiting import warn
@@ -215,7 +215,9 @@ def series_scope(
     if rounds is not None:
         # Not any sequence: range(1, 3) would be ambiguous about its last round.
         if not isinstance(rounds, tuple | list) or list(map(type, rounds)) != [int, int]:
-            raise UsageError(f"{argument} must be a pair (first, last), not {shown(rounds)}.")
+            raise UsageError(
+                f"{argument} must be a pair (first, last), not {describe_value(rounds)}."
+            )
         low, high = rounds
         if not first <= low <= high <= last:
             raise UsageError(f"{argument} {low}-{high} is not a range within {first}-{last}.")
@@ -255,18 +257,20 @@ def _patches(specs: Iterable[RoundSpec]) -> list[ObjectLocation]:
 
 def _client_names(clients: object) -> list[str]:
     if isinstance(clients, str) or not isinstance(clients, Iterable):
-        raise UsageError(f"clients must be a list of names, not {shown(clients)}.")
+        raise UsageError(f"clients must be a list of names, not {describe_value(clients)}.")
     names = list(clients)
     if not names:
         raise UsageError("clients must contain at least one name.")
     for name in names:
         if not isinstance(name, str) or not name or "/" in name or "\0" in name:
             raise UsageError(
-                f"Invalid client name {shown(name)}: use a non-empty string without a slash."
+                f"Invalid client name {describe_value(name)}: use a non-empty string without a slash."
             )
     [(name, count)] = Counter(names).most_common(1)
     if count > 1:
-        raise UsageError(f"Client {shown(name)} is named twice: each client needs its own object.")
+        raise UsageError(
+            f"Client {describe_value(name)} is named twice: each client needs its own object."
+        )
     return names
 
 

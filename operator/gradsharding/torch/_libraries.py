@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.model_config import meaning_of
 from gradsharding.torch._blocks import is_sharded
 from gradsharding.torch.state import ALL, State
@@ -94,7 +94,7 @@ def adapter_names(library: LibraryModel, state: State, file: Iterable[str]) -> d
         for name, owner in names.items():
             if owner is None:
                 raise UpdateError(
-                    f"PEFT computes the adapter's tensor {shown(name)} when it saves the model: "
+                    f"PEFT computes the adapter's tensor {quoted(name)} when it saves the model: "
                     "save get_peft_model_state_dict(model), and load with set_peft_model_state_dict"
                 )
         return {name: owner for name, owner in names.items() if owner is not None}

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import safetensors, shown
+from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import listed
 from gradsharding.formats.model_config import difference, marked_meaning, meaning_of
 from gradsharding.model_files.deltas import added_tensors
@@ -118,7 +118,7 @@ def plan_load(
     found = matching_tensors(path, every, targets, lacking, strict=strict)
     if (empty := next((name for name in found if targets[name].is_meta), None)) is not None:
         raise UpdateError(
-            f"tensor {shown(empty)} of the model is on the meta device, which stores no values: "
+            f"tensor {quoted(empty)} of the model is on the meta device, which stores no values: "
             "move the model to a real device first"
         )
     for name in found:
@@ -205,7 +205,7 @@ def _warn_about_ties(
         if other != name and not _are_equal(value, found[other]):
             warn(
                 WarningCode.PARTIAL_LOAD,
-                f"{path} has different values for {shown(other)} and {shown(name)}, which the "
+                f"{path} has different values for {quoted(other)} and {quoted(name)}, which the "
                 "model ties, so only one is loaded. Untie them, or keep one in the file.",
             )
 

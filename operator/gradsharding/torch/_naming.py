@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import listed, shown
+from gradsharding.formats.header import listed, quoted
 from gradsharding.model_files.writing import dtype_in_files
 from gradsharding.torch._libraries import adapter_names, library_model
 from gradsharding.torch._sharded import gathered
@@ -202,7 +202,7 @@ def _unique(pairs: Sequence[tuple[str, _Tensor]]) -> dict[str, _Tensor]:
     for name, tensor in pairs:
         if name in tensors:
             raise UpdateError(
-                f"two tensors are both named {shown(name)} after matching the file's names to the "
+                f"two tensors are both named {quoted(name)} after matching the file's names to the "
                 "model's: remove one of them"
             )
         tensors[name] = tensor

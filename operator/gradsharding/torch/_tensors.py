@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.header import IN_MEMORY
 from gradsharding.model_files.reading import shape_of, whole
 from gradsharding.model_files.writing import PIECE_BYTES, dtype_in_files, pieces
@@ -93,7 +93,7 @@ def check_assignable(tensor: torch.Tensor, name: str) -> None:
 
 def _quantized_error(tensor: torch.Tensor, name: str) -> UpdateError:
     return UpdateError(
-        f"tensor {shown(name)} is a quantized {type(tensor).__name__}: "
+        f"tensor {quoted(name)} is a quantized {type(tensor).__name__}: "
         "create the model without quantization, or exchange only an adapter"
     )
 
@@ -117,7 +117,7 @@ def dtype_of(tensor: torch.Tensor | Converted, name: str) -> str:
         return tensor.dtype
     if tensor.is_meta or str(tensor.layout) != "torch.strided":
         raise UpdateError(
-            f"tensor {shown(name)} is a meta or sparse tensor: "
+            f"tensor {quoted(name)} is a meta or sparse tensor: "
             "convert it to a dense tensor on a real device first"
         )
     if _wraps_codes(tensor):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import listed, shown
+from gradsharding.formats.header import listed, quoted
 from gradsharding.model_files.left_out import holds_arrays, holds_values, warn_left_out
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ def _reject_nested(entries: Mapping[str, Any], others: list[str]) -> None:
     if nested:
         raise UnclearWeightsError(
             f"the mapping has arrays nested in {listed(nested)}, so it is unclear which are "
-            f"the weights: save only the entry with the weights, such as mapping[{shown(nested[0])}]"
+            f"the weights: save only the entry with the weights, such as mapping[{quoted(nested[0])}]"
             ", flatten it into one mapping of names to tensors, or exclude these entries"
         )
 
@@ -202,18 +202,18 @@ def _state(module: torch.nn.Module | None, entries: Mapping[Any, Any]) -> State:
     found = {name: value for name, value in entries.items() if isinstance(value, torch.Tensor)}
     for name in found:
         if not isinstance(name, str):
-            raise UpdateError(f"tensor name {shown(repr(name))} is not a string: rename the key")
+            raise UpdateError(f"tensor name {quoted(repr(name))} is not a string: rename the key")
     tensors: dict[str, torch.Tensor] = {}
     spellings: dict[str, tuple[str, ...]] = {}
     shorter = NEVER_WRITTEN.strip(found)
     for name, plain in ALL.strip(found).items():
         if plain in tensors:
             raise UpdateError(
-                f"duplicate tensor name {shown(plain)} after stripping wrapper prefixes"
+                f"duplicate tensor name {quoted(plain)} after stripping wrapper prefixes"
             )
         if torch.nn.parameter.is_lazy(found[name]):
             raise UpdateError(
-                f"tensor {shown(plain)} belongs to a lazy module and has no shape yet: "
+                f"tensor {quoted(plain)} belongs to a lazy module and has no shape yet: "
                 "call the model on one batch first"
             )
         tensors[plain] = found[name].detach()

@@ -14,7 +14,7 @@ import torch
 
 from gradsharding.client.in_process.messages import tell
 from gradsharding.errors import UpdateError
-from gradsharding.formats import safetensors, shown
+from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import listed
 from gradsharding.formats.model_config import config_mark
 from gradsharding.formats.tensor_roles import statistics
@@ -208,7 +208,7 @@ def _skipped(path: str, plan: LoadPlan) -> list[StoredTensor]:
 def _check_target(change: _Change, targets: Mapping[str, torch.Tensor]) -> None:
     if change.name not in targets or list(targets[change.name].shape) != change.shape:
         raise UpdateError(
-            f"unlike rank 0, this rank has no tensor {shown(change.name)} of shape {change.shape}: "
+            f"unlike rank 0, this rank has no tensor {quoted(change.name)} of shape {change.shape}: "
             "every rank of a Site needs the same model, whole or as DTensors"
         )
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.verification import reference
 from gradsharding.verification.manifest import CommittedRound, UsedUpdate
@@ -81,7 +81,7 @@ def shared_bytes(
         at = reference.first_difference(data, shared)
         if at is not None:
             raise round_.modified(
-                f"it lists {shown(layout.tensor_at(block.start + at).name)} as quantized, but "
+                f"it lists {quoted(layout.tensor_at(block.start + at).name)} as quantized, but "
                 f"{participant.key} has different values for it"
             )
     assert shared is not None  # a manifest has at least one participant

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.files.resource_yaml import YamlFile, field_names, field_of, position_of
 from gradsharding.api.members import normalize_members
 from gradsharding.api.secrets import FileSecrets, SecretValue
@@ -101,7 +101,7 @@ def _secrets(objects: Sequence[object], namespace: str) -> FileSecrets:
 def _describe(objects: Sequence[object]) -> str:
     names = (f"{_text(resource, 'kind')}/{_metadata(resource, 'name')}" for resource in objects[:3])
     more = ", …" if len(objects) > 3 else ""
-    return ", ".join(shown(name.removesuffix("/")) for name in names) + more
+    return ", ".join(describe_value(name.removesuffix("/")) for name in names) + more
 
 
 def _metadata(resource: object, name: str) -> str:

@@ -12,7 +12,7 @@ import yaml
 from yaml.constructor import ConstructorError
 from yaml.scanner import ScannerError
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.reason import WarningCode
 
@@ -214,7 +214,8 @@ class _PlainLoader(yaml.SafeLoader):
                 )
             if key.value in names:
                 raise ConstructorError(
-                    problem=f"duplicate key {shown(key.value)}", problem_mark=key.start_mark
+                    problem=f"duplicate key {describe_value(key.value)}",
+                    problem_mark=key.start_mark,
                 )
             names.add(key.value)
         return super().construct_mapping(node, deep)

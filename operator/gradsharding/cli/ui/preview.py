@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.cli.ui.summary import (
     client_rows,
     egress_rows,
@@ -137,7 +137,8 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "unused weights", named(updates["unused_weights"])
     if "selected" in document:
         patterns = (
-            f"{name} {', '.join(map(shown, row))}" for name, row in document["selected"].items()
+            f"{name} {', '.join(map(describe_value, row))}"
+            for name, row in document["selected"].items()
         )
         yield "tensors", "; ".join(patterns)
     yield from tensor_rows(document)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from gradsharding.abbreviation import abbreviate, and_more
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.cli.ui.terminal import format_bytes, format_count, format_mib
 from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.documents.manifest import Manifest
@@ -138,7 +138,7 @@ def tensor_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def named(names: Sequence[str]) -> str:
     """List the first names and count the rest."""
-    return abbreviate(names, _MAX_LISTED, shown)
+    return abbreviate(names, _MAX_LISTED, describe_value)
 
 
 def update_rows(name: str, rows: Sequence[Mapping[str, str]]) -> Iterator[tuple[str, str]]:

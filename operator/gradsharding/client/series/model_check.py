@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gradsharding.api.pointer import Validation
 from gradsharding.client.connection.operations import read_range
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, safetensors, shown
+from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, quoted, safetensors
 from gradsharding.formats.differences import difference, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.metadata.num_examples import (
@@ -174,7 +174,7 @@ def _difference(update: UpdateHeader, model: UpdateHeader, patterns: TensorPatte
     differs = difference(actual, expected, exact)
     if not differs and (names := [*filter(patterns.takes, exact & update.encodings.keys())]):
         return (
-            f"tensor {shown(min(names))} belongs to a quantized layer and cannot be encoded: "
+            f"tensor {quoted(min(names))} belongs to a quantized layer and cannot be encoded: "
             "save it as it is"
         )
     return differs

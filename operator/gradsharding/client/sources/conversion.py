@@ -17,7 +17,7 @@ from gradsharding.abbreviation import and_more
 from gradsharding.client.sources.shards import OpenFiles
 from gradsharding.documents.site_failure import ENLARGE_VOLUME, is_in_pod
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.formats import HEADER_LIMIT, foreign, shown
+from gradsharding.formats import HEADER_LIMIT, foreign, quoted
 from gradsharding.formats.checkpoint import Index, check_complete, index_document
 from gradsharding.formats.header import check_header_length
 from gradsharding.model_files.file_errors import naming
@@ -55,7 +55,7 @@ def needs_conversion(path: Path) -> bool:
         if file.is_file() and needs_conversion(file) and not file.name.lower().endswith(_FLAT):
             return True
         raise UpdateError(
-            f"cannot select {shown(key)} in the file {file}: {SEPARATOR}KEY applies only to a "
+            f"cannot select {quoted(key)} in the file {file}: {SEPARATOR}KEY applies only to a "
             "single PyTorch checkpoint, such as a .pt file"
         )
     has_converted_suffix = path.name.lower().endswith(CONVERTED_SUFFIXES)
@@ -167,7 +167,7 @@ def _write_state(
         selected = nested_mappings(state).get(key)
         if selected is None or not holds_arrays(selected):
             raise UpdateError(
-                f"the file {source} has no state dict {shown(key)}: "
+                f"the file {source} has no state dict {quoted(key)}: "
                 + (_choice(source, candidates) if candidates else f"omit {SEPARATOR}KEY")
             )
         state = selected
@@ -199,8 +199,8 @@ def _write_state(
 
 def _choice(source: Path, keys: Sequence[str]) -> str:
     more = and_more(len(keys) - 8, " or ")
-    example = shown(f"{source.name}{SEPARATOR}{keys[-1]}")
-    return f"select one of {', '.join(map(shown, keys[:8]))}{more} after the path, as in {example}"
+    example = quoted(f"{source.name}{SEPARATOR}{keys[-1]}")
+    return f"select one of {', '.join(map(quoted, keys[:8]))}{more} after the path, as in {example}"
 
 
 def _shards(index: Path) -> dict[Path, frozenset[str]]:
@@ -217,7 +217,7 @@ def _load_shards(shards: Mapping[Path, frozenset[str]]) -> dict[str, Any]:
         if differing := names ^ (set(map(str, part)) if isinstance(part, dict) else set()):
             raise UpdateError(
                 f"the index and the file {path} disagree on whether that file contains tensor "
-                f"{shown(min(differing))}: save the checkpoint again"
+                f"{quoted(min(differing))}: save the checkpoint again"
             )
         state |= part
     return state
@@ -300,7 +300,7 @@ def require_torch(path: Path) -> None:
 def _unloadable(path: Path, error: Exception) -> UpdateError:
     if forbidden := re.search(r"GLOBAL (\S+)", str(error)):
         return UpdateError(
-            f"the file {path} contains a pickled Python object ({shown(forbidden[1])}), such as a "
+            f"the file {path} contains a pickled Python object ({quoted(forbidden[1])}), such as a "
             "whole module, and loading it could run code: save only model.state_dict(), or call "
             f"{_SAVE_UPDATE}"
         )

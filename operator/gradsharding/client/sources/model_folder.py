@@ -15,7 +15,7 @@ from gradsharding.client.sources.conversion import (
     listed_files,
 )
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.formats import foreign, shown
+from gradsharding.formats import foreign, quoted
 from gradsharding.formats.header import listed
 from gradsharding.formats.model_config import (
     CONFIG_FILES,
@@ -93,7 +93,7 @@ def find_model(folder: Path) -> ModelFolder:
         left_out += [f"{subfolder}/"] if _CHECKPOINT.fullmatch(subfolder) else files
     warning = ModelWarning(
         WarningCode.FILES_LEFT_OUT,
-        f"the update is {shown(chosen)}; other weights in its folder are left out: "
+        f"the update is {quoted(chosen)}; other weights in its folder are left out: "
         f"{listed(left_out, 8)}. To use one of them instead, upload it by its own path.",
     )
     return ModelFolder(folder / chosen, (warning,) if left_out else ())

@@ -12,7 +12,7 @@ from typing import IO, Any
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.header import IN_FILES
 from gradsharding.formats.serialize import bytes_of
 from gradsharding.model_files.mapped import map_or_read
@@ -35,13 +35,13 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
                     continue
                 tensor = _tensor(archive, member, target.parent)
                 if tensors.setdefault(tensor.name, tensor) is not tensor:
-                    raise ValueError(f"duplicate array {shown(tensor.name)}")
+                    raise ValueError(f"duplicate array {quoted(tensor.name)}")
             if not any(math.prod(tensor.shape) for tensor in tensors.values()):
                 raise UpdateError(f"the file {source} contains no data: save the arrays into it")
             write_update(target, [tensors[name] for name in sorted(tensors)], num_examples)
     except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError) as error:
         raise UpdateError(
-            f"the file {source} is not a valid .npz archive ({shown(str(error))}): "
+            f"the file {source} is not a valid .npz archive ({quoted(str(error))}): "
             "save it again with numpy.savez, or as .safetensors"
         ) from None
 
@@ -49,22 +49,22 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
 def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) -> TensorToWrite:
     name = member.filename.removesuffix(".npy")
     if name == member.filename:
-        raise ValueError(f"{shown(name)} is not an array")
+        raise ValueError(f"{quoted(name)} is not an array")
     with archive.open(member) as file:
         shape, _, dtype = _read_header(file)
         size = member.file_size - file.tell()
     if dtype.hasobject:
         raise UpdateError(
-            f"array {shown(name)} holds pickled Python objects, which are never loaded: pass each "
+            f"array {quoted(name)} holds pickled Python objects, which are never loaded: pass each "
             "numeric array to numpy.savez separately, as in numpy.savez(path, **arrays)"
         )
     if dtype.name not in IN_FILES:
         raise UpdateError(
-            f"array {shown(name)} has the unsupported dtype {shown(str(dtype))}: leave it out or "
+            f"array {quoted(name)} has the unsupported dtype {quoted(str(dtype))}: leave it out or "
             "convert it; bfloat16 needs gradsharding.numpy.save_update"
         )
     if min(shape, default=0) < 0 or size != math.prod(shape) * dtype.itemsize:
-        raise ValueError(f"the size of {shown(name)} does not match its shape")
+        raise ValueError(f"the size of {quoted(name)} does not match its shape")
     return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(archive, member, scratch))
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import TensorEntry, shown
+from gradsharding.formats.header import TensorEntry, quoted
 from gradsharding_reducer.task import DELTAS, WEIGHTS, has_state
 
 CONTENT = "gradsharding.content"
@@ -20,7 +20,7 @@ def marked_content(metadata: Mapping[str, str]) -> str | None:
     content = metadata.get(CONTENT)
     if content is not None and content not in (WEIGHTS, DELTAS):
         raise UpdateError(
-            f"{CONTENT} in __metadata__ is {shown(content)}; expected {WEIGHTS} or {DELTAS}"
+            f"{CONTENT} in __metadata__ is {quoted(content)}; expected {WEIGHTS} or {DELTAS}"
         )
     return content
 

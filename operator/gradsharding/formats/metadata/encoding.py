@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import TensorEntry, UpdateHeader, byte_length, shown
+from gradsharding.formats.header import TensorEntry, UpdateHeader, byte_length, quoted
 from gradsharding.formats.json_text import read_versioned
 from gradsharding.formats.metadata.content import CONTENT, is_marked_deltas
 from gradsharding.formats.metadata.masked import MASKED
@@ -143,32 +143,32 @@ def not_a_model(header: UpdateHeader) -> str | None:
 
 def _encoded(name: str, row: Any, entry: TensorEntry | None) -> EncodedTensor:
     if entry is None:
-        raise UpdateError(f"{ENCODING} describes tensor {shown(name)}, which is not in the file")
+        raise UpdateError(f"{ENCODING} describes tensor {quoted(name)}, which is not in the file")
     match row:
         case [str(encoding), str(dtype), list(shape)] if encoding in ENCODINGS:
             pass
         case _:
             raise UpdateError(
-                f"invalid encoding of tensor {shown(name)}: expected [encoding, dtype, shape] "
+                f"invalid encoding of tensor {quoted(name)}: expected [encoding, dtype, shape] "
                 f"with one of {', '.join(ENCODINGS)}"
             )
     dtypes = _WIDER_THAN_BF16 if encoding == BF16 else FLOATS
     if dtype not in dtypes:
         raise UpdateError(
-            f"invalid encoding of tensor {shown(name)}: {encoding} encodes {', '.join(dtypes)}, "
-            f"not {shown(dtype)}"
+            f"invalid encoding of tensor {quoted(name)}: {encoding} encodes {', '.join(dtypes)}, "
+            f"not {quoted(dtype)}"
         )
     byte_length(dtype, shape, name)
     if encoding in QUANTIZATIONS and math.prod(shape) < BLOCK:
         raise UpdateError(
-            f"invalid encoding of tensor {shown(name)}: {encoding} requires at least {BLOCK} "
+            f"invalid encoding of tensor {quoted(name)}: {encoding} requires at least {BLOCK} "
             "elements"
         )
     encoded = EncodedTensor(encoding, dtype, tuple(shape))
     if encoded.stored != (entry.dtype, entry.shape):
         stored_dtype, stored_shape = encoded.stored
         raise UpdateError(
-            f"invalid encoding of tensor {shown(name)}: {encoding} of shape {shape} is stored as "
+            f"invalid encoding of tensor {quoted(name)}: {encoding} of shape {shape} is stored as "
             f"{stored_dtype} {list(stored_shape)}, but the file has {entry.dtype} "
             f"{list(entry.shape)}"
         )

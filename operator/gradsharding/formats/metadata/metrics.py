@@ -18,7 +18,7 @@ from typing import Any
 from gradsharding.abbreviation import and_more
 from gradsharding.documents.metric_names import NAME_RULE, is_plain_name, is_valid_name
 from gradsharding.errors import ModelWarning
-from gradsharding.formats.header import shown
+from gradsharding.formats.header import quoted
 
 METRICS = "gradsharding.metrics"
 """Key in the metadata of a header or index. Its value is a JSON object of numbers, as a string."""
@@ -55,7 +55,7 @@ def validated(
         valid = ranking_first(valid, best_metric)
     for name in list(valid)[MAX_METRICS:]:
         del valid[name]
-        problems.append(f"{shown(name)} {_TOO_MANY}")
+        problems.append(f"{quoted(name)} {_TOO_MANY}")
     return valid, [_warning(problems, subject)] if problems else []
 
 
@@ -72,7 +72,7 @@ def header_mark(metrics: object) -> tuple[dict[str, str], list[ModelWarning]]:
         stored[name] = valid[name]
     for name in further:
         exception = ", and counts only as a series' spec.best.metric" if name in stored else ""
-        problems.append(f"{shown(name)} {_TOO_MANY}{exception}")
+        problems.append(f"{quoted(name)} {_TOO_MANY}{exception}")
     mark = {METRICS: _text(stored)} if stored else {}
     return mark, [_warning(problems, "update")] if problems else []
 
@@ -118,7 +118,7 @@ def _valid(metrics: object) -> tuple[dict[str, float], list[str]]:
         else:
             valid[sys.intern(str.__str__(name))] = number
             continue
-        problems.append(f"{shown(str(name))} {problem}")
+        problems.append(f"{quoted(str(name))} {problem}")
     if len(valid) > MAX_METRICS:
         # Otherwise a name that earlier releases drop would displace one that they keep.
         plain = {name: value for name, value in valid.items() if is_plain_name(name)}

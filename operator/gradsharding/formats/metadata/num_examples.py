@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, SupportsFloat, SupportsIndex
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import shown
+from gradsharding.formats.header import quoted
 from gradsharding_reducer.task import MAX_WEIGHT
 
 NUM_EXAMPLES = "num_examples"
@@ -78,7 +78,7 @@ def read_num_examples(
         texts = [in_file[OUTPUT_NUM_EXAMPLES]]
     if texts and not same_weight(texts[0], texts[-1]):
         raise UpdateError(
-            f"conflicting num_examples: {shown(texts[0])} in __metadata__ but {shown(texts[1])} "
+            f"conflicting num_examples: {quoted(texts[0])} in __metadata__ but {quoted(texts[1])} "
             "in the S3 object metadata: omit --num-examples for a file that states the number"
         )
     count = _parse_weight(texts[0]) if texts else None
@@ -87,7 +87,7 @@ def read_num_examples(
             raise _missing_weight(in_file, on_object)
         if count is None:
             raise UpdateError(
-                f"num_examples is {shown(texts[0])}; expected a decimal integer from 1 to 2^53"
+                f"num_examples is {quoted(texts[0])}; expected a decimal integer from 1 to 2^53"
             )
         if count > max_count:
             raise UpdateError(
@@ -100,11 +100,11 @@ def _missing_weight(in_file: Mapping[str, str], on_object: Mapping[str, str]) ->
     """Create the error for a missing weight, pointing out a misspelled key if there is one."""
     if written := next(filter(is_like_num_examples, in_file), None):
         return UpdateError(
-            f"misspelled key {shown(written)} in __metadata__: rename it to num_examples"
+            f"misspelled key {quoted(written)} in __metadata__: rename it to num_examples"
         )
     if written := next(filter(is_like_num_examples, on_object), None):
         return UpdateError(
-            f"misspelled key {shown(written)} in the S3 object metadata: "
+            f"misspelled key {quoted(written)} in the S3 object metadata: "
             "rename it to num-examples, with a hyphen"
         )
     return UpdateError(

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import UpdateError
-from gradsharding.formats import TensorEntry, UpdateHeader, shown, tensor_roles
+from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
@@ -353,7 +353,7 @@ def locate(layout: TensorLayout, header: UpdateHeader) -> Located:
         raise UpdateError(reason)
     if names := exact & encodings.keys():
         raise UpdateError(
-            f"tensor {shown(min(names))} belongs to a quantized layer and cannot be encoded: "
+            f"tensor {quoted(min(names))} belongs to a quantized layer and cannot be encoded: "
             "save it as it is"
         )
     spans = spans_of(

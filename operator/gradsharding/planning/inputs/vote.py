@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradsharding.abbreviation import abbreviate, and_more
-from gradsharding.formats import TensorEntry, UpdateHeader, shown
+from gradsharding.formats import TensorEntry, UpdateHeader, quoted
 from gradsharding.formats.differences import TensorKind, difference
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.planning.inputs.layout import TensorLayout
@@ -96,7 +96,7 @@ class ConfigTie:
         ]
         return (
             f"the updates have {len(self.keys)} different values of config field "
-            f"{shown(self.name)}, and none has a majority: {'; '.join(groups)}"
+            f"{quoted(self.name)}, and none has a majority: {'; '.join(groups)}"
         )
 
 

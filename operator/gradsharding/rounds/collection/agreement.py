@@ -11,7 +11,7 @@ from typing import Any
 from gradsharding.abbreviation import and_more
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import TensorEntry, shown
+from gradsharding.formats import TensorEntry, quoted
 from gradsharding.formats.metadata.content import floating_only, wrong_content
 from gradsharding.formats.model_config import encoded
 from gradsharding.formats.tensor_roles import quantized
@@ -116,7 +116,7 @@ def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], 
                 {tensor.name for tensor in tensors} - {tensor.name for tensor in floating}
             )
             more = and_more(len(names) - 1)
-            shorter[identity] = floating, shown(names[0]) + more
+            shorter[identity] = floating, quoted(names[0]) + more
     result = []
     dropped = {}
     for update in updates:
@@ -143,8 +143,8 @@ def content_warnings(
         warnings.append(
             ModelWarning(
                 WarningCode.MIXED_CONTENT,
-                f"updates that hold deltas ({len(deltas)}, first {shown(deltas[0])}) are averaged "
-                f"with unmarked ones ({len(unmarked)}, first {shown(unmarked[0])}). If those hold "
+                f"updates that hold deltas ({len(deltas)}, first {quoted(deltas[0])}) are averaged "
+                f"with unmarked ones ({len(unmarked)}, first {quoted(unmarked[0])}). If those hold "
                 "weights, the result is wrong: have all clients save the same kind. If they hold "
                 "deltas, set spec.updates.content to Deltas",
             )
@@ -192,7 +192,7 @@ def reject_other_configs(updates: Sequence[Update]) -> tuple[list[Rejection], Co
         total = sum(map(len, groups.values()))
         for value, group in groups.items():
             clause = (
-                f"no value of config field {shown(name)} has a majority: it is {value} in "
+                f"no value of config field {quoted(name)} has a majority: it is {value} in "
                 f"{len(group)} of {total} updates; have all clients train with the same config"
             )
             for update in group:
@@ -211,7 +211,7 @@ def _minorities(updates: Sequence[Update]) -> dict[str, Rejection]:
         for value, group in groups.items():
             for update in group if value != winner else ():
                 clause = (
-                    f"config field {shown(name)} is {value} instead of {winner}, the value in "
+                    f"config field {quoted(name)} is {value} instead of {winner}, the value in "
                     f"{len(groups[winner])} of {total} updates: train with the same config as "
                     "the other clients"
                 )

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from gradsharding.abbreviation import and_more
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
-from gradsharding.formats import HEADER_LIMIT, UpdateHeader, shown
+from gradsharding.formats import HEADER_LIMIT, UpdateHeader, quoted
 from gradsharding.formats.checkpoint import Index, check_complete, digest, headers_of
 from gradsharding.formats.header import check_header_length
 from gradsharding.formats.model_config import CONFIG_FILES, check_config_size
@@ -182,7 +182,7 @@ def conversion_hint(keys: Sequence[str]) -> str:
     """Explain how to submit the ``convertible`` files of a listing."""
     more = and_more(len(keys) - 1)
     return (
-        f"a round does not read {shown(keys[0])}{more}: send such files with "
+        f"a round does not read {quoted(keys[0])}{more}: send such files with "
         "'gradsharding upload', which converts them"
     )
 

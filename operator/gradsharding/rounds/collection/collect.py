@@ -31,7 +31,7 @@ from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.sit_out import NOTICE_BYTES, is_notice
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
-from gradsharding.formats import HEADER_LIMIT, shown
+from gradsharding.formats import HEADER_LIMIT, quoted
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.encoding import check_marked, not_a_model
 from gradsharding.formats.metadata.frozen import marked_frozen
@@ -465,7 +465,7 @@ def _files_left_out(folders: Folders) -> Iterator[ModelWarning]:
     clauses = []
     if keys := folders.left_out:
         clauses.append(
-            f"left out {abbreviate(keys, 3, shown)}: a model folder counts as one "
+            f"left out {abbreviate(keys, 3, quoted)}: a model folder counts as one "
             "client, with its main weights or else its latest checkpoint. To use other weights, "
             "upload only their folder"
         )

@@ -13,7 +13,7 @@ from typing import Any
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
-from gradsharding.formats import UpdateHeader, format_of, npy, safetensors, shown
+from gradsharding.formats import UpdateHeader, format_of, npy, quoted, safetensors
 from gradsharding.formats.differences import unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
@@ -75,13 +75,13 @@ class ExpectedModel:
         if updates and self.header is not None and (why := not_a_model(self.header)):
             yield ModelWarning(
                 WarningCode.MODEL_MISMATCH,
-                f"the updates are not compared with spec.updates.model {shown(self._key or '')}, "
+                f"the updates are not compared with spec.updates.model {quoted(self._key or '')}, "
                 f"because {why}",
             )
         if updates and (changes := self._changes(layout)):
             yield ModelWarning(
                 WarningCode.MODEL_MISMATCH,
-                f"compared with the model {shown(self._key or '')}, the output {changes}. It "
+                f"compared with the model {quoted(self._key or '')}, the output {changes}. It "
                 "cannot replace that model: have clients save all tensors, or select the trained "
                 "ones with spec.updates.tensors",
             )
@@ -104,7 +104,7 @@ class ExpectedModel:
             name for name in wanted if name in shapes and shapes[name] != self._shapes[name]
         ]
         return " and ".join(
-            f"{verb} {len(names)} of {len(wanted)} tensors (first {shown(min(names))})"
+            f"{verb} {len(names)} of {len(wanted)} tensors (first {quoted(min(names))})"
             for verb, names in (("lacks", missing), ("changes the shape of", reshaped))
             if names
         )

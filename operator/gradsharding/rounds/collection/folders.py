@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.names import (
     has_library_name,
     incomplete_reason,
@@ -167,12 +167,12 @@ def _reject(
     first = next((stored for stored in objects if _is_safetensors(stored.key)), None)
     if first is None:
         return False
-    where = ", ".join(map(shown, parts[:3])) + (", …" if len(parts) > 3 else "")
+    where = ", ".join(map(quoted, parts[:3])) + (", …" if len(parts) > 3 else "")
     found.rejected.append(
         Rejection(
             first.key,
             first.etag,
-            f"the model in {shown(folder)} has weights in {len(parts)} folders ({where}), but an "
+            f"the model in {quoted(folder)} has weights in {len(parts)} folders ({where}), but an "
             "update is one file or index: save the whole model with "
             "gradsharding.torch.save_update, or upload only the folder that was trained",
         )

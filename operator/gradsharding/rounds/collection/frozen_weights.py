@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 from gradsharding.errors import ModelWarning
-from gradsharding.formats.header import listed, shown
+from gradsharding.formats.header import listed, quoted
 from gradsharding.formats.metadata.frozen import REMEDY, differing, sketches_in
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.collected import Update
@@ -30,7 +30,7 @@ def frozen_warnings(
         if tensors := differing(usual, sketches):
             yield ModelWarning(
                 WarningCode.FROZEN_WEIGHTS_DIFFER,
-                f"{shown(name)} trained its adapter over other frozen weights than "
-                f"{shown(usual_name)}: {listed(tensors)}. {REMEDY}",
+                f"{quoted(name)} trained its adapter over other frozen weights than "
+                f"{quoted(usual_name)}: {listed(tensors)}. {REMEDY}",
             )
             return

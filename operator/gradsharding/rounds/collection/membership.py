@@ -7,7 +7,7 @@ from functools import cached_property
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.members import Member
 from gradsharding.documents.keys import prefix_of
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.formats.names import member_of
 from gradsharding.reason.rejection_code import NOT_A_MEMBER, RejectionCode
 from gradsharding.rounds.collection.candidates import Candidate
@@ -52,7 +52,7 @@ class RoundMembers:
             Rejection(
                 upload.key,
                 upload.etag,
-                f"{shown(self._name(upload.key))} {NOT_A_MEMBER}",
+                f"{quoted(self._name(upload.key))} {NOT_A_MEMBER}",
                 code=RejectionCode.NOT_A_MEMBER,
             )
             for upload in listed
@@ -86,7 +86,7 @@ class RoundMembers:
             name = self._name(update.key)
             if isinstance(update, Update) and first.setdefault(name, update.key) != update.key:
                 reason = (
-                    f"member {name} has another update, {shown(first[name])}, and counts only "
+                    f"member {name} has another update, {quoted(first[name])}, and counts only "
                     "once: delete one of them"
                 )
                 kept.append(Rejection(update.key, update.etag, reason))

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.planning.inputs.participant import ExcludedUpdate
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
@@ -212,7 +212,7 @@ def bad_updates(plan: Plan, bad: Mapping[int, tuple[int, BadKind]]) -> tuple[Exc
             others = "the base model" if plan.base_model else "most updates"
             reason = (
                 f"has quantized weights that differ from those of {others}, from tensor "
-                f"{shown(plan.layout.tensor_at(offset).name)} on: {REMEDY}"
+                f"{describe_value(plan.layout.tensor_at(offset).name)} on: {REMEDY}"
             )
         else:
             tensor = plan.layout.tensor_at(offset)

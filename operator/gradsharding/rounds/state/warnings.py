@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.abbreviation import and_more
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.planning.inputs.layout import Selection
 from gradsharding.reason import WarningCode
 from gradsharding_reducer.task import DELTAS, has_state
@@ -194,7 +194,7 @@ def _how_to_exclude(plan: Plan, names: Sequence[str]) -> str:
         if {tensor.name for tensor in plan.layout.combined if selection.takes(tensor.name)} == set(
             names
         ):
-            what = ", ".join(map(shown, patterns))
+            what = ", ".join(map(quoted, patterns))
     effect = (
         "they then keep the base model's values"
         if plan.base_model
@@ -206,7 +206,7 @@ def _how_to_exclude(plan: Plan, names: Sequence[str]) -> str:
 def _listed(names: Sequence[str], noun: str = "tensor") -> str:
     """Count the names and give the first few."""
     # Escapes can multiply the length of a name, which must not crowd out the fix.
-    examples = ", ".join(_bounded(shown(name), 100) for name in names[:_MAX_EXAMPLES])
+    examples = ", ".join(_bounded(quoted(name), 100) for name in names[:_MAX_EXAMPLES])
     rest = and_more(len(names) - _MAX_EXAMPLES)
     return f"{len(names)} {noun}{'s' * (len(names) != 1)}: {examples}{rest}"
 

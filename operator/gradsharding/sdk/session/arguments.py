@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.spec import RoundSpec
 from gradsharding.api.validation import Rule
 from gradsharding.errors import GradsShardingError, ResourceError
@@ -26,7 +26,7 @@ def check_text(name: str, value: object, rules: Sequence[Rule] = ()) -> None:
     if value is None:
         return
     if not isinstance(value, str):
-        raise UsageError(f"{name} must be a string, not {shown(value)}.")
+        raise UsageError(f"{name} must be a string, not {describe_value(value)}.")
     for rule in rules:
         if not rule.holds(value):
             raise UsageError(f"{name} {rule.description}.")
@@ -35,20 +35,20 @@ def check_text(name: str, value: object, rules: Sequence[Rule] = ()) -> None:
 def check_range(name: str, value: object, low: float, high: float) -> None:
     """Raise UsageError unless the value is a number within inclusive bounds."""
     if not isinstance(value, int | float) or not low <= value <= high:
-        raise UsageError(f"{name} must be from {low} to {high}, not {shown(value)}.")
+        raise UsageError(f"{name} must be from {low} to {high}, not {describe_value(value)}.")
 
 
 def optional_path(name: str, value: object) -> Path | None:
     """Convert a value to a Path unless it is None. Raises UsageError."""
     if value is not None and not isinstance(value, str | os.PathLike):
-        raise UsageError(f"{name} must be a path, not {shown(value)}.")
+        raise UsageError(f"{name} must be a path, not {describe_value(value)}.")
     return None if value is None else Path(value)
 
 
 def check_callback(name: str, value: object) -> None:
     """Raise UsageError unless the value is None or callable."""
     if value is not None and not callable(value):
-        raise UsageError(f"{name} must be callable, not {shown(value)}.")
+        raise UsageError(f"{name} must be callable, not {describe_value(value)}.")
 
 
 def require_posix(function: str) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
 from gradsharding.api.files.resource_yaml import MAX_CHARACTERS, MAX_DEPTH
 from gradsharding.api.series import KIND as SERIES_KIND
@@ -47,7 +47,9 @@ def _load(resource: object, parse: Callable[[object], T]) -> T:
         document, secrets = resource_in_mapping(_plain_copy(resource))
         return replace(parse(document), secrets=secrets)
     if not isinstance(resource, str | os.PathLike):
-        raise UsageError(f"The resource must be a path or a mapping, not {shown(resource)}.")
+        raise UsageError(
+            f"The resource must be a path or a mapping, not {describe_value(resource)}."
+        )
     file = Path(os.fsdecode(resource))
     document, secrets = resource_in_yaml(read_text(file), str(file))
     try:
@@ -89,4 +91,4 @@ def read_text(file: Path) -> str:
     except UnicodeDecodeError:
         raise ResourceError(f"{file} is not UTF-8 text") from None
     except ValueError:
-        raise ResourceError(f"{shown(str(file))} is not a valid path") from None
+        raise ResourceError(f"{describe_value(str(file))} is not a valid path") from None

@@ -16,7 +16,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_utils import TrainOutput
 
 from gradsharding.abbreviation import abbreviate
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.client.in_process.messages import tell
 from gradsharding.documents.site_failure import recording_usage_errors
 from gradsharding.errors import SettingsError
@@ -267,7 +267,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
                 f'pass lr_setting="{example}" to federate to follow the learning rate, and on_round '
                 "to apply other settings"
             )
-        names = abbreviate(ignored, _MAX_SHOWN_SETTINGS, shown)
+        names = abbreviate(ignored, _MAX_SHOWN_SETTINGS, describe_value)
         self._warn(f"ignoring the series' trainerSettings {names}: {fix}")
 
     def _postpone_secure_checkpoint(self) -> None:

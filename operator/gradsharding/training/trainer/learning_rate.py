@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.lr_scheduler import LambdaLR
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class LearningRateFollower:
         self._set_peak_rate(rate)
 
     def _report_unusable(self, value: object) -> None:
-        problem = "is not set" if value is None else f"is {shown(value)}"
+        problem = "is not set" if value is None else f"is {describe_value(value)}"
         if problem != self._last_problem:
             self._last_problem = problem
             self._warn(

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.errors import GradsShardingError
 from gradsharding.joining.errors import SetupError
 from gradsharding.joining.functions import Evaluate, Score, Train
@@ -100,7 +100,7 @@ def check_kind(kind: type | UnionType, description: str, **values: object) -> No
     """Raise UsageError unless each value is None or of this type."""
     for name, value in values.items():
         if value is not None and not isinstance(value, kind):
-            raise UsageError(f"{name} must be {description}, not {shown(value)}.")
+            raise UsageError(f"{name} must be {description}, not {describe_value(value)}.")
 
 
 def integer(name: str, value: object, minimum: int = 1) -> int | None:
@@ -108,7 +108,9 @@ def integer(name: str, value: object, minimum: int = 1) -> int | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, Integral) or int(value) < minimum:
-        raise UsageError(f"{name} must be an integer of at least {minimum}, not {shown(value)}.")
+        raise UsageError(
+            f"{name} must be an integer of at least {minimum}, not {describe_value(value)}."
+        )
     return int(value)
 
 
@@ -118,7 +120,7 @@ def strings(name: str, value: object) -> tuple[str, ...]:
         items = tuple(value)
         if all(isinstance(item, str) for item in items):
             return tuple(map(str, items))
-    raise UsageError(f"{name} must be a list of strings, not {shown(value)}.")
+    raise UsageError(f"{name} must be a list of strings, not {describe_value(value)}.")
 
 
 def site_names(sites: object) -> tuple[str, ...]:

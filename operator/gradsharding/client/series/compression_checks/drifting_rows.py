@@ -11,7 +11,7 @@ import numpy as np
 
 from gradsharding.client.series.compression_checks.sample import sample, size_of, stride_of
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.reason import WarningCode
 from gradsharding_reducer.task import BLOCK
 
@@ -43,7 +43,7 @@ def drifting_rows(
         if _unused_share(tensor, changes) >= _MIN_UNUSED_SHARE:
             yield ModelWarning(
                 WarningCode.ROWS_DRIFT,
-                f"training changes only some rows of tensor {shown(name)}, but Int1 adds its error "
+                f"training changes only some rows of tensor {quoted(name)}, but Int1 adds its error "
                 "to their neighbors too, so unused rows drift. Start a series with Int8 or Int4, "
                 "or compare this one with an uncompressed trial",
             )

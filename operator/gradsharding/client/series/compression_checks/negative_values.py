@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from gradsharding.abbreviation import abbreviate
 from gradsharding.client.series.compression_checks.sample import sample, spread
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.reason import WarningCode
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def negative_values(model: Mapping[str, Tensor], names: Iterable[str]) -> Iterat
     if damaged:
         yield ModelWarning(
             WarningCode.NEGATIVE_VALUES,
-            f"training left no negative values in {abbreviate(damaged, _MAX_NAMED, shown)}, but "
+            f"training left no negative values in {abbreviate(damaged, _MAX_NAMED, quoted)}, but "
             "the model came back with some, probably from compression or a server optimizer. Keep "
             "variances and counts exact: start a series that lists them in --buffers, which sets "
             "aggregation.buffers",

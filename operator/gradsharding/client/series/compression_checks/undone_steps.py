@@ -16,7 +16,7 @@ import numpy as np
 
 from gradsharding.client.series.compression_checks.sample import sample, spread
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import shown
+from gradsharding.formats import quoted
 from gradsharding.reason import WarningCode
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ def undone_steps(followed: Mapping[str, History]) -> Iterator[ModelWarning]:
         if history.is_large and len(cosines) == _ROUNDS and fmean(cosines) < _MAX_COSINE:
             yield ModelWarning(
                 WarningCode.STEPS_UNDONE,
-                f"training keeps undoing the last round's step in tensor {shown(name)}, so the "
+                f"training keeps undoing the last round's step in tensor {quoted(name)}, so the "
                 "errors of Int1 may grow instead of cancelling. Start a series with Int8 or Int4, "
                 "or compare this one with an uncompressed trial",
             )
