@@ -57,6 +57,13 @@ class StoreRefused(StoreError):
         self.code = code
 
 
+class StoreNotWritable(StoreRefused):
+    """The store rejected a write because it is full or read-only.
+
+    The same call can succeed once the store has been repaired.
+    """
+
+
 class StoreUnsupported(StoreError):
     """The store lacks a required feature, such as conditional PUT requests."""
 

@@ -106,7 +106,8 @@ def reduce(
         cause faults.
 
     Raises:
-        ReducerFailure: The invocation failed without a result.
+        ReducerFailure: The invocation failed without a result. It is a StoreFailure if the store
+            was at fault.
         MemoryError: The memory cap is too small for the task's tuning.
     """
     return _Invocation(
@@ -135,6 +136,7 @@ class _Invocation:
         self._started = time.time()
         self._clock_start = time.monotonic()
         self._deadline = self._clock_start + task.budget_seconds
+        retry_policy = retry_policy.within(self._clock_start, task.budget_seconds)
         self._cancellation = cancellation
         # Leaving the ring stops its threads only; the caller's cancellation stops everything.
         self._stop = Cancellation()

@@ -360,3 +360,7 @@ class NodeLost(Unreachable):
 
 class FunctionFailed(InvocationError):
     """The function ran and failed, because of a bug or an incompatible environment."""
+
+
+class StoreFailed(FunctionFailed):
+    """The function reported that it cannot use the store. A round of a series waits for a repair."""

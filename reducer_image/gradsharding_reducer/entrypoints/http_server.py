@@ -28,6 +28,7 @@ from gradsharding_reducer.entrypoints.incoming import (
     TaskTooLargeError,
     check_kernels_setting,
     describe,
+    error_document,
     log_line,
     on_sigterm,
     read_task,
@@ -133,10 +134,9 @@ class _Handler(BaseHTTPRequestHandler):
             with _cancel_on_disconnect(self.connection, cancellation):
                 result = reduce(task, self.server.allowed, cancellation)
         except Exception as error:  # noqa: BLE001 - every failure becomes an error response
-            log_line(
-                json.dumps({"round": task.round, "shard": task.shard, "error": describe(error)})
-            )
-            return self._error(500, describe(error))
+            failure = error_document(error)
+            log_line(json.dumps({"round": task.round, "shard": task.shard, **failure}))
+            return self._respond(500, json.dumps(failure).encode(), "application/json")
         log_line(json.dumps({"round": task.round, "shard": task.shard, "outcome": result.outcome}))
         return self._respond(
             200, result.to_json(), "application/json", {"X-Reducer": os.environ.get("HOSTNAME", "")}

@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 from gradsharding_reducer import kernels
 from gradsharding_reducer.invocation import small_threads
-from gradsharding_reducer.invocation.failures import ReducerFailure
+from gradsharding_reducer.invocation.failures import STORE_CAUSE, ReducerFailure, StoreFailure
 from gradsharding_reducer.task import ContractError, ReduceTask
 
 UNPACKED_LIMIT = 16 << 20
@@ -88,6 +88,14 @@ def describe(error: Exception) -> str:
     if isinstance(error, OSError):
         return f"{type(error).__name__}: {error.strerror}"
     return f"internal reducer error: {type(error).__name__}"  # the message could contain a URL
+
+
+def error_document(error: Exception) -> dict[str, str]:
+    """Describe a failed invocation to its caller. Earlier coordinators read only ``error``."""
+    document = {"error": describe(error)}
+    if isinstance(error, StoreFailure):
+        document["cause"] = STORE_CAUSE
+    return document
 
 
 def progress_reporter() -> Callable[[int], None]:

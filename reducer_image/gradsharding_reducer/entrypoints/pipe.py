@@ -23,14 +23,19 @@ def main() -> int:
 
     Returns:
         The exit code: 0 if there is a result, whatever its outcome; 12 (ENOMEM) if the memory cap
-        is too small; 1 for any other failure. On failure, stderr has ``{"error": "..."}``.
+        is too small; 1 for any other failure. On failure, stderr has ``{"error": "..."}``,
+        with ``"cause": "store"`` if the store was at fault.
     """
     # OpenBLAS would start one thread per core, each with its own memory.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     # The imports create many objects and no garbage, so collecting meanwhile only costs time.
     gc.disable()
     from gradsharding_reducer.entrypoints import worker
-    from gradsharding_reducer.entrypoints.incoming import check_kernels_setting, describe, log_line
+    from gradsharding_reducer.entrypoints.incoming import (
+        check_kernels_setting,
+        error_document,
+        log_line,
+    )
 
     gc.freeze()  # later collections skip the imported modules
     gc.enable()
@@ -42,7 +47,7 @@ def main() -> int:
             case arguments:
                 _run_once(PROGRESS in arguments)
     except Exception as error:  # noqa: BLE001 - log a message instead of a traceback
-        log_line(json.dumps({"error": describe(error)}))
+        log_line(json.dumps(error_document(error)))
         return OUT_OF_MEMORY if isinstance(error, MemoryError) else 1
     return 0
 

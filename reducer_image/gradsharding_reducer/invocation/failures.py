@@ -9,6 +9,18 @@ class ReducerFailure(Exception):
     """The invocation failed without a result. The message gives cause and fix, without URLs."""
 
 
+class StoreFailure(ReducerFailure):
+    """The store, or the network on the way to it, kept the invocation from doing its work.
+
+    It is an error and not an ``Outcome``, because earlier coordinators reject unknown outcomes.
+    Lambda reports this class's name, so it must not change.
+    """
+
+
+STORE_CAUSE = "store"
+"""The ``cause`` by which an error document of the other entry points marks a StoreFailure."""
+
+
 class Refused(Exception):
     """The invocation ends with the outcome SourceGone, Denied or Cancelled."""
 

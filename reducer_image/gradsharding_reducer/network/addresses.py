@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import time
 from collections.abc import Callable, Iterable
+from math import inf
 
 Resolve = Callable[[str], Iterable[str]]
 """Returns a host's IP addresses in order of preference, or none for an unknown name."""
@@ -51,8 +53,12 @@ def is_listed(address: str, port: int, servers: Iterable[tuple[str, int]]) -> bo
     return (parse_ip(address), port) in [(parse_ip(host), number) for host, number in servers]
 
 
-def connect_first(addresses: Iterable[str], port: int, timeout: float | None) -> socket.socket:
+def connect_first(
+    addresses: Iterable[str], port: int, timeout: float | None, until: float = inf
+) -> socket.socket:
     """Connect to the first IP address that accepts, waiting up to ``timeout`` seconds for each.
+
+    A further address gets only the time that is left before ``until``, in ``time.monotonic`` seconds.
 
     Raises:
         socket.gaierror: There are no addresses.
@@ -67,4 +73,9 @@ def connect_first(addresses: Iterable[str], port: int, timeout: float | None) ->
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return connection
+        left = until - time.monotonic()
+        if left <= 0 and isinstance(failure, TimeoutError):
+            break
+        if timeout is not None and left > 0:
+            timeout = min(timeout, left)
     raise failure

@@ -9,6 +9,7 @@ from __future__ import annotations
 import http.client
 from contextlib import closing
 from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING
 
 from gradsharding_reducer.invocation.failures import ReducerFailure
@@ -83,6 +84,8 @@ class CheckedConnection(EarlyResponseConnection):
         tls: ssl.SSLContext | None,
     ) -> None:
         super().__init__(host, port, timeout=timeout)
+        self.connect_by = inf
+        """Limits the time for trying a host's further addresses, of which AWS S3 has many."""
         self._policy = policy
         self._tls = tls
 
@@ -91,7 +94,7 @@ class CheckedConnection(EarlyResponseConnection):
         addresses = [self.host]
         if self._policy is not None:
             addresses = self._policy.addresses(self.host, self.port)
-        self.sock = connect_first(addresses, self.port, self.timeout)
+        self.sock = connect_first(addresses, self.port, self.timeout, self.connect_by)
         watch_socket(self.sock)
         if self._tls is not None:
             try:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
+from gradsharding_reducer.invocation.failures import ReducerFailure, Refused, StoreFailure
 from gradsharding_reducer.network import retry_rules
 from gradsharding_reducer.task import Outcome, Refusal, UrlKind
 
@@ -107,8 +107,12 @@ def classify(
     if status == 404:  # the upload is gone, or all of the round is
         return Refused(Outcome.CANCELLED, refusal)
     rejected = f"{request}: the store rejected the request with {status} {code}"
+    if retry_rules.is_full(status, code):
+        return StoreFailure(f"{rejected.rstrip()}: {retry_rules.FULL_ADVICE}")
+    if status == 405 and request.method == "PUT":
+        return StoreFailure(f"{rejected.rstrip()}: check that the store is not read-only")
     if status == 413:
-        return ReducerFailure(
+        return StoreFailure(
             f"{rejected.rstrip()}: raise the limit on request bodies of the store or its gateway, "
             f"such as nginx's client_max_body_size, above {len(request.body):,} bytes"
         )
@@ -120,13 +124,11 @@ def classify(
     return ReducerFailure(rejected)
 
 
-def proxy_rejection(request: Request, status: int) -> ReducerFailure:
+def proxy_rejection(request: Request, status: int) -> StoreFailure:
     """Describe a request that the forward proxy did not pass on."""
     # tinyproxy responds to a wrong password with 401.
     advice = "the user name and password in its URL" if status in (401, 407) else "its access rules"
-    return ReducerFailure(
-        f"{request}: the proxy rejected the request with {status}: check {advice}"
-    )
+    return StoreFailure(f"{request}: the proxy rejected the request with {status}: check {advice}")
 
 
 def _cause_to_retry(received: _Received, method: str) -> str:

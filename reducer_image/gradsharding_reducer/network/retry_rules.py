@@ -55,6 +55,17 @@ TRANSIENT_CODES = frozenset(
 )
 """BadDigest is left to each writer, because a site must first check that its file is unchanged."""
 
+_FULL_CODES = frozenset(
+    {
+        "InsufficientStorage",
+        "QuotaExceeded",  # Ceph RGW, 403
+        "XMinioAdminBucketQuotaExceeded",  # 400
+        "XMinioStorageFull",
+    }
+)
+
+FULL_ADVICE = "the store is full; free some space, or raise the quota"
+
 _ABOUT_THE_REQUEST = frozenset({405, 411, 413, 414, 431})
 """A proxy that sends these objects to the request itself, so it would reject every retry."""
 
@@ -82,6 +93,12 @@ def should_retry(response: Received, method: str, *, is_known_store: bool) -> bo
 def is_transient(response: Received) -> bool:
     """Check whether the store was overloaded or out of reach, or the request broke on its way."""
     return response.status in TRANSIENT_STATUSES or response.code in TRANSIENT_CODES
+
+
+def is_full(status: int | None, code: str) -> bool:
+    """Check whether a write was rejected for lack of space or quota."""
+    # https://www.rfc-editor.org/rfc/rfc4918#section-11.5
+    return status == 507 or code in _FULL_CODES
 
 
 def is_intercepted(response: Received, method: str, *, is_known_store: bool) -> bool:

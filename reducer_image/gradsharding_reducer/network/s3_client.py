@@ -10,14 +10,20 @@ import socket
 import ssl
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding_reducer.invocation import small_threads
-from gradsharding_reducer.invocation.failures import ReducerFailure, Refused, cancelled
+from gradsharding_reducer.invocation.failures import (
+    ReducerFailure,
+    Refused,
+    StoreFailure,
+    cancelled,
+)
 from gradsharding_reducer.network.batches import receive_batch
 from gradsharding_reducer.network.certificates import certificate_advice
-from gradsharding_reducer.network.connections import TunnelRejectedError
+from gradsharding_reducer.network.connections import CheckedConnection, TunnelRejectedError
 from gradsharding_reducer.network.digests import BodyDigests
 from gradsharding_reducer.network.etags import etag_mismatch
 from gradsharding_reducer.network.lag import range_length
@@ -41,6 +47,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_SHORTEST_RETRY_SECONDS = 1.0
+
+_REPORT_FACTOR = 1.05
+"""A budget is at most 90% of the function's timeout, so this leaves half of the rest to respond."""
+
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
@@ -56,6 +67,31 @@ class RetryPolicy:
     longest_delay: float = 5.0
     tries_after_budget: int = 3
     """The number of attempts allowed even if the task's time budget is exhausted."""
+    report_by: float = inf
+    """When to stop waiting for a silent store, in ``time.monotonic`` seconds."""
+    min_idle_seconds: float = 0.0
+    """The silence that a first attempt tolerates even after ``report_by``. Otherwise a function
+    that is merely too slow for its timeout would blame the store."""
+
+    def within(self, started: float, budget_seconds: float) -> RetryPolicy:
+        """Return a policy that reports a silent store before the platform ends the invocation."""
+        if budget_seconds < _SHORTEST_RETRY_SECONDS:
+            return self  # no silence that short proves anything
+        report_by = started + budget_seconds * _REPORT_FACTOR
+        return replace(self, report_by=report_by, min_idle_seconds=budget_seconds / 2)
+
+    def timeout(self, now: float, *, is_retry: bool) -> float:
+        """Return the timeout of an attempt that starts now."""
+        shortest = _SHORTEST_RETRY_SECONDS if is_retry else self.min_idle_seconds
+        return min(self.idle_seconds, max(self.report_by - now, shortest))
+
+    def can_report_after(self, retry_at: float, error: Exception, took: float) -> bool:
+        """Check whether a retry that fails like the last attempt would end by ``report_by``."""
+        if isinstance(error, socket.gaierror):  # no timeout limits name resolution
+            return retry_at + took < self.report_by
+        if took < _SHORTEST_RETRY_SECONDS:
+            return True
+        return retry_at + _SHORTEST_RETRY_SECONDS < self.report_by
 
 
 STREAM_BUFFER = 128 << 10
@@ -115,6 +151,8 @@ class Channel:
         """The cut attempts of the current request. They include those of the one that it resumes."""
         self._connections: dict[str, http.client.HTTPConnection] = {}
         self._socket: socket.socket | None = None
+        self._timeout = retry_policy.idle_seconds
+        """The socket timeout of the current attempt."""
         self._needs_content_md5 = False
         """The store's ETags have proved not to be MD5s, and it accepts an unsigned Content-MD5."""
         self.requests = 0
@@ -149,8 +187,8 @@ class Channel:
         ``receive`` reads the body. If it leaves part of a body of known length, ``read_more`` can
         read the rest until the next ``send``.
 
-        Raises Refused for the store's 403, 404 and 412, and ReducerFailure if retries are exhausted
-        or cannot help.
+        Raises Refused for the store's 403, 404 and 412, StoreFailure if retries are exhausted or
+        the store needs a repair, and ReducerFailure for any other unexpected response.
         """
         address = self._allowed.address(request.url, request.kind, request.source)
         self._drop_unfinished()
@@ -160,7 +198,7 @@ class Channel:
             proxy = self._allowed.proxy(address)
             if proxy is None:
                 raise
-            raise ReducerFailure(
+            raise type(failure)(
                 f"{failure} (sent through proxy {proxy.origin} from {proxy.variable}; "
                 f"to connect directly, add {address.host} to NO_PROXY)"
             ) from None
@@ -176,6 +214,8 @@ class Channel:
         while True:
             if self._cancellation.requested:
                 raise cancelled()
+            begun = time.monotonic()
+            self._timeout = self._retry_policy.timeout(begun, is_retry=tries + self._cuts > 0)
             try:
                 return self._once(address, request, expected, receive)
             except _Cut:
@@ -186,7 +226,7 @@ class Channel:
                 reason = error.verify_message
                 how_to_trust = _FIX_WRONG_CA if self._allowed.has_ca else _FIX_MISSING_CA
                 fix = certificate_advice(error, how_to_trust)
-                raise ReducerFailure(
+                raise StoreFailure(
                     f"{request}: the store's certificate is not trusted ({reason}): {fix}"
                 ) from None
             except (OSError, http.client.HTTPException, RetryableError) as error:
@@ -200,12 +240,12 @@ class Channel:
                     refusal = Refusal(request.kind, request.source, 200, "TooManyHeaders")
                     raise Refused(Outcome.SOURCE_GONE, refusal) from None
                 tries += 1
-                self._back_off(request, tries, error)
+                self._back_off(request, tries, error, time.monotonic() - begun)
             except BaseException:
                 self._drop(address)
                 raise
 
-    def _back_off(self, request: Request, tries: int, error: Exception) -> None:
+    def _back_off(self, request: Request, tries: int, error: Exception, took: float) -> None:
         if self._cancellation.requested:
             raise cancelled()
         policy = self._retry_policy
@@ -213,10 +253,13 @@ class Channel:
         delay = random.uniform(0, max_delay)  # noqa: S311 - jitter is not a secret
         if isinstance(error, RetryableError):
             delay += min(error.min_delay, policy.longest_delay)
-        in_time = tries < policy.tries_after_budget or time.monotonic() + delay < self._deadline
+        retry_at = time.monotonic() + delay
+        in_budget = tries < policy.tries_after_budget or retry_at < self._deadline
+        in_time = in_budget and policy.can_report_after(retry_at, error, took)
         if tries >= policy.tries or not in_time:
-            raise ReducerFailure(
-                f"{request}: the request failed after {tries} attempts; last error: {_reason(error)}"
+            attempts = f"{tries} attempt{'s' * (tries != 1)}"
+            raise StoreFailure(
+                f"{request}: the request failed after {attempts}; last error: {_reason(error)}"
             )
         self.retries += 1
         self._cancellation.sleep(delay)
@@ -306,11 +349,7 @@ class Channel:
     def _send(
         self, address: Address, request: Request, attempt: Attempt
     ) -> http.client.HTTPResponse:
-        connection = self._connections.get(address.origin)
-        if connection is None:
-            connection = self._connections[address.origin] = self._allowed.connect(
-                address, self._retry_policy.idle_seconds
-            )
+        connection = self._connection(address)
         self.requests += 1
         connection.putrequest(
             request.method, address.target, skip_host=True, skip_accept_encoding=True
@@ -348,6 +387,19 @@ class Channel:
             except (OSError, http.client.HTTPException):
                 raise error from None
         return connection.getresponse()
+
+    def _connection(self, address: Address) -> http.client.HTTPConnection:
+        """Return the origin's connection, with the current attempt's timeout."""
+        connection = self._connections.get(address.origin)
+        if connection is None:
+            connection = self._allowed.connect(address, self._timeout)
+            self._connections[address.origin] = connection
+            if isinstance(connection, CheckedConnection):
+                connection.connect_by = self._retry_policy.report_by
+        elif connection.sock is not None and connection.timeout != self._timeout:
+            connection.sock.settimeout(self._timeout)
+        connection.timeout = self._timeout
+        return connection
 
     def _drop(self, address: Address) -> None:
         connection = self._connections.pop(address.origin, None)
@@ -433,7 +485,7 @@ class Channel:
         except Refused as refused:
             if mismatches < _MAX_ETAG_MISMATCHES or refused.outcome is not Outcome.DENIED:
                 raise
-            raise ReducerFailure(
+            raise StoreFailure(
                 f"{request}: corrupted in transit {mismatches} times (the returned ETag is not the "
                 "body's MD5): check the network path to the store"
             ) from None

@@ -12,7 +12,14 @@ import json
 import re
 from dataclasses import dataclass, replace
 
-from gradsharding.platforms.base import FunctionFailed, InvocationError, OutOfMemory, TimedOut
+from gradsharding.platforms.base import (
+    FunctionFailed,
+    InvocationError,
+    OutOfMemory,
+    StoreFailed,
+    TimedOut,
+)
+from gradsharding_reducer.invocation.failures import StoreFailure
 from gradsharding_reducer.task import ContractError, ReduceResult, Runtime
 
 TAIL_BYTES = 4096
@@ -119,6 +126,8 @@ def _result(response: InvokeResponse, report: Report, memory_mb: int) -> ReduceR
 
 def _failed(response: InvokeResponse, report: Report, memory_mb: int) -> InvocationError:
     kind, message = _error(response.payload)
+    if kind == StoreFailure.__name__:  # the log would only repeat the message
+        return StoreFailed(without_urls(message)[:_DETAIL], response.request_id)
     detail = _detail(kind, message, response.tail)
     full = report.max_memory_mb >= report.memory_mb > 0
     killed = "signal: killed" in message or ("without providing a reason" in message and full)

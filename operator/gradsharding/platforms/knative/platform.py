@@ -39,6 +39,7 @@ from gradsharding.platforms.knative.preparation import PullSecretMissing, Shared
 from gradsharding.platforms.knative.service import service_name
 from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
+from gradsharding.platforms.reducer_errors import failure_type
 from gradsharding.platforms.slots import Slots
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.check_documents import check_request
@@ -343,7 +344,7 @@ class KnativePlatform:
         detail = _detail(text)
         if detail.startswith("OutOfMemory"):
             raise OutOfMemory(detail, pod, memory_cap="kubernetes")
-        raise FunctionFailed(f"{detail} (HTTP {status})", pod)
+        raise failure_type(text)(f"{detail} (HTTP {status})", pod)
 
     @asynccontextmanager
     async def _watched(self) -> AsyncIterator[None]:

@@ -34,6 +34,7 @@ from gradsharding.platforms.local.process import (
     failure_message,
     ignore_progress,
 )
+from gradsharding.platforms.reducer_errors import failure_type
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.printing import logged_lines
 from gradsharding_reducer.network.addresses import is_loopback
@@ -193,7 +194,8 @@ class LocalPlatform:
             cap = f"{function.memory_mib} MiB ({kind})"
             raise OutOfMemory(f"killed or failed to allocate memory under a cap of {cap}", request)
         if ended.status != 0:
-            raise FunctionFailed(failure_message(ended), request)
+            last_line = ended.stderr.strip().rpartition("\n")[2]
+            raise failure_type(last_line)(failure_message(ended), request)
         try:
             result = ReduceResult.from_json(ended.stdout)
         except ContractError as error:

@@ -29,7 +29,7 @@ from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import UPLOAD_GONE_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
 from gradsharding.store.wire.tls import context_from_pem
-from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES
+from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES, is_full
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -321,6 +321,8 @@ class S3Bucket:
             return Completion.COMPLETED
         if code in _COMPLETIONS:
             return _COMPLETIONS[code]
+        if is_full(response.status, code):  # the error may follow a status of 200
+            raise response.error(self.name, action, code)
         if response.status == 409:
             return Completion.CONFLICT
         if response.status == 200:

@@ -6,7 +6,8 @@ only selects the advice.
 
 import re
 
-from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.errors import StoreNotWritable, StoreRefused, StoreUnreachable
+from gradsharding_reducer.network.retry_rules import FULL_ADVICE, is_full
 
 TOO_MANY_HEADERS = "TooManyHeaders"
 """Not an S3 code. Any writer can give an object more metadata than an HTTP client will read."""
@@ -47,16 +48,6 @@ _ADVICE = {
     "NotImplemented": "the operation is not supported; use a store that implements it",
     "NoSuchUpload": (
         "the upload was completed or aborted; restart it, with new URLs if you use a URL file"
-    ),
-    **dict.fromkeys(
-        (
-            "XMinioStorageFull",
-            "InsufficientStorage",
-            "QuotaExceeded",
-            "XMinioAdminBucketQuotaExceeded",
-            "HTTP 507",
-        ),
-        "the store is full; free some space, or raise the quota",
     ),
     **dict.fromkeys(
         ("MethodNotAllowed", "HTTP 405"),
@@ -126,6 +117,8 @@ def rejection_error(
             why = f"the bucket is in another region ({region}); use an endpoint in that region"
         else:
             why = "the bucket is in another region; set the store's region to the bucket's"
+    elif is_full(status, code):
+        why = FULL_ADVICE
     elif advice := _advice_by_message(code, body):
         why = advice
     else:
@@ -136,7 +129,9 @@ def rejection_error(
         if status == 400 and not code and origin.startswith("http://"):
             why = f"{_TRY_HTTPS}{_UNKNOWN}"
     shown = code or f"HTTP {status}"
-    return StoreRefused(
+    is_read_only = status == 405 and not action.startswith((*_READS, "list "))
+    kind = StoreNotWritable if is_read_only or is_full(status, code) else StoreRefused
+    return kind(
         f"The store {origin} rejected the request to {_purpose(action, bucket)} "
         f"({shown}): {why}.{route}",
         code or f"HTTP{status}",
