@@ -226,6 +226,7 @@ class Demo:
         runtime = Runtime(
             open_buckets=lambda *_: (bucket, bucket),
             open_platform=lambda *_: LocalPlatform(pool=self._pool),
+            awaits_store=False,
         )
         observing = nullcontext(ProgressReporter(ignore_progress))
         silent = SeriesCallbacks(lambda _number: observing, ignore_progress, ignore_progress)

@@ -193,18 +193,19 @@ class RoundDriver:
         self,
         watch: Watch = lambda _step, _calls: None,
         intent: Callable[[], Intent] = lambda: Intent.RUN,
+        outage_seconds: float = 0.0,
     ) -> Finished:
         """Run the round to its end, then stop.
 
         Cancelling stops all invocations and leaves the store unchanged, so another run can resume.
         Raises StoreError if the store rejects a request, or is unreachable in the first
-        reconciliation or later for about two minutes.
+        reconciliation or later for about two minutes. Any outage is retried for ``outage_seconds``.
         """
         tries = 0
         try:
             while True:
                 step, calls = await retry_until_reachable(
-                    lambda: self.step(intent()), tries, sleep=self._sleep
+                    lambda: self.step(intent()), tries, sleep=self._sleep, seconds=outage_seconds
                 )
                 tries = STORE_TRIES
                 watch(step, calls)

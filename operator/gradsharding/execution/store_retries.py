@@ -1,10 +1,13 @@
 """Retry policy for an unreachable store, shared by rounds and series."""
 
 import asyncio
+import math
+import time
 from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import TypeVar
 
+from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import StoreUnreachable
 
 T = TypeVar("T")
@@ -16,23 +19,30 @@ STORE_TRIES = 8
 """Retries for a store that has responded before. Delays of 1, 2, 4 … 30 s total about 2 minutes."""
 
 
+def longest_outage(spec: RoundSpec) -> float:
+    """Return the seconds for which a series with such rounds waits for its store."""
+    return spec.active_deadline_seconds or math.inf
+
+
 async def retry_until_reachable(
     operation: Callable[[], Awaitable[T]],
     tries: int = STORE_TRIES,
     sleep: Sleep = asyncio.sleep,
     tell: Callable[[StoreUnreachable], None] = lambda _error: None,
+    seconds: float = 0.0,
 ) -> T:
-    """Await ``operation``, retrying up to ``tries`` times on StoreUnreachable.
+    """Await ``operation``, retrying on StoreUnreachable until ``tries`` and ``seconds`` are used up.
 
     ``tell`` receives the first such error. Other exceptions propagate.
     """
+    until = time.monotonic() + seconds
     for failures in count():
         try:
             return await operation()
         except StoreUnreachable as error:
-            if failures >= tries:
+            if failures >= tries and time.monotonic() >= until:
                 raise
             if failures == 0:
                 tell(error)
-        await sleep(min(30.0, 2.0**failures))
+        await sleep(min(30.0, 2.0 ** min(failures, STORE_TRIES)))
     raise AssertionError  # count() does not end

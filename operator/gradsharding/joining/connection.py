@@ -9,6 +9,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.connection.waiting import retry_until_reachable
 from gradsharding.client.series.federation import Federation
+from gradsharding.client.series.same_start import can_count
 from gradsharding.errors import ResourceError, StoreError, StoreRefused
 from gradsharding.joining import events
 from gradsharding.joining.events import Notice, OnEvent, Problem
@@ -78,4 +79,4 @@ class Connection:
                 latest = self._federation.poll(until=time.monotonic())
         except (StoreError, ResourceError):
             return True
-        return latest is not None and latest.accepts(current.round)
+        return can_count(current, latest)

@@ -29,6 +29,7 @@ class WarningCode(StrEnum):
     INITIAL_MODEL_REPLACED = "InitialModelReplaced"
     INITIAL_MODEL_IGNORED = "InitialModelIgnored"
     DISCARD_IGNORED = "DiscardIgnored"
+    ROUND_NOT_REPEATED = "RoundNotRepeated"
     STATE_RESET = "StateReset"
     STATE_INHERITED = "StateInherited"
     UPKEEP_FAILED = "UpkeepFailed"

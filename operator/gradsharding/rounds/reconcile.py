@@ -215,13 +215,15 @@ class Round:
         """Whether the members have changed since the last listing of the updates."""
         return self._current_members() != self._listed_members
 
-    def prepare_rerun(self) -> None:
+    def prepare_rerun(self, *, keeps_failure: bool = False) -> None:
         """Discard an earlier failure, or a result whose output was deleted, before reconciling.
 
         An outcome that this release cannot read is left for ``reconcile`` to report, and so is the
-        failure of a secure round.
+        failure of a secure round. With ``keeps_failure``, any failure is left.
         """
-        discard_earlier_run(self.context, keeps_result=self._options.keeps_result)
+        discard_earlier_run(
+            self.context, keeps_result=self._options.keeps_result, keeps_failure=keeps_failure
+        )
 
     def reconcile(self, calls: Calls, intent: Intent = Intent.RUN) -> Step:
         """Reconcile once. Raises StoreError, after which it is safe to retry."""

@@ -14,6 +14,7 @@ from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.execution.driver import RoundDriver, Watch
 from gradsharding.execution.functions import function_spec
+from gradsharding.execution.store_retries import retry_until_reachable
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import Platform, StartsEarly
 from gradsharding.platforms.registry import measured_cost
@@ -143,6 +144,8 @@ async def run_on_platform(
     opened: float | None = None,
     leaves_cleanup: bool = False,
     is_method_replaced: bool = False,
+    keeps_failure: bool = False,
+    outage_seconds: float = 0.0,
 ) -> Finished:
     """Start or resume a round on open buckets. Cancellation leaves it resumable.
 
@@ -168,6 +171,8 @@ async def run_on_platform(
             `Succeeded`, as a series does once it has announced the next round.
         is_method_replaced: Whether the series has moved on to another file of its custom method.
             The round then does not wait for its own, which may never return.
+        keeps_failure: Whether to report a stored failure instead of running the round again.
+        outage_seconds: The least time for which an unreachable store is retried.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -196,7 +201,12 @@ async def run_on_platform(
     )
     round_ = Round(spec, cli_uid(spec), updates, output, options)
     driver = RoundDriver(round_, platform, ca_pem, noise_secret=secret_for(spec, noise_secret))
-    await asyncio.to_thread(round_.prepare_rerun)
+    await retry_until_reachable(
+        lambda: asyncio.to_thread(round_.prepare_rerun, keeps_failure=keeps_failure),
+        tries=0,
+        tell=lambda _error: round_.note_outage(options.started),
+        seconds=outage_seconds,
+    )
     monitor = outages.Watch()
 
     def observe(step: Step, calls: Calls) -> None:
@@ -211,6 +221,6 @@ async def run_on_platform(
         shards = spec.function.shards or 1
         platform.start_early(function_spec(spec, updates, output, ca_pem, shards))
     try:
-        return await driver.run(observe)
+        return await driver.run(observe, outage_seconds=outage_seconds)
     finally:
         monitor.stop()

@@ -88,7 +88,8 @@ def run_series(
         RoundFailed: The series failed and `check` is true, or the platform is unusable.
         ResourceError: The resource is unreadable, invalid or suspended, the initial model is
             missing, or the pointer or an output belongs to another series.
-        StoreError: The store is unreachable, denies access or lacks a required feature.
+        StoreError: The store denies access, lacks a required feature, or is unreachable at the
+            start or for longer than `activeDeadlineSeconds`.
         UsageError: An argument is invalid.
     """
     require_posix("run_series")
@@ -160,13 +161,21 @@ def execute_series(
                 opened=series_run.opened,
                 leaves_cleanup=True,
                 is_method_replaced=is_method_replaced(spec, series_run.series),
+                keeps_failure=not series_run.may_discard_failure,
+                outage_seconds=series_run.outage_seconds,
             )
 
     pointer = pointer_bucket(series, first, runtime, updates, output)
     session = SeriesSession(series, updates, output, pointer)
     serve = None if serve_sites is None else lambda current: serve_sites(current, updates)
     series_run = SeriesRun(
-        session, run_one, callbacks.notify, callbacks.on_round, file=file, serve_sites=serve
+        session,
+        run_one,
+        callbacks.notify,
+        callbacks.on_round,
+        file=file,
+        serve_sites=serve,
+        awaits_store=runtime.awaits_store,
     )
 
     async def check_platform() -> None:

@@ -18,7 +18,7 @@ from typing import TypeVar
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreUnreachable
-from gradsharding.execution.store_retries import Sleep, retry_until_reachable
+from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
 from gradsharding.execution.threads import in_thread
 from gradsharding.reason import Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
@@ -74,7 +74,8 @@ class SeriesRun:
 
     ``notify`` receives status messages, and ``on_round`` the result of each attempt. ``file``
     supplies edits of the spec. ``serve_sites`` is awaited before each attempt collects its updates,
-    when the series waits for its sites outside a round, and at the end.
+    when the series waits for its sites outside a round, and at the end. Without ``awaits_store``,
+    an outage of some minutes ends the run.
     """
 
     def __init__(
@@ -86,15 +87,20 @@ class SeriesRun:
         sleep: Sleep = asyncio.sleep,
         file: SeriesFile | None = None,
         serve_sites: Callable[[Pointer], Awaitable[None]] | None = None,
+        *,
+        awaits_store: bool = False,
     ) -> None:
         self.round_number = session.series.first_round
         """The number of the round that is running, or else of the latest one."""
         self.opened = 0.0
         """The Unix time at which this run opened its attempt at that round."""
+        self.may_discard_failure = False
+        """Whether that attempt has yet to discard the failure that it was started to replace."""
         self.series = session.series
         """The spec, with the edits so far."""
         self._session = session
         self._run_round = run_round
+        self._awaits_store = awaits_store
         self._file = file
         self._serve_sites = serve_sites
         self._served: Pointer | None = None
@@ -112,6 +118,13 @@ class SeriesRun:
         self._changed = asyncio.Event()
         """Set when the running round has news for the next step."""
         self._is_failing = False
+
+    @property
+    def outage_seconds(self) -> float:
+        """The least time for which an unreachable store is retried."""
+        if not self._awaits_store:
+            return 0.0
+        return longest_outage(self.series.round(self.series.first_round, None))
 
     async def run(self, check_platform: Callable[[], Awaitable[None]] | None = None) -> SeriesEnd:
         """Run until the series ends or a round stops it. Cancellation leaves it resumable.
@@ -250,6 +263,7 @@ class SeriesRun:
         pointer = self._session.pointer.stored
         self.round_number = start.round.number
         self.opened = start.round.opened
+        self.may_discard_failure = start.is_repeated
         self._round = start.round
         self._deadline = None if pointer is None else pointer.deadline
         self._messages.started(self.series, self.round_number, mean_seconds)
@@ -260,7 +274,8 @@ class SeriesRun:
         started = time.time()
         await self._serve(pointer)
         run_round = partial(self._run_round, start.spec, start.unusable, self._watch)
-        finished = await self._retry(run_round)
+        # A round that waits for the store itself also remembers how long that took.
+        finished = await (run_round() if self._awaits_store else self._retry(run_round))
         if finished.reason is Reason.SUCCEEDED:
             self._cleanup.defer(start.spec)
         return round_result(start.spec, finished, time.time() - started, start.round.number)
@@ -269,6 +284,7 @@ class SeriesRun:
         """Follow the running round, and ask for a step if the pointer or the position changes."""
         round_ = self._round
         assert round_ is not None
+        self.may_discard_failure = False
         if step.rejections is not None:
             known = () if round_.rejections is None else round_.rejections.updates
             for update in step.rejections:
@@ -330,4 +346,6 @@ class SeriesRun:
         def report(error: StoreUnreachable) -> None:
             self._notify(f"waiting for the store: {error}")
 
-        return await retry_until_reachable(operation, sleep=self._sleep, tell=report)
+        return await retry_until_reachable(
+            operation, sleep=self._sleep, tell=report, seconds=self.outage_seconds
+        )

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection, Iterable
 
 from gradsharding.api.restarts import Restart
-from gradsharding.api.series import CANNOT_CHANGE, SeriesSpec
+from gradsharding.api.series import CANNOT_CHANGE, SKIP, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ResourceError, StoreRefused
@@ -17,6 +17,12 @@ from gradsharding.series.history import StoredRounds, newest_near, stored_rounds
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.progress import RoundEnd, SeriesProgress, series_progress
 from gradsharding.series.records import RoundRecord, read_record
+from gradsharding.series.skipped_rounds import (
+    has_passed,
+    lacks_result_of,
+    own_record,
+    rounds_that_passed,
+)
 from gradsharding.series.summary import is_long, summary_round
 from gradsharding.store import Bucket
 
@@ -92,11 +98,15 @@ class RoundOutcomes:
         return has_plan or committed_manifest(self._output, key) is not None
 
     def progress(
-        self, since: SeriesProgress | None, running: Collection[str] = ()
+        self,
+        since: SeriesProgress | None,
+        running: Collection[str] = (),
+        open_round: int | None = None,
     ) -> SeriesProgress:
         """Advance from ``since``, or else from the newest committed round or restart.
 
         ``running`` names the rounds that are being run, whose earlier failures do not count.
+        ``open_round`` is the latest round for which sites may be training, if that is known.
         """
 
         def ended(spec: RoundSpec) -> RoundEnd | None:
@@ -104,7 +114,53 @@ class RoundOutcomes:
                 return self(spec)
             return RoundEnd.SUCCEEDED if self._has_succeeded(spec) else None
 
-        return series_progress(self._series, ended, since or self._after_newest())
+        progress = series_progress(self._series, ended, since or self._after_newest())
+        if since is not None and not _is_behind(progress, open_round):
+            return progress  # an earlier call has read the records
+        while later := self._past_skipped(progress, open_round):
+            progress = series_progress(self._series, ended, later)
+        return progress
+
+    def is_skipped(self, number: int, before: int | None) -> bool:
+        """Return whether the series goes on without a round that follows the success ``before``."""
+        series = self._series
+        if series.on_round_failure == SKIP:
+            return self(series.round(number, before)) is RoundEnd.FAILED
+        return self._at_successor(number, before, None) is not None
+
+    def _past_skipped(
+        self, progress: SeriesProgress, open_round: int | None
+    ) -> SeriesProgress | None:
+        """Return the progress before a round that relies on a skip which ``progress`` would undo."""
+        current = progress.current
+        last = progress.last_successful_round
+        if current is None:
+            return None
+        if open_round is not None and open_round >= current:
+            record = own_record(self._series, self._output, open_round)
+            if record and lacks_result_of(record, last):
+                return self._as_recorded(open_round, record)
+            if record and open_round > current and has_passed(record, current, last):
+                return self._as_recorded(open_round, record)
+        return self._at_successor(current, last, open_round)
+
+    def _at_successor(
+        self, number: int, before: int | None, open_round: int | None
+    ) -> SeriesProgress | None:
+        """Return the progress before a round that passed ``number``, and is open or has succeeded."""
+        for later, record in rounds_that_passed(self._series, self._output, number, before):
+            end = self(self._series.round(later, before))
+            may_be_open = end is None and open_round is None
+            if may_be_open or end is RoundEnd.SUCCEEDED:
+                return self._as_recorded(later, record)
+        return None
+
+    def _as_recorded(self, number: int, record: RoundRecord) -> SeriesProgress:
+        """Return the progress with which a round opened, within the series' present range."""
+        series = self._series
+        number = min(number, series.last_round + 1)
+        skipped = [earlier for earlier in record.skipped if series.first_round <= earlier < number]
+        return self._position(number, record.before, skipped)
 
     def _after_newest(self) -> SeriesProgress | None:
         """Return the progress at the newest committed round or restart, or None without either."""
@@ -215,6 +271,10 @@ class RoundOutcomes:
                 f"{self._output.name}/{spec.output.key} was written by another round than "
                 f"{spec.name} of this series. {cause}"
             )
+
+
+def _is_behind(progress: SeriesProgress, open_round: int | None) -> bool:
+    return open_round is not None and progress.current is not None and progress.current < open_round
 
 
 def _difference(spec: RoundSpec, manifest: Manifest) -> str | None:

@@ -37,6 +37,7 @@ from gradsharding.series.read_ahead.prediction import reads_to_open
 from gradsharding.series.read_ahead.snapshot import Snapshot
 from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import read_restarts
+from gradsharding.series.skipped_rounds import unrepeated_warnings
 from gradsharding.series.spec_warnings import spec_warnings
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
@@ -245,13 +246,19 @@ class SeriesSession:
         with _blocked_as(Reason.OUTPUT_EXISTS):
             while True:
                 outcomes = RoundOutcomes(self.series, self.view, announced, self._limits)
-                progress = outcomes.progress(self._progress, names)
+                progress = outcomes.progress(self._progress, names, self._open_round(running))
                 if not self._adopt_restarts(self._discards.apply(self.series, progress)):
                     break
             missing = self._discards.missing_model(self.series, progress)
             self._progress = replace(progress, missing_model=missing)
             self._stop = decide_stop(self.series, self.view, self._progress, self._count_unimproved)
         return self.progress
+
+    def _open_round(self, running: Collection[int]) -> int | None:
+        """Return the latest round that is running or announced, unless the series has ended."""
+        stored = self.pointer.stored
+        announced = [] if stored is None or stored.has_ended else [stored.round]
+        return max([*running, *announced], default=None)
 
     def _latest_announced(self) -> int | None:
         stored = self.pointer.stored
@@ -490,6 +497,7 @@ class SeriesSession:
         own = self._initial_model[1] + (self._ignored_model or ())
         own += self._discards.maintain(self.series, self.progress)
         own += self._state_warnings
+        own += unrepeated_warnings(self.series, self.progress)
         own += access + unpinned_warnings(self.series)
         own += spec_warnings(self.series)
         if not self._fills_secrets:

@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
@@ -64,7 +65,7 @@ class Runner:
             with asyncio.Runner(loop_factory=lambda: loop) as runner:
                 result = execute_series(
                     self._file.series,
-                    self._runtime,
+                    replace(self._runtime, awaits_store=False),
                     "local",
                     callbacks,
                     lambda work: runner.run(self._until_stopped(work)),

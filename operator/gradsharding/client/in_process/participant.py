@@ -20,6 +20,7 @@ from gradsharding.client.in_process.files import SiteFiles
 from gradsharding.client.in_process.messages import log, tell
 from gradsharding.client.in_process.offer import Offer
 from gradsharding.client.series.diverged_rounds import DivergedRounds
+from gradsharding.client.series.same_start import can_count
 from gradsharding.client.series.transfers.delta import delta_rules
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import (
@@ -143,7 +144,7 @@ class Participant:
         assignment = self._federation.assignment
         assert assignment is not None
         is_assigned = assignment.round == pointer.round and assignment.model is not None
-        return is_assigned and done.etag == pointer.model.etag and self._accepts(pointer.round)
+        return is_assigned and done.etag == pointer.model.etag and self._accepts(pointer)
 
     def _offer(self, pointer: Pointer, files: SiteFiles) -> Offer:
         # What the training loop learns comes from the assignment, which a secure round's masks cover.
@@ -184,18 +185,18 @@ class Participant:
         current = self._current
         if current is None or current.has_ended:
             return
-        if not self._accepts(current.round, is_training=True):
+        if not self._accepts(current, is_training=True):
             # Or the coordinator could reopen a secure round, and have a shortened training count.
             self._federation.leave_round()
             self.is_round_over = True
 
-    def _accepts(self, number: int, *, is_training: bool = False) -> bool:
+    def _accepts(self, entered: Pointer, *, is_training: bool = False) -> bool:
         """Check whether an update for the round can still count, or the pointer is unreadable."""
         try:
             latest = self._poll(is_training=is_training)
         except (StoreError, ResourceError):
             return True
-        return latest is not None and latest.accepts(number)
+        return can_count(entered, latest)
 
     def _poll(self, *, is_training: bool = False) -> Pointer | None:
         self._last_poll = time.monotonic()

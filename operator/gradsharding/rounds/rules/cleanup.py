@@ -149,8 +149,8 @@ def _delete_outcomes_last(bucket: Bucket, found: Sequence[str]) -> None:
             bucket.delete(batch)
 
 
-def discard_earlier_run(context: Context, *, keeps_result: bool) -> None:
-    """Discard a failure and, without ``keeps_result``, a result whose output was deleted.
+def discard_earlier_run(context: Context, *, keeps_result: bool, keeps_failure: bool) -> None:
+    """Discard a failure and a result whose output was deleted, unless asked to keep them.
 
     Leave unreadable outcomes, and the failure of a secure round, whose sites never take part twice.
     """
@@ -172,6 +172,8 @@ def discard_earlier_run(context: Context, *, keeps_result: bool) -> None:
     except ContractError:
         return
     has_failed = decided is not None and decided.verdict is Verdict.FAILED
+    if has_failed and keeps_failure:
+        return
     if decided and has_failed and context.spec.secure:
         failure = round_store.outcome_manifest(decided.revision)
         if failure is not None and is_final(failure):

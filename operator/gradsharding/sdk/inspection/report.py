@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.pointer import Pointer
-from gradsharding.api.series import SKIP, SeriesSpec
+from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.sit_out import NOTICE_BYTES
@@ -32,7 +32,6 @@ from gradsharding.series.history import committed
 from gradsharding.series.housekeeping.retention import is_commit_pruned
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.patience import read_stop
-from gradsharding.series.progress import RoundEnd
 from gradsharding.series.ranking.ranker import Ranker
 from gradsharding.series.ranking.value import Best
 from gradsharding.series.records import read_record
@@ -458,7 +457,7 @@ class SeriesReader:
     def _add_ended(self) -> int:
         """Add the next rounds that the series has passed, and return the number after them."""
         series = self._series
-        ended = RoundOutcomes(self._series, self._output)
+        outcomes = RoundOutcomes(self._series, self._output)
         latest = series.restarts.latest
         restart_round = series.first_round if latest is None else latest.round
         if self._rounds and self._rounds[last := max(self._rounds)].state in ("Open", "Failed"):
@@ -468,10 +467,7 @@ class SeriesReader:
                 self._add_skipped(before=number + 1)
             elif manifest := committed_manifest(self._output, series.output_key(number)):
                 self._add(number, "Succeeded", manifest)
-            elif number < restart_round or (
-                series.on_round_failure == SKIP
-                and ended(series.round(number, self._newest)) is RoundEnd.FAILED
-            ):
+            elif number < restart_round or outcomes.is_skipped(number, self._newest):
                 self._add_skipped(before=number + 1)
             else:
                 return number

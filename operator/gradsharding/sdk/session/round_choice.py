@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from gradsharding.api.fields import shown
-from gradsharding.api.series import SKIP, SeriesSpec
+from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ObjectGone, RoundFailed
 from gradsharding.reason import Reason
 from gradsharding.rounds.results import committed_manifest
@@ -14,7 +14,6 @@ from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.series.history import stored_rounds
 from gradsharding.series.housekeeping.retention import is_pruned
 from gradsharding.series.outcomes import RoundOutcomes
-from gradsharding.series.progress import RoundEnd
 from gradsharding.series.restart_record import read_restarts, with_restarts
 
 if TYPE_CHECKING:
@@ -77,16 +76,13 @@ def newest_committed(series: SeriesSpec, output: Bucket) -> int | None:
 def current_round(series: SeriesSpec, output: Bucket, newest: int | None) -> int | None:
     """Return the round that runs after ``newest``, or None if none is left. Raises StoreError."""
     series = with_restarts(series, output)
-    ended = RoundOutcomes(series, output)
+    outcomes = RoundOutcomes(series, output)
     for number in range(
         series.first_round if newest is None else newest + 1, series.last_round + 1
     ):
         if series.restarts.drops(number):
             continue
-        if (
-            series.on_round_failure != SKIP
-            or ended(series.round(number, newest)) is not RoundEnd.FAILED
-        ):
+        if not outcomes.is_skipped(number, newest):
             return number
     return None
 

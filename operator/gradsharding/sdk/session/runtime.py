@@ -48,6 +48,8 @@ class Runtime(StoreOptions):
     timing: Timing = DEFAULT_TIMING
     method: Reference | None = None
     """The file of a custom method, as the user passed it."""
+    awaits_store: bool = True
+    """Whether a series outlasts any trouble of its store. Nobody would repair that of a trial."""
 
     def __post_init__(self) -> None:
         for option in fields(StoreOptions):

@@ -17,6 +17,7 @@ A runner may stop at any request, and several may run at once. The invariants ar
   members is published without a deadline, and is not run yet.
 - A sampled round that misses its quorum waits while it has a reserve. Its record gains the next
   names before it is deleted, so no runner ever finds a failure that it could skip.
+- No skipped round runs again while a later one is open: see ``series/skipped_rounds.py``.
 - The pointer returns to an earlier round only because of this runner's own start or edit. A runner
   that another one has overtaken leaves it alone, except to close a round whose runner has died.
 """
@@ -75,11 +76,16 @@ _MISSING_MODEL_SECONDS = 10.0
 
 @dataclass(frozen=True, slots=True)
 class StartRound:
-    """Run ``round`` with ``spec``. It waits for replacements of the ``unusable`` ETags."""
+    """Run ``round`` with ``spec``. It waits for replacements of the ``unusable`` ETags.
+
+    Only a round that ``is_repeated`` may discard a stored failure. Any other failure is newer than
+    the step, so another runner may have skipped the round.
+    """
 
     round: OwnedRound
     spec: RoundSpec
     unusable: tuple[str, ...] = ()
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,7 +261,8 @@ class SeriesStepper:
         if awaits_record:
             return _AGAIN  # it has a record now, so the next step abandons it before sites train
         keys = Keys(spec.output.key, cli_uid(spec))
-        is_collecting = not (self._in_process and is_planned(session.view, keys))
+        was_closed = self._in_process and has_closed(session.view, keys)
+        is_collecting = not (was_closed and is_planned(session.view, keys))
         if is_collecting and session.shortage(number, spec) is not None:
             return self._await_members(due, spec)
         round_ = OwnedRound(
@@ -265,7 +272,9 @@ class SeriesStepper:
             self._close_past_round(rounds)  # the cluster may refuse to create the next one
             return Decision(None, 0.0, StartRound(round_, spec))
         decision = self._announce(round_)
-        return replace(decision, command=StartRound(round_, spec, session.awaited_replacements()))
+        is_repeated = was_closed and is_collecting
+        start = StartRound(round_, spec, session.awaited_replacements(), is_repeated)
+        return replace(decision, command=start)
 
     def _await_members(self, due: CreateRound, spec: RoundSpec) -> Decision:
         """Let sites deliver to a round that is not started yet, so that its deadline does not run."""
@@ -285,8 +294,8 @@ class SeriesStepper:
         session = self.session
         progress = session.progress
         number = running.number
-        has_no_model = number == progress.current or number in progress.skipped
-        if has_no_model and self._is_overtaken(number, rounds):
+        is_overtaken = number == progress.current and self._is_overtaken(number, rounds)
+        if is_overtaken or number in progress.skipped:
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         awaits_sample = running.blocked_by is Reason.AWAITING_SAMPLE
         if awaits_sample and not has_closed(session.view, self._keys(running)):

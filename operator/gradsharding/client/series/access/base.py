@@ -13,6 +13,7 @@ from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.errors import TooLate
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.deadline import DeadlineEstimate
+from gradsharding.client.series.same_start import has_other_model
 from gradsharding.store.wire.gateway_limits import UploadLimits
 
 if TYPE_CHECKING:
@@ -116,6 +117,11 @@ class SeriesAccess:
         Raises TooLate.
         """
         latest = self.read_pointer()
+        if latest is not None and has_other_model(pointer, latest):
+            raise TooLate(
+                f"round {pointer.round} has opened again on another model: wait for it, download "
+                "that model and train again"
+            )
         if latest is not None and latest.accepts(pointer.round):
             return latest if latest.collects(pointer.round) else pointer
         where = "the series was deleted"

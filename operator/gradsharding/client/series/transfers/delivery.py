@@ -21,6 +21,7 @@ from gradsharding.client.objects.single_put import is_damaged
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.client.series.participation import UNREADABLE_ETAG, SentUpdate
 from gradsharding.client.series.rejections import rejection_of
+from gradsharding.client.series.same_start import has_other_model
 from gradsharding.client.sources.content import MemoryContent
 from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.documents.sit_out import notice_for
@@ -202,6 +203,8 @@ class Delivery:
         last = self._last
         if last is None or last.pointer.prefix != pointer.prefix:
             return []
+        if has_other_model(last.pointer, pointer):
+            return []  # a round opens on another model only once its updates are deleted
         if last.etag == UNREADABLE_ETAG and pointer.unusable:
             return []  # the update from before a restart may be among the unusable ones
         return [last.etag]

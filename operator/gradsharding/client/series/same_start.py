@@ -1,0 +1,30 @@
+"""Check that a round still starts from the model that a site trained for it. No I/O.
+
+A round can open again on another model, after the coordinator has repeated a skipped round before it
+or has replaced the initial model. Its number alone therefore does not identify a site's task.
+"""
+
+from gradsharding.api.pointer import Model, Pointer
+
+
+def can_count(entered: Pointer, latest: Pointer | None) -> bool:
+    """Check whether an update that was trained for ``entered`` can count if it arrives now."""
+    if latest is None or not latest.accepts(entered.round):
+        return False
+    return not has_other_model(entered, latest)
+
+
+def has_other_model(entered: Pointer, latest: Pointer) -> bool:
+    """Check whether the round of ``entered`` is now collecting updates of another model."""
+    return latest.collects(entered.round) and not _is_same(entered.model, latest.model)
+
+
+def _is_same(earlier: Model | None, later: Model | None) -> bool:
+    if earlier is None or later is None:
+        return earlier is later
+    if earlier.sha256 is None:
+        return (earlier.key, earlier.etag) == (later.key, later.etag)
+    if later.sha256 is None:
+        # Restoring or moving a bucket changes an output's ETag, and the runner then omits its hash.
+        return (earlier.key, earlier.bytes) == (later.key, later.bytes)
+    return earlier.sha256 == later.sha256

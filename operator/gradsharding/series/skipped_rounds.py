@@ -1,0 +1,69 @@
+"""Keep a skipped round skipped while a later round depends on that.
+
+Running it again would change the model from which the later round starts. Sites of earlier releases
+would not notice, and would deliver what they had trained from the old one. Each round's record lists
+the rounds that were skipped when it opened, so neither an edit of ``onRoundFailure`` nor a stale
+runner can take that back.
+"""
+
+from collections.abc import Iterator
+
+from gradsharding.abbreviation import abbreviate
+from gradsharding.api.series import SKIP, SeriesSpec
+from gradsharding.errors import ModelWarning
+from gradsharding.reason import WarningCode
+from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.records import RoundRecord, read_record
+from gradsharding.store import Bucket
+
+_MAX_NAMED = 5
+
+
+def own_record(series: SeriesSpec, output: Bucket, number: int) -> RoundRecord | None:
+    """Return the record of a round that this series has opened and not dropped. Raises StoreError."""
+    if series.restarts.drops(number):
+        return None
+    record = read_record(output, series.output_key(number))
+    return None if record is None or record.conflict(series) else record
+
+
+def has_passed(record: RoundRecord, number: int | None, before: int | None) -> bool:
+    """Return whether a round opened in place of ``number``, on the model of the round ``before``."""
+    return number in record.skipped and record.before == before
+
+
+def lacks_result_of(record: RoundRecord, succeeded: int | None) -> bool:
+    """Return whether a round opened without the round ``succeeded``, which finished only later."""
+    if succeeded is None or succeeded not in record.skipped:
+        return False
+    return record.before is None or record.before < succeeded
+
+
+def rounds_that_passed(
+    series: SeriesSpec, output: Bucket, number: int, before: int | None
+) -> Iterator[tuple[int, RoundRecord]]:
+    """Yield the rounds that opened in place of ``number``, in order. Raises StoreError."""
+    for later in range(number + 1, series.last_round + 1):
+        record = own_record(series, output, later)
+        if record is None or not has_passed(record, number, before):
+            return
+        yield later, record
+
+
+def unrepeated_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWarning, ...]:
+    """Explain why rounds stay skipped although the policy asks to run them again. No requests."""
+    if series.on_round_failure == SKIP or series.secure is not None or progress.current is None:
+        return ()
+    last = progress.last_successful_round
+    earliest = series.first_round if last is None else last + 1
+    if series.restarts.latest is not None:
+        earliest = max(earliest, series.restarts.latest.round)
+    kept = [number for number in progress.skipped if number >= earliest]
+    if not kept:
+        return ()
+    message = (
+        f"spec.onRoundFailure applies from round {progress.current} on. Repeating the skipped "
+        f"rounds ({abbreviate(kept, _MAX_NAMED)}) would change the model that sites got for that "
+        "round: raise spec.rounds to make up for them"
+    )
+    return (ModelWarning(WarningCode.ROUND_NOT_REPEATED, message),)
