@@ -22,7 +22,6 @@ from gradsharding.execution.functions import function_spec, seen_by_functions
 from gradsharding.execution.retries import Limits, Pauses
 from gradsharding.execution.store_retries import STORE_TRIES, Sleep, retry_until_reachable
 from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.execution.threads import in_thread
 from gradsharding.execution.waker import Waker
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import FunctionSpec, Platform, Wakes
@@ -31,6 +30,7 @@ from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
+from gradsharding.threads import in_thread
 
 Watch = Callable[[Step, Calls], None]
 """Called after each reconciliation, with its step and the invocation snapshot that it used."""

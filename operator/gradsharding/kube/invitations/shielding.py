@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning, StoreError
-from gradsharding.execution.threads import in_thread
 from gradsharding.store import Bucket
+from gradsharding.threads import in_thread
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.threads import in_thread
 from gradsharding.store.wire.outages import current_outage
+from gradsharding.threads import in_thread
 
 T = TypeVar("T")
 

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import contextlib
 import gzip
 import os
 import socket
-import threading
 import time
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from importlib.util import find_spec
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
@@ -35,11 +32,10 @@ from gradsharding.platforms.base import FunctionSpec, Unreachable, WaitReason, n
 from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.reason import Reason
+from gradsharding.threads import in_thread
 from gradsharding_reducer.custom.check_documents import check_request
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ReduceResult, ReduceTask
-
-T = TypeVar("T")
 
 PLAIN_BYTES = 256 << 10
 """Larger tasks are sent gzipped."""
@@ -155,7 +151,7 @@ class LambdaPlatform:
         """Invoke the function once, to load and try a user's function."""
         assert self._release is not None, "prepare() must succeed first"
         assert self._commands is not None
-        invoked = await self._in_thread(lambda: self._send(check_request(custom)))
+        invoked = await in_thread(lambda: self._send(check_request(custom)), self.name)
         if task_rejection(invoked):
             raise self._release.rejected_check()
         payload = successful_payload(invoked, self._memory_mb)
@@ -171,7 +167,7 @@ class LambdaPlatform:
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task. Cancelling abandons the call but does not stop the function."""
-        return await self._in_thread(lambda: self._invoke(task))
+        return await in_thread(lambda: self._invoke(task), self.name)
 
     async def release(self) -> None:
         """Close idle connections. The function stays deployed."""
@@ -183,9 +179,11 @@ class LambdaPlatform:
 
     async def _open(self, shared: SharedClient, function: FunctionSpec) -> Mapping[str, Any]:
         """Adopt a client, and return the function's configuration."""
-        self._client = await self._in_thread(lambda: shared.get(lambda: self._connect(function)))
+        self._client = await in_thread(
+            lambda: shared.get(lambda: self._connect(function)), self.name
+        )
         self._region = self._client.meta.region_name
-        return await self._in_thread(self._configuration)
+        return await in_thread(self._configuration, self.name)
 
     def _shared_client(self, function: FunctionSpec) -> SharedClient:
         """Return this round's client, or after a refusal one that loads the credentials again."""
@@ -280,24 +278,6 @@ class LambdaPlatform:
             if permanent is not None and shared is not None:
                 shared.was_refused = True
             raise permanent or unreachable_error(error) from None
-
-    @staticmethod
-    async def _in_thread(work: Callable[[], T]) -> T:
-        """Run ``work`` in a daemon thread.
-
-        An abandoned executor thread would occupy a worker and delay exit for up to 15 minutes.
-        """
-        done: Future[T] = Future()
-        done.set_running_or_notify_cancel()  # so that cancelling abandons only the awaited future
-
-        def run() -> None:
-            try:
-                done.set_result(work())
-            except BaseException as error:  # noqa: BLE001 - re-raised in the awaiting task
-                done.set_exception(error)
-
-        threading.Thread(target=run, name="lambda", daemon=True).start()
-        return await asyncio.wrap_future(done)
 
 
 def connect(
