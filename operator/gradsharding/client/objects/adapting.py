@@ -100,6 +100,7 @@ class AdaptiveUpload:
         has_parts = self._request_bytes < self._size
         if self._shrink_to(self._request_bytes // _TIME_DIVISOR):
             self._limits.is_serial = True
+            self._limits.stays_serial = True
             warn(f"{error} Sending parts of {_mib(self._request_bytes)}, one at a time.")
         elif not self._retries.prepare_retry(error, has_parts=has_parts):
             self._check_unconfirmed()

@@ -35,19 +35,23 @@ class PostIntercepted(StoreUnreachable):
 class UploadLimits:
     """The limits that earlier uploads have met, so that later ones need not meet them again.
 
-    They expire, because a limit may be mistaken or lifted. Meeting a real one again wastes time,
-    so they last longer each time.
+    A limit that has forced smaller parts is kept. Finding it again would restart an upload, after
+    several times a gateway's time limit, and could cost the round. The others expire, because they
+    may be mistaken or lifted, and last longer each time.
 
     Attributes:
         part_bytes: The largest part to send, or None if no request was too large or too slow.
         is_serial: Whether to send one part at a time, which then has the whole link.
+        stays_serial: Whether a time limit has forced the smaller parts. They may fit into that time
+            only one by one, so ``is_serial`` does not expire.
         blocks_post: Whether the gateway rejects POST, without which there is no multipart upload.
-        lost_seconds: The time that it took to find the limits.
+        lost_seconds: The time that it took to find the limits that expire.
         relearning_seconds: The time that the next upload may lose, because they have just expired.
     """
 
     part_bytes: int | None = None
     is_serial: bool = False
+    stays_serial: bool = False
     blocks_post: bool = False
     lost_seconds: float = 0.0
     relearning_seconds: float = 0.0
@@ -59,10 +63,14 @@ class UploadLimits:
         """Whether any limit applies to the next upload."""
         return self.part_bytes is not None or self.is_serial or self.blocks_post
 
+    @property
+    def _can_expire(self) -> bool:
+        return self.blocks_post or (self.is_serial and not self.stays_serial)
+
     def record_upload(self, lost_seconds: float) -> None:
         """Count a finished upload that spent this long on finding limits, and let them expire."""
         self.relearning_seconds = 0.0
-        if not self.are_known:
+        if not self._can_expire:
             return
         self.lost_seconds += lost_seconds
         self._uploads += 1
@@ -70,8 +78,7 @@ class UploadLimits:
             self._expire()
 
     def _expire(self) -> None:
-        self.part_bytes = None
-        self.is_serial = False
+        self.is_serial = self.stays_serial
         self.blocks_post = False
         self.relearning_seconds = self.lost_seconds
         self.lost_seconds = 0.0

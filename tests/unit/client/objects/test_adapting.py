@@ -155,32 +155,51 @@ def test_part_that_never_passes_ends_the_upload_and_keeps_the_others(gateway):
     assert sent_parts(gateway) == [2, 5, 5, 5]
 
 
-def upload_small(access, number):
-    """Upload 6 MiB, and return whether that took several parts."""
+def upload_small(access, number, **options):
+    """Upload 6 MiB, which is just enough for two parts."""
     update = {"w": UPDATE["w"][: 6 * MIB // 4]}
-    return "-" in upload(update, access, f"{number}/a.safetensors", num_examples=1).etag
+    upload(update, access, f"{number}/a.safetensors", num_examples=1, **options)
 
 
-def test_site_recovers_from_a_mistaken_limit(gateway):
-    access = BreakingStore(gateway, once_each(0))
-    used_parts = [upload_small(access, number) for number in range(5)]
-    assert used_parts[0]
-    assert not used_parts[-1]
+def test_time_limit_that_forced_smaller_parts_is_met_once(gateway):
+    sizes = []
+
+    def is_too_slow(_part, size):
+        sizes.append(size)
+        return size > 5 * MIB
+
+    access = BreakingStore(gateway, is_too_slow)
+    for number in range(5):
+        upload_small(access, number)
+        assert access.upload_limits.is_serial
+        assert access.upload_limits.relearning_seconds == 0
+    assert sum(size > 5 * MIB for size in sizes) == 1
+
+
+def test_site_keeps_a_size_limit_but_recovers_from_chance_breaks(gateway):
+    gateway.limit(is_large, 413)
+    access = BreakingStore(gateway, once_each(2))
+    upload_small(access, 0)
+    assert access.upload_limits.is_serial
+    for number in range(1, 5):
+        upload_small(access, number)
     assert not access.upload_limits.is_serial
+    assert gateway.rejected == 1
 
 
-def test_real_limit_is_met_rarely_and_never_without_time_to_spare(gateway):
+def test_expiring_limit_is_met_rarely_and_never_without_time_to_spare(gateway):
     access = connect(gateway, has_credentials=True)
     estimate = SeriesAccess(access, "latest.json", "a", LastWait()).estimate
     usual_end = estimate.finish_by(1000)
-    gateway.limit(is_large, 413, seconds=0.1)
-    upload_small(access, 0)
+    gateway.limit(is_post, 405, seconds=0.05)
+    upload_small(access, 0, part_bytes=5 * MIB)
+    to_find_it = gateway.rejected
     for number in range(1, 10):
         spare_seconds = usual_end - estimate.finish_by(1000)
         before = gateway.rejected
-        upload_small(access, number)
+        upload_small(access, number, part_bytes=5 * MIB)
         assert (spare_seconds >= 0.1) == (gateway.rejected > before)
-    assert gateway.rejected == 2
+    assert gateway.rejected == 2 * to_find_it > 0
 
 
 def test_parts_outlast_a_passing_rejection_of_post(gateway):
