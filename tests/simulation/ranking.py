@@ -154,10 +154,10 @@ def _beats(new, old, sign):
 
 
 def _is_conclusive(winner, loser):
-    """A win on fewer examples may be luck."""
+    """A win may be luck if the loser had over 10% more examples."""
     common = _on_data_of(winner, loser).sites & loser.sites
     sized = [site for site in common if winner.examples[site] and loser.examples[site]]
-    return winner.weight(sized) >= loser.weight(sized)
+    return 11 * winner.weight(sized) >= 10 * loser.weight(sized)
 
 
 def _not_ruled_out(new, earlier, sign):

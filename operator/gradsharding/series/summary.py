@@ -30,7 +30,7 @@ VERSION = 1
 _UPDATE_RULES = 2
 """The version of the ranking by updates. Raising it replays every series with ``spec.best``."""
 
-_EVALUATION_RULES = 4
+_EVALUATION_RULES = 5
 """The version of the ranking by evaluations. Raising it replays only the series that have any."""
 
 

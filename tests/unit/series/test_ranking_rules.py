@@ -110,7 +110,10 @@ def overfitting(sizes):
     [
         ([100, 180, 300, 500, 900], [1, 2, 3, 4, 5]),
         ([900, 500, 300, 180, 100], [1, 3, 5]),
-        ([100, 200, 300, 155, 330, 360], [1, 2, 3, 5, 6]),
+        ([100, 200, 300, 155, 330, 360], [1, 2, 3, 6]),
+        ([*range(1000, 1012)], [1]),
+        ([100, 97, 104, 95, 108], [1]),
+        ([100, 105, 110, 111, 115], [1, 4]),
         ([100, 100, 10], [1, 3]),
         ([100, 100, 900], [1, 3]),
         ([100, 10, 100, 10], [1, 2]),
@@ -154,6 +157,11 @@ def test_lucky_scores_on_a_growing_test_set_never_cost_the_best_model(lucky, bes
 
 def test_lucky_score_on_a_shrinking_test_set_keeps_the_former_best():
     assert outcome(ranked(model(1, lab=(6, 160)), model(2, lab=(5, 100)))) == (2, [1, 2])
+
+
+def test_progress_on_slightly_fewer_examples_keeps_one_model():
+    models = [model(number, lab=(-number, 1000 - number)) for number in range(1, 12)]
+    assert outcome(ranked(*models)) == (11, [11])
 
 
 def test_steady_progress_on_a_growing_test_set_keeps_one_model():

@@ -25,6 +25,9 @@ MAX_INCOMPARABLE = 8
 MAX_RUNNERS_UP = 8
 """Without a limit, a test set that keeps growing would make retention keep every worse model."""
 
+_SIZE_TOLERANCE = 1.1
+"""A test set that is at most 10% larger is hardly better evidence, and many vary by that much."""
+
 
 class Evaluated(NamedTuple):
     """A model's mean, and the ``scores`` behind it.
@@ -69,10 +72,12 @@ class Evaluated(NamedTuple):
         return self._replace(sizes=sizes)
 
     def has_fewer_examples(self, other: "Evaluated") -> bool:
-        """Compare the sizes of the test sets that both models were scored on, where known."""
+        """Check whether the other model was scored on clearly more examples, where that is known."""
         common = self.shared_with(other).scores.keys() & other.scores.keys()
         sized = [name for name in common if self.sizes[name] and other.sizes[name]]
-        return sum(self.scores[name].weight - other.scores[name].weight for name in sized) < 0
+        own_examples = sum(self.scores[name].weight for name in sized)
+        other_examples = sum(other.scores[name].weight for name in sized)
+        return other_examples > _SIZE_TOLERANCE * own_examples
 
     def on_any_data(self) -> "Evaluated":
         """Forget the sizes, so that only the members decide whether this is comparable."""
@@ -205,7 +210,7 @@ class EvaluationRanking:
             self._runners_up.remove(min(reversed(self._runners_up), key=self._size_gap))
 
     def _rules_out(self, winner: Evaluated, loser: Evaluated) -> bool:
-        """Check whether a model wins on as many examples as the other had, or up to twice as many."""
+        """Check whether a model wins on about as many examples as the other, or up to twice as many."""
         if winner.has_fewer_examples(loser):
             return False
         if winner.best.round > loser.best.round:
