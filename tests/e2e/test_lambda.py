@@ -175,7 +175,7 @@ def test_undersized_function_is_reported(
     assert numbers in message
     assert f"spec.function.{field}" in message
     assert str(wanted) in message
-    assert f"gradsharding lambda deploy --function {front.name}" in message
+    assert f"update-function-configuration --function-name {front.name}" in message
     assert front.calls == 0
     output = f"{name}.safetensors"
     assert federation.leftovers(output) == [

@@ -206,7 +206,7 @@ def _recommended_rows(change: Mapping[str, Any] | None) -> Iterator[tuple[str, s
     yield "recommended", f"{size} for {format_count(change['updates'], 'update')}: {time}, {cost}"
     # The function comes first, because a round fails if it asks for more memory than that has.
     if "command" in change:
-        yield "", "if the function is smaller, run this, with --method FILE for each custom method:"
+        yield "", "if the function is smaller, run:"
         yield "", f"  {change['command']}"
     for field, value in change["fields"].items():
         step = f"set {field} to {value}"

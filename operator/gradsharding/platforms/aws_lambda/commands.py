@@ -39,14 +39,20 @@ class UpdateCommands:
             return f"in the folder of the custom methods' files, run: {self.deploy(options)}"
         return f"adding --method FILE for any custom method to keep, run: {self.deploy(options)}"
 
+    def configure(self, options: str) -> str:
+        """Return the AWS CLI command that changes only these settings, also of an image function.
+
+        ``deploy`` would replace the code too, and with it the custom methods of other series.
+        """
+        return self._update("update-function-configuration", options)
+
     def replace_code(self) -> str:
         """Return the instruction for installing this release's reducer."""
         if not self.is_image:
             return f"Using the release that runs this round, and {self.run()}"
         return (
             "Push the aws-lambda image of the release that runs this round as IMAGE_URI, and run: "
-            f"{self._aws('update-function-code')} --image-uri IMAGE_URI"
-            f" && {self._aws('wait function-updated')}{self._publish()}"
+            f"{self._update('update-function-code', '--image-uri IMAGE_URI')}"
         )
 
     def add_method(self, file: str) -> str:
@@ -58,6 +64,11 @@ class UpdateCommands:
         return (
             f"To add it, run this with a --method for each file that the function needs: {command}"
         )
+
+    def _update(self, action: str, options: str) -> str:
+        """Lambda applies an update in the background, and publishes no version until it is done."""
+        wait = self._aws("wait function-updated")
+        return f"{self._aws(action)} {options} && {wait}{self._publish()}"
 
     def _publish(self) -> str:
         """Return the steps that make a version or alias use the update, which changes $LATEST."""

@@ -73,15 +73,15 @@ def check(
         raise RoundFailed(
             Reason.FUNCTION_TOO_SMALL,
             f"the Lambda function {function} has {memory} MB of memory, but "
-            f"spec.function.memoryMiB is {wanted.memory_mib}: lower that value or, "
-            f"{commands.run(f'--memory {wanted.memory_mib}')}",
+            f"spec.function.memoryMiB is {wanted.memory_mib}: lower that value, or run: "
+            f"{commands.configure(f'--memory-size {wanted.memory_mib}')}",
         )
     if timeout < wanted.timeout_seconds:
         raise RoundFailed(
             Reason.FUNCTION_TOO_SMALL,
             f"the Lambda function {function} has a timeout of {timeout} s, but "
-            f"spec.function.timeoutSeconds is {wanted.timeout_seconds}: lower that value or, "
-            f"{commands.run(f'--timeout {wanted.timeout_seconds}')}",
+            f"spec.function.timeoutSeconds is {wanted.timeout_seconds}: lower that value, or run: "
+            f"{commands.configure(f'--timeout {wanted.timeout_seconds}')}",
         )
     environment = configuration.get("Environment", {})
     if "Error" in environment:

@@ -111,7 +111,7 @@ def size_for(
     }
     if memory_mib != own.memory_mib:
         fields[f"{section}.memoryMiB"] = memory_mib
-        change["command"] = _commands(spec, profile).deploy(f"--memory {memory_mib}")
+        change["command"] = _commands(spec, profile).configure(f"--memory-size {memory_mib}")
     if limit != own.max_concurrency:
         fields[f"{section}.maxConcurrency"] = limit
         change["seconds_at_own_concurrency"] = seconds(memory_mib, own.max_concurrency)
@@ -130,11 +130,9 @@ def _commands(spec: RoundSpec, profile: str | None) -> UpdateCommands:
     function = spec.function.aws_lambda
     assert function is not None
     name = unqualified(function.function_name)
-    custom = spec.aggregation.custom
     return UpdateCommands(
         name,
         qualifier=function.function_name[len(name) + 1 :],
         region=function.region or region_of(name) or spec.store.region,
         profile=profile,
-        methods=(custom.file,) if custom else (),
     )

@@ -133,21 +133,21 @@ def test_single_round_names_its_own_fields(bucket, plan):
     assert after["function"]["memory_mib"] == after["function"]["recommended_memory_mib"] > 256
 
 
-def test_command_keeps_the_functions_alias_region_profile_and_method(bucket, plan):
+def test_command_changes_only_the_memory_and_keeps_the_alias_region_and_profile(bucket, plan):
     put_model(bucket)
     target = {"functionName": "gradsharding-reducer:live", "region": "eu-west-3"}
     custom = {"file": "mine.py", "function": "aggregate", "sha256": "0" * 64}
     resource = series(ON_LAMBDA | {"lambda": target}, MEAN | {"method": "Custom", "custom": custom})
     change = plan(resource, "--profile", "research")["recommended"]
-    deploy, publish = change["command"].split(" && ")
-    options = shlex.split(deploy.removeprefix("gradsharding lambda deploy"))
+    update, wait, publish = change["command"].split(" && ")
+    options = shlex.split(update.removeprefix("aws lambda update-function-configuration"))
     assert dict(zip(options[::2], options[1::2], strict=True)) == {
-        "--function": "gradsharding-reducer",
-        "--memory": str(change["memory_mib"]),
-        "--method": "mine.py",
+        "--function-name": "gradsharding-reducer",
+        "--memory-size": str(change["memory_mib"]),
         "--region": "eu-west-3",
         "--profile": "research",
     }
+    assert wait.startswith("aws lambda wait function-updated")
     assert "--name live" in publish
 
 

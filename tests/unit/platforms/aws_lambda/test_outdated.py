@@ -138,6 +138,7 @@ def test_command_for_undersized_alias_names_function_and_region(fake):
         invoke("gradsharding-a:live", function=replace(FUNCTION, memory_mib=1024))
     assert caught.value.reason is Reason.FUNCTION_TOO_SMALL
     expected = (
-        "--function gradsharding-a --memory 1024 --region eu-west-1 && aws lambda update-alias"
+        f"update-function-configuration {TARGET} --memory-size 1024"
+        f" && aws lambda wait function-updated {TARGET} && aws lambda update-alias"
     )
     assert expected in str(caught.value)

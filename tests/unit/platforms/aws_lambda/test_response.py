@@ -289,17 +289,17 @@ FIT = {
         (
             {"MemorySize": 128},
             "FunctionTooSmall",
-            "128 MB.*memoryMiB.*256.* deploy --function f --memory 256$",
+            "128 MB.*memoryMiB.*256.*-configuration --function-name f --memory-size 256 &&",
         ),
         (
             {"Timeout": 60},
             "FunctionTooSmall",
-            "60 s.*timeoutSeconds.*300.* deploy --function f --timeout 300$",
+            "60 s.*timeoutSeconds.*300.*-configuration --function-name f --timeout 300 &&",
         ),
         ({"Environment": {}}, "OriginNotAllowed", "addressingStyle to VirtualHost(?!.*deploy)"),
     ],
 )
-def test_misconfigured_function_error_includes_deploy_command(change, reason, pattern):
+def test_misconfigured_function_error_includes_the_fix(change, reason, pattern):
     with pytest.raises(RoundFailed, match=pattern) as caught:
         check(FIT | change, FUNCTION, "f", UpdateCommands("f"))
     assert caught.value.reason == reason
