@@ -86,7 +86,7 @@ def test_requests_do_not_depend_on_round_count(bucket, start_after):
     expire(bucket, "1/")
     requests, counts = [], []
     bucket.store.before = lambda op, key: requests.append((op, key))
-    for rounds in (3, 1_000_000):
+    for rounds in (4, 1_000_000):  # the last round has no successor whose record could be read
         requests.clear()
         progress = RoundOutcomes(parse_series(series(rounds=rounds)), bucket).progress(None)
         assert progress == SeriesProgress(3, 2, 2, ())
