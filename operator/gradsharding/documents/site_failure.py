@@ -17,6 +17,7 @@ from gradsharding.errors import (
     MemberRemoved,
     ResourceError,
     SettingsError,
+    StoreNotWritable,
     StoreUnreachable,
     UpdateError,
 )
@@ -67,7 +68,7 @@ def record_error(error: BaseException) -> None:
             record_failure(Cause.REPLACED, str(error))
         case MemberRemoved():
             record_failure(Cause.REMOVED, str(error))
-        case StoreUnreachable():
+        case StoreUnreachable() | StoreNotWritable():
             record_failure(Cause.OUTAGE, str(error))
         case ResourceError() | SettingsError() | UpdateError():
             record_failure(Cause.INVALID, str(error))

@@ -42,6 +42,7 @@ from gradsharding.platforms.base import (
     InvocationError,
     Platform,
     ReportsCapacity,
+    StoreFailed,
     Throttled,
     Unreachable,
     WaitReason,
@@ -53,6 +54,8 @@ from gradsharding_reducer.task import Outcome, ReduceResult, ReduceTask
 
 log = logging.getLogger(__name__)
 
+_MAX_ATTEMPTS_WHILE_HELD = 1000
+"""Tests of the store are billed, so a round records them until it has this many attempts."""
 
 Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 """Builds a task with new URLs. Runs in a thread; raises StoreError or RoundFailed."""
@@ -93,6 +96,7 @@ class Dispatcher:
         self._attempts: list[Attempt] = []
         self._results: dict[int, ReduceResult] = {}
         self._awaits_platform = False
+        self._tests_store = False
         self._invocation_counts: dict[int, int] = {}
         self._pace = Pace(limits.pauses.straggler_floor)
         self._wanted = frozenset[int]()
@@ -195,7 +199,9 @@ class Dispatcher:
             if where != state.missing:
                 self._last_progress = now
                 self._blocked_until = inf
-                state = replace(state, missing=where, tries=0, waits=0, failure=None)
+                state = replace(
+                    state, missing=where, tries=0, waits=0, failure=None, store_cause=None
+                )
             self._states[shard] = state
         blocked = self._check_blocked(now)
         # Time without progress counts only if no invocation has ended since the snapshot.
@@ -245,7 +251,7 @@ class Dispatcher:
         if state.failure is not None:
             return state
         if not running and state.tries >= max(1, self._limits.backoff_limit):
-            return replace(state, failure=terminal_failure(None, self._limits))
+            return replace(state, failure=terminal_failure(None, self._limits, state.store_cause))
         if stuck and state.waits and not running:
             waited = self._limits.timeout_seconds + self._limits.pauses.busy
             message = (
@@ -259,6 +265,7 @@ class Dispatcher:
     async def follow(self, step: Step, calls: Calls) -> None:
         """Carry out a step that was computed from the snapshot ``calls``."""
         self._awaits_platform = step.blocker is not None
+        self._tests_store = step.tests_store
         self._may_duplicate = step.may_duplicate
         if step.reset_retries:
             self._states = {}
@@ -356,18 +363,28 @@ class Dispatcher:
                 self._ended[shard] = self._ends
             self._notify(end)
         if self._digest == digest:
-            # The wait for a platform has no limit, but the manifest that lists the attempts does.
-            was_refused = isinstance(end, RoundFailed | Throttled | Unreachable)
-            if not (self._awaits_platform and was_refused):
+            if self._should_record(end):
                 self._attempts.append(self._attempt(plan, shard, parts, sizing, started, end))
             if isinstance(end, ReduceResult) and plan.measuring is None:  # sums can take megabytes
                 self._results[shard] = end
             # Jitter only spreads retries, so it need not be cryptographic.
             jitter = random.random()  # noqa: S311
             function = None if plan.measuring else plan.method.custom
+            limits = self._limits
+            if self._tests_store and isinstance(end, StoreFailed):
+                limits = replace(limits, backoff_limit=1)  # the round schedules the next test
             self._states[shard] = after(
-                state, end, max_sizing, self._limits, self._clock(), jitter, plan.lowered, function
+                state, end, max_sizing, limits, self._clock(), jitter, plan.lowered, function
             )
+
+    def _should_record(self, end: ReduceResult | Exception) -> bool:
+        """A round's wait has no limit, but the manifest that lists its attempts does."""
+        if self._awaits_platform and isinstance(end, RoundFailed | Throttled | Unreachable):
+            return False
+        has_parts = isinstance(end, ReduceResult) and bool(end.parts)
+        if self._tests_store and not has_parts:
+            return len(self._attempts) < _MAX_ATTEMPTS_WHILE_HELD
+        return True
 
     async def _invoke(self, task: ReduceTask) -> ReduceResult:
         number = self._invocation_counts.get(task.shard, 0) + 1

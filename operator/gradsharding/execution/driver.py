@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 
-from gradsharding.errors import GradsShardingError, ResourceError
+from gradsharding.errors import GradsShardingError, ResourceError, StoreError, StoreNotWritable
 from gradsharding.execution.dispatcher import Dispatcher
 from gradsharding.execution.functions import function_spec, seen_by_functions
 from gradsharding.execution.retries import Limits, Pauses
@@ -25,6 +25,7 @@ from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.execution.waker import Waker
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import FunctionSpec, Platform, Wakes
+from gradsharding.reason import Reason
 from gradsharding.rounds.forecast import Forecast
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context
@@ -199,13 +200,21 @@ class RoundDriver:
 
         Cancelling stops all invocations and leaves the store unchanged, so another run can resume.
         Raises StoreError if the store rejects a request, or is unreachable in the first
-        reconciliation or later for about two minutes. Any outage is retried for ``outage_seconds``.
+        reconciliation or later for about two minutes. Any outage, and a full or read-only store, is
+        retried for ``outage_seconds``.
         """
         tries = 0
+        step = Step(RoundPhase.COLLECTING)
+
+        def report(error: StoreError) -> None:
+            if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
+                blocker = (Reason.STORE_DENIED, str(error).removesuffix("."))
+                watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
+
         try:
             while True:
                 step, calls = await retry_until_reachable(
-                    lambda: self.step(intent()), tries, sleep=self._sleep, seconds=outage_seconds
+                    lambda: self.step(intent()), tries, self._sleep, report, outage_seconds
                 )
                 tries = STORE_TRIES
                 watch(step, calls)

@@ -11,14 +11,20 @@ from gradsharding.platforms.base import (
     InvocationError,
     NodeLost,
     OutOfMemory,
+    StoreFailed,
     Throttled,
     TimedOut,
     Unreachable,
 )
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.custom_faults import missing_file
+from gradsharding.rounds.state.step import StoreTrouble
 from gradsharding_reducer.custom.declaration import CustomFunction
-from gradsharding_reducer.task import Outcome, ReduceResult, UrlKind
+from gradsharding_reducer.network.retry_rules import FULL_ADVICE, is_full
+from gradsharding_reducer.task import Outcome, ReduceResult, Refusal, UrlKind
+
+_REJECTED_KEYS = {"ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch"}
+"""The codes of denials that do not depend on the requested object."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +86,8 @@ class ShardState:
     gone: int | None = None
     """The participant that SourceGone named."""
     failure: RoundFailed | None = None
+    store_cause: str | None = None
+    """The last complaint about the store among the invocations that ``tries`` counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,13 +139,7 @@ def after(
             return replace(state, held=Outcome.CANCELLED)
         case ReduceResult(outcome=Outcome.DENIED):
             if state.denied:
-                kind = end.refusal.url.value if end.refusal and end.refusal.url else "unknown"
-                code = end.refusal.code if end.refusal else ""
-                message = (
-                    f"the store denied newly presigned {kind} URLs ({code}): check the "
-                    "permissions of the credentials and this machine's clock"
-                )
-                return replace(state, failure=RoundFailed(Reason.STORE_DENIED, message))
+                return replace(state, failure=_denial(end.refusal))
             return replace(state, denied=1)
         case OutOfMemory(remedy="") if function is not None:
             # Its arguments have a fixed size, so smaller read ranges would not make it need less.
@@ -172,12 +174,43 @@ def after(
             return replace(state, failure=end)
         case _:
             tries = state.tries + 1
-            failure = terminal_failure(end, limits) if tries >= limits.backoff_limit else None
+            if isinstance(end, StoreFailed):
+                state = replace(state, store_cause=end.detail)
+            failure = None
+            if tries >= limits.backoff_limit:
+                failure = terminal_failure(end, limits, state.store_cause)
             return replace(state, tries=tries, waits=0, not_before=pause(tries), failure=failure)
 
 
-def terminal_failure(end: Exception | None, limits: Limits) -> RoundFailed:
-    """Build the failure for a shard that has used ``backoff_limit`` attempts."""
+def _denial(refusal: Refusal | None) -> RoundFailed:
+    """Build the failure for a shard whose URLs were denied twice in a row."""
+    url = refusal.url if refusal else None
+    code = refusal.code if refusal else ""
+    advice = "check the permissions of the credentials and this machine's clock"
+    if is_full(None, code):
+        advice = FULL_ADVICE
+    message = f"the store denied newly presigned {url or 'unknown'} URLs ({code}): {advice}"
+    # A site can make its own update unreadable, and must not be able to hold up a series that way.
+    is_about_update = url is UrlKind.SOURCE and code not in _REJECTED_KEYS
+    if refusal is None or refusal.status is None or is_about_update:
+        return RoundFailed(Reason.STORE_DENIED, message)
+    return StoreTrouble(Reason.STORE_DENIED, message, message)
+
+
+def terminal_failure(
+    end: Exception | None, limits: Limits, store_cause: str | None = None
+) -> RoundFailed:
+    """Build the failure for a shard that has used ``backoff_limit`` attempts.
+
+    If the store has cost it any of them, as ``store_cause`` says, a series grants it new ones.
+    """
+    failure = _out_of_attempts(end, limits)
+    if store_cause is None:
+        return failure
+    return StoreTrouble(failure.reason, failure.message, store_cause)
+
+
+def _out_of_attempts(end: Exception | None, limits: Limits) -> RoundFailed:
     limit = limits.backoff_limit
     tries = f"{limit} attempt{'s' * (limit != 1)} without progress"
     if isinstance(end, TimedOut):

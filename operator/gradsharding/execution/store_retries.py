@@ -1,4 +1,4 @@
-"""Retry policy for an unreachable store, shared by rounds and series."""
+"""Retry policy for an unreachable, full or read-only store, shared by rounds and series."""
 
 import asyncio
 import math
@@ -8,7 +8,7 @@ from itertools import count
 from typing import TypeVar
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import StoreUnreachable
+from gradsharding.errors import StoreError, StoreNotWritable, StoreUnreachable
 
 T = TypeVar("T")
 
@@ -28,21 +28,25 @@ async def retry_until_reachable(
     operation: Callable[[], Awaitable[T]],
     tries: int = STORE_TRIES,
     sleep: Sleep = asyncio.sleep,
-    tell: Callable[[StoreUnreachable], None] = lambda _error: None,
+    tell: Callable[[StoreError], None] = lambda _error: None,
     seconds: float = 0.0,
 ) -> T:
     """Await ``operation``, retrying on StoreUnreachable until ``tries`` and ``seconds`` are used up.
 
-    ``tell`` receives the first such error. Other exceptions propagate.
+    StoreNotWritable needs a repair, so it is retried only for ``seconds``. ``tell`` receives the
+    first error of each kind. Other exceptions propagate.
     """
     until = time.monotonic() + seconds
+    reported: set[type] = set()
     for failures in count():
         try:
             return await operation()
-        except StoreUnreachable as error:
-            if failures >= tries and time.monotonic() >= until:
+        except (StoreUnreachable, StoreNotWritable) as error:
+            has_tries = isinstance(error, StoreUnreachable) and failures < tries
+            if not has_tries and time.monotonic() >= until:
                 raise
-            if failures == 0:
+            if type(error) not in reported:
                 tell(error)
+            reported.add(type(error))
         await sleep(min(30.0, 2.0 ** min(failures, STORE_TRIES)))
     raise AssertionError  # count() does not end

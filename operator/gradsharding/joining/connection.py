@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import TypeVar
 
 from gradsharding.api.pointer import Pointer
@@ -49,11 +50,12 @@ class Connection:
                 is_reported = True
             time.sleep(self._options.poll_seconds)
 
-    def retry(self, request: Callable[[], T]) -> T:
-        """Repeat a request until the store is reachable."""
+    def retry(self, request: Callable[[], T], write_seconds: float = inf) -> T:
+        """Repeat a request through an outage, and for ``write_seconds`` while writes are rejected."""
         if not self._options.awaits_store:
             return request()
-        return self.with_valid_urls(partial(retry_until_reachable, request, self.tell))
+        retrying = partial(retry_until_reachable, request, self.tell, write_seconds=write_seconds)
+        return self.with_valid_urls(retrying)
 
     def transfer(self, request: Callable[..., T], step: str) -> T:
         """Run a download or an upload, and report its progress."""

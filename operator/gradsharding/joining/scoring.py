@@ -5,7 +5,7 @@ from functools import partial
 from math import inf
 
 from gradsharding.api.pointer import Model, Pointer
-from gradsharding.client.series.evaluating import NO_SCORES
+from gradsharding.client.series.evaluating import NO_SCORES, seconds_to_store_scores
 from gradsharding.client.series.federation import Federation
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import StoreError, UpdateError
@@ -85,7 +85,8 @@ class Scoring:
             raise TrainerFailed("the evaluation reported no valid metric")
         count = options.num_examples if scores.num_examples is None else scores.num_examples
         submit = partial(self._federation.submit_evaluation, scores.metrics or NO_SCORES, count)
-        is_stored = self._connection.retry(submit)
+        write_seconds = seconds_to_store_scores(current, is_evaluator=self._federation.is_evaluator)
+        is_stored = self._connection.retry(submit, write_seconds)
         self._has_succeeded = True
         if not is_stored or not scores.metrics:
             return None

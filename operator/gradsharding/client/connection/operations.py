@@ -24,6 +24,7 @@ from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.pinned_range import PinnedRange, range_headers
 from gradsharding.store.wire.requests import MAX_BODY, content_md5
 from gradsharding.store.wire.response import METADATA_PREFIX
+from gradsharding_reducer.network.retry_rules import is_full
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -259,8 +260,9 @@ def complete(
     store: Access, key: str, upload: str, etags: Mapping[int, str], *, replace: bool
 ) -> tuple[str | None, str]:
     """Join the parts. Returns the ETag, or else None and the error code. Both may be empty."""
+    action = f"complete an upload of {key!r}"
     response = store.ask(
-        f"complete an upload of {key!r}",
+        action,
         "POST",
         key,
         upload_query(upload),
@@ -269,6 +271,8 @@ def complete(
         accept=(200, 404, 409, 412),
     )
     etag, code = parse_completion(response)
+    if is_full(response.status, code):  # the error may follow a status of 200
+        raise response.error(store.bucket, action, code)
     return etag, {404: "NoSuchUpload", 409: "ConditionalRequestConflict"}.get(response.status, code)
 
 

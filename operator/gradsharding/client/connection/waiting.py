@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
-from gradsharding.errors import StoreUnreachable
+from gradsharding.errors import StoreError, StoreNotWritable, StoreUnreachable
 from gradsharding.store.wire.polling import QUICKEST_SECONDS, quick_pause
 
 if TYPE_CHECKING:
@@ -40,6 +40,8 @@ pointer has changed. A long round gains nothing from the quickest polls."""
 _TRAINING_RATIO = 3
 """While a site trains, a default interval is the time since it began divided by this."""
 _MAX_TRAINING_PAUSE = 30.0
+_FIRST_WRITE_PAUSE = 1.0
+_MAX_WRITE_PAUSE = 30.0
 
 
 class DefaultInterval(float):
@@ -222,20 +224,47 @@ class Waiting:
         return min(self._schedule.pause(self._poll, time.monotonic() - begun), left)
 
 
-def retry_until_reachable(request: Callable[[], T], tell: Tell, pause_seconds: float = 5.0) -> T:
-    """Call ``request`` until the store is reachable, and report each kind of cause once."""
+class WriteBackoff:
+    """The pauses between writes that a full or read-only store rejects, for up to ``seconds``.
+
+    They grow, because each attempt may encode and send a whole update.
+    """
+
+    def __init__(self, seconds: float = inf) -> None:
+        self._until = time.monotonic() + seconds
+        self._pause = _FIRST_WRITE_PAUSE
+
+    def after(self, error: StoreNotWritable) -> float:
+        """Return the seconds to sleep, or raise ``error`` if the time is up."""
+        left = self._until - time.monotonic()
+        if left <= 0:
+            raise error
+        pause = min(self._pause, left)
+        self._pause = min(2 * self._pause, _MAX_WRITE_PAUSE)
+        return pause
+
+
+def retry_until_reachable(
+    request: Callable[[], T], tell: Tell, pause_seconds: float = 5.0, *, write_seconds: float = inf
+) -> T:
+    """Call ``request`` until the store is reachable, and report each kind of cause once.
+
+    A full or read-only store is retried too, for ``write_seconds``.
+    """
     reported: set[type] = set()
+    backoff = WriteBackoff(write_seconds)
     while True:
         try:
             return request()
-        except StoreUnreachable as error:
+        except (StoreUnreachable, StoreNotWritable) as error:
+            pause = backoff.after(error) if isinstance(error, StoreNotWritable) else pause_seconds
             if type(error) not in reported:
                 tell(_outage_message(error))
             reported.add(type(error))
-        time.sleep(pause_seconds)
+        time.sleep(pause)
 
 
-def _outage_message(error: StoreUnreachable) -> str:
+def _outage_message(error: StoreError) -> str:
     return f"waiting for the store: {error}"
 
 

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client.connection.url_access import URLS_EXPIRED
-from gradsharding.client.connection.waiting import POLL_SECONDS
+from gradsharding.client.connection.waiting import POLL_SECONDS, WriteBackoff
 from gradsharding.client.errors import TooLate
 from gradsharding.client.in_process.files import SiteFiles
 from gradsharding.client.in_process.messages import log, tell
 from gradsharding.client.in_process.offer import Offer
 from gradsharding.client.series.diverged_rounds import DivergedRounds
+from gradsharding.client.series.evaluating import seconds_to_store_scores
 from gradsharding.client.series.same_start import can_count
 from gradsharding.client.series.transfers.delta import delta_rules
 from gradsharding.documents.evaluation import evaluated_model
@@ -27,6 +28,7 @@ from gradsharding.errors import (
     GradsShardingError,
     ResourceError,
     StoreError,
+    StoreNotWritable,
     StoreRefused,
     StoreUnreachable,
     UpdateError,
@@ -271,8 +273,12 @@ class Participant:
 
     def evaluate(self, metrics: Mapping[str, Any], num_examples: float | None) -> None:
         """Send scores of the last fetched model. A failure is reported, and costs no update."""
+        assert self._current is not None
+        federation = self._federation
+        seconds = seconds_to_store_scores(self._current, is_evaluator=federation.is_evaluator)
+        submit = partial(federation.submit_evaluation, metrics, num_examples)
         try:
-            self._retry(partial(self._federation.submit_evaluation, metrics, num_examples))
+            self._retry(submit, write_seconds=seconds)
         except (StoreError, UpdateError) as error:
             tell(f"no evaluation was sent: {error}")
 
@@ -289,15 +295,26 @@ class Participant:
             if time.monotonic() - self._last_poll > _TRANSFER_POLL_SECONDS:
                 self._poll()
 
-    def _retry(self, request: Callable[[], T], *, retries_outages: bool = True) -> T:
-        """Repeat a request through outages and expired URLs, so that the training is not lost."""
+    def _retry(
+        self, request: Callable[[], T], *, retries_outages: bool = True, write_seconds: float = inf
+    ) -> T:
+        """Repeat a request through outages and expired URLs, so that the training is not lost.
+
+        A full or read-only store is retried for ``write_seconds``.
+        """
         reported = None
+        backoff = WriteBackoff(write_seconds)
         while True:
+            pause: float = POLL_SECONDS
             try:
                 return request()
             except StoreUnreachable as error:
                 if not retries_outages:
                     raise
+                cause = type(error).__name__
+                message = f"waiting for the store: {error}"
+            except StoreNotWritable as error:
+                pause = backoff.after(error)
                 cause = type(error).__name__
                 message = f"waiting for the store: {error}"
             except StoreRefused as error:
@@ -308,7 +325,7 @@ class Participant:
             if cause != reported:
                 tell(message)
             reported = cause
-            self._sleep(POLL_SECONDS)
+            self._sleep(pause)
 
     def _sleep(self, seconds: float) -> None:
         if self._stopping.wait(seconds):

@@ -14,7 +14,13 @@ from gradsharding.client.connection.operations import IgnoreDenied, put_bytes, r
 from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.errors import TooLate
 from gradsharding.client.secure.dropout_notice import is_collecting
-from gradsharding.errors import GradsShardingError, StoreError, StoreRefused, StoreUnreachable
+from gradsharding.errors import (
+    GradsShardingError,
+    StoreError,
+    StoreNotWritable,
+    StoreRefused,
+    StoreUnreachable,
+)
 from gradsharding.secure.phases import (
     PUBLISHED_LIMIT,
     LeftOut,
@@ -32,6 +38,7 @@ _MAX_PAUSE = 2.0
 _BACKOFF = 0.1
 """Between reads of an open phase, a site pauses for a tenth of the time that it has waited."""
 _READS_PER_POINTER = 4
+_LONGEST_PHASE_SECONDS = 60.0
 _JOIN_SECONDS = 2.0
 """How long ``join`` waits for a request of the thread. A silent store must not delay an exit."""
 
@@ -120,8 +127,9 @@ class EnteredRound:
                 if not is_logged:
                     log.info("round %d: cannot exchange keys yet: %s", self.pointer.round, error)
                 is_logged = True
-                if isinstance(error, StoreRefused) and error.code == URLS_EXPIRED:
-                    # A new invitation may arrive, and Shares would close before training ends.
+                has_expired = isinstance(error, StoreRefused) and error.code == URLS_EXPIRED
+                if has_expired or isinstance(error, StoreNotWritable):
+                    # Either may be fixed soon, and Shares would close before training ends.
                     self._stop.wait(self._max_pause)
                     continue
             except GradsShardingError as error:
@@ -142,7 +150,7 @@ class EnteredRound:
             return
         key = message_key(self.pointer.prefix, phase, self._member)
         try:
-            put_bytes(self._store.other(self.pointer.bucket), key, self._messages[phase], until)
+            self._put(key, self._messages[phase], until)
         except StoreError:
             # A member's URLs are withdrawn when its round closes.
             with suppress(StoreError):
@@ -150,6 +158,19 @@ class EnteredRound:
             raise
         self._written.add(phase)
         log.info("round %d: sent the %s message", self.pointer.round, phase)
+
+    def _put(self, key: str, message: bytes, until: float) -> None:
+        """Write a message. A phase is too short for the caller's backoff after a full store."""
+        store = self._store.other(self.pointer.bucket)
+        give_up_at = min(until, time.monotonic() + _LONGEST_PHASE_SECONDS)
+        while True:
+            try:
+                put_bytes(store, key, message, until)
+            except StoreNotWritable:
+                if time.monotonic() >= give_up_at or self._stop.wait(self._max_pause):
+                    raise
+            else:
+                return
 
     def _wait_for(self, phase: Phase, until: float = inf) -> bytes:
         started = time.monotonic()

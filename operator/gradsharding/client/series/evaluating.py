@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import time
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,20 @@ if TYPE_CHECKING:
 
 NO_SCORES: Mapping[str, float] = MappingProxyType({})
 """Tells the series not to wait for this site's scores. Any other empty mapping is a mistake."""
+
+_DEFAULT_WAIT_SECONDS = 60.0
+_SHARE_OF_ROUND = 0.1
+
+
+def seconds_to_store_scores(pointer: Pointer, *, is_evaluator: bool) -> float:
+    """Return how long a site waits for a full or read-only store to take its scores.
+
+    Scores can have a bucket of their own, so waiting must not cost a trainer its round.
+    """
+    seconds = pointer.evaluation_seconds or _DEFAULT_WAIT_SECONDS
+    if is_evaluator or pointer.has_ended or pointer.deadline is None:
+        return seconds
+    return min(seconds, _SHARE_OF_ROUND * (pointer.deadline - time.time()))
 
 
 def send_evaluation(

@@ -442,6 +442,7 @@ class Federation:
                 secure aggregation, also if a value is NaN or beyond the roster's range.
             ProtocolError: The coordinator violated the protocol of secure aggregation. The site has
                 left the round.
+            StoreNotWritable: The store is full or read-only. Keep the update, and call again later.
             StoreError: The store rejected a request or is unreachable.
         """
         from gradsharding.client.series.no_examples import has_no_examples  # loads numpy

@@ -1,4 +1,4 @@
-"""Keep a round of a series waiting while its platform is unusable.
+"""Keep a round of a series waiting while its platform is unusable, or cannot use the store.
 
 Failing would discard the sites' work, and the next round would fail in the same way. Nothing is
 stored: a process that takes over invokes the shards, and finds the cause again.
@@ -11,7 +11,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.reason import Reason
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
-from gradsharding.rounds.state.step import RoundPhase, Step
+from gradsharding.rounds.state.step import RoundPhase, Step, StoreTrouble
 
 _DECLARED_GROUPS = {platform.unusable_reasons for platform in PLATFORMS.values()}
 
@@ -25,22 +25,36 @@ UNUSABLE_PLATFORM = {
 }
 """The failures that do not depend on a round's updates."""
 
+_MAX_PAUSE_FACTOR = 10
+"""Each test of the store costs an invocation, so the pause doubles up to five minutes."""
+
 
 class PlatformHold:
-    """Turns the failures of an unusable platform into a blocker and periodic retries."""
+    """Turns failures that a repair would end into a blocker and periodic retries."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, *, awaits_platform: bool = True, awaits_store: bool = False
+    ) -> None:
         self._context = context
+        self._awaits_platform = awaits_platform
+        self._awaits_store = awaits_store
         self._retry_at: float | None = None
         self._blocker: tuple[Reason, str] | None = None
         self._blocked_at = ("", 0)
         """The plan's digest and its number of finished parts when the blocker was last seen."""
+        self._pause_factor = 1
+        self._testing_shard: int | None = None
+        """While the store is the cause, the only shard that is retried."""
 
     def holds(self, failure: RoundFailed, observation: Observation) -> bool:
         """Return whether the round outlasts this failure of a shard."""
-        if failure.reason is Reason.NO_PROGRESS and observation.decided is not None:
-            return False  # the store has rejected parts, so the upload may have to be replaced
-        return failure.reason in UNUSABLE_PLATFORM
+        # After the store has rejected parts, the upload may have to be replaced instead.
+        may_have_damaged_upload = observation.decided is not None
+        if isinstance(failure, StoreTrouble):
+            return self._awaits_store and not may_have_damaged_upload
+        if failure.reason is Reason.NO_PROGRESS and may_have_damaged_upload:
+            return False
+        return self._awaits_platform and failure.reason in UNUSABLE_PLATFORM
 
     def wait(self, observation: Observation, revision: Revision) -> Step | None:
         """Return the step of a round that is held, or None if it can proceed."""
@@ -48,11 +62,15 @@ class PlatformHold:
         if failure is None or not self.holds(failure, observation):
             self._retry_at = None
             return None
-        self._blocker = (Reason(failure.reason), failure.message)
-        self._blocked_at = (revision.digest, len(revision.state.reported))
+        self._note_cause(failure, observation)
+        position = (revision.digest, len(revision.state.reported))
+        if position != self._blocked_at or self._testing_shard is None:
+            self._pause_factor = 1
+        self._blocked_at = position
         now = self._context.clock()
         if self._retry_at is None:
-            self._retry_at = now + self._context.timing.longest
+            self._retry_at = now + self._pause_factor * self._context.timing.longest
+            self._pause_factor = min(2 * self._pause_factor, _MAX_PAUSE_FACTOR)
         return Step(
             RoundPhase.REDUCING,
             delay=max(0.0, self._retry_at - now),
@@ -64,8 +82,24 @@ class PlatformHold:
             blocker=self._blocker,
         )
 
+    def _note_cause(self, failure: RoundFailed, observation: Observation) -> None:
+        if not isinstance(failure, StoreTrouble):
+            self._blocker = (Reason(failure.reason), failure.message)
+            self._testing_shard = None
+            return
+        is_denied = failure.reason is Reason.STORE_DENIED
+        reason = Reason.STORE_DENIED if is_denied else Reason.STORE_UNREACHABLE
+        origin = self._context.output.origin
+        self._blocker = (reason, f"the functions cannot use the store {origin}: {failure.cause}")
+        shards = observation.calls.given_up
+        self._testing_shard = next(shard for shard in shards if shards[shard].why is failure)
+
     def with_blocker(self, step: Step) -> Step:
         """Keep reporting the cause until a retry finishes a part, so that a status is steady."""
-        if step.missing and (step.digest, step.counts.parts_reported) == self._blocked_at:
-            return replace(step, blocker=self._blocker)
-        return step
+        if not step.missing or (step.digest, step.counts.parts_reported) != self._blocked_at:
+            return step
+        step = replace(step, blocker=self._blocker)
+        shard = self._testing_shard
+        if shard is None or shard not in step.missing:
+            return step
+        return replace(step, missing={shard: step.missing[shard]}, tests_store=True)

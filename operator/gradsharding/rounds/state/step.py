@@ -16,6 +16,17 @@ from gradsharding.store import ObjectInfo
 from gradsharding_reducer.task import ReduceResult
 
 
+class StoreTrouble(RoundFailed):
+    """A shard's failure that a repair of the store, or of the functions' way to it, would end.
+
+    ``reason`` and ``message`` are for a round that fails, and ``cause`` for one that waits.
+    """
+
+    def __init__(self, reason: AnyReason, message: str, cause: str) -> None:
+        super().__init__(reason, message)
+        self.cause = cause
+
+
 @dataclass(frozen=True, slots=True)
 class GivenUp:
     """A shard that is not retried, unless the store shows that its failed invocation progressed."""
@@ -127,6 +138,8 @@ class Step:
     """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
     blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
     """The reason to wait for the platform, or for the series to add members to the sample."""
+    tests_store: bool = field(default=False, kw_only=True)
+    """Whether the round waits for its store, so that an invocation only tests for a repair."""
     committed: ObjectInfo | None = field(default=None, kw_only=True)
     """The output, in the step that has written its manifest. Only the cleanup remains."""
     stop: bool = False
