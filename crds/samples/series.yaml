@@ -17,6 +17,7 @@ spec:
   initialModel: {key: training/0/model.safetensors}           # change: upload it to the output bucket first
   pointer: {bucket: federation, key: training/latest.json}    # change
   onRoundFailure: Stop                   # or Retry (with retries: 3) to rerun a failed round, or Skip
+  onSilentMembers: Wait                  # renew the deadline while silent sites keep a round from its quorum
   history: 10                            # finished AggregationRounds to keep; outputs always remain
   # compression: Int8                    # Int4 or Int1: clients upload quantized deltas and download patches
   template:                              # the spec of a round, as in round.yaml

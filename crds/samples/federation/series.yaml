@@ -11,6 +11,7 @@ spec:
     - {name: west, secretName: handwriting-west}
   initialModel: {key: FOLDER/0/model.safetensors}
   pointer: {bucket: BUCKET, key: FOLDER/latest.json}
+  onSilentMembers: Wait                  # an outage at the sites fails no round
   evaluation: {}                         # every site scores every model
   best: {metric: accuracy, mode: Max}
   template:

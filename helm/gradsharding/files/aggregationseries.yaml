@@ -629,6 +629,13 @@ spec:
                     secureAggregation, Retry is rejected and a failed round is always skipped. Unset means Stop.
                   enum: [Stop, Retry, Skip]
                   default: Stop
+                onSilentMembers:
+                  type: string
+                  description: >-
+                    onSilentMembers is the policy for a round that misses its quorum only because sites have sent nothing.
+                    Wait keeps its updates and gives it a new deadline, as often as needed. Fail leaves it to
+                    onRoundFailure. A change also applies to the open round. Unset means Fail.
+                  enum: [Fail, Wait]
                 retries:
                   type: integer
                   format: int32

@@ -6,7 +6,7 @@ SERIES_FIELDS = {
     "spec": (
         "rounds", "firstRound", "initialModel", "compression", "evaluation", "onRoundFailure",
         "retries", "history", "best", "trainerSettings", "discardedRounds", "retention", "pointer",
-        "template", "sampling", "maxRequestMiB",
+        "template", "sampling", "maxRequestMiB", "onSilentMembers",
     ),
     "spec.best": ("metric", "mode", "patience"),
     "spec.lateUpdates": ("maxStaleness",),

@@ -63,6 +63,8 @@ NUMBERED = (("updates", "prefix"), ("output", "key"), ("output", "statePrefix"))
 STOP = "Stop"
 RETRY = "Retry"
 SKIP = "Skip"
+FAIL = "Fail"
+WAIT = "Wait"
 MIN = "Min"
 MAX = "Max"
 _MAX_ROUNDS = 1_000_000
@@ -208,6 +210,8 @@ class SeriesSpec:
     sampling: Sampling | None = None
     max_request_mib: int | None = None
     """The largest request body that sites with presigned URLs send."""
+    on_silent_members: str | None = None
+    """Fail or Wait. None acts as Fail, but the author may not know of the choice."""
     _settings_json: bytes = field(init=False, repr=False)
     """Stands for ``trainer_settings`` in comparisons, because Python takes 1 and True for equal."""
     _cached_rounds: dict[tuple[int, int | None], RoundSpec] = field(
@@ -265,6 +269,11 @@ class SeriesSpec:
     def last_round(self) -> int:
         """The number of the last round."""
         return self.first_round + self.rounds - 1
+
+    @property
+    def awaits_silent(self) -> bool:
+        """Whether a round gets a new deadline if silent members could complete its quorum."""
+        return self.on_silent_members == WAIT
 
     @property
     def tries(self) -> int:
@@ -443,6 +452,7 @@ def parse_series(document: object) -> SeriesSpec:
         discarded_rounds=_discarded_rounds(spec),
         sampling=read_sampling(spec),
         max_request_mib=spec.integer("maxRequestMiB", _REQUEST_MIB, None),
+        on_silent_members=spec.optional_choice("onSilentMembers", (FAIL, WAIT)),
     )
     _check(series, spec)
     _check_published(series, spec)
@@ -452,7 +462,7 @@ def parse_series(document: object) -> SeriesSpec:
 _SPEC = (
     "rounds", "firstRound", "template", "initialModel", "onRoundFailure", "retries", "history",
     "suspend", "pointer", "best", "retention", "compression", "members", "lateUpdates", "evaluation",
-    SECURE, TRAINER_SETTINGS, "discardedRounds", "sampling", "maxRequestMiB",
+    SECURE, TRAINER_SETTINGS, "discardedRounds", "sampling", "maxRequestMiB", "onSilentMembers",
 )  # fmt: skip
 
 
@@ -607,6 +617,8 @@ def _check_published(series: SeriesSpec, spec: Fields) -> None:
         published["spec.template.aggregation.buffers"] = first.aggregation.buffers
     if series.sampling is not None:
         largest = min(series.sampling.count * series.tries, MAX_SAMPLE)
+        if series.awaits_silent:  # a silent sample keeps growing
+            largest = MAX_SAMPLE
         published["spec.sampling"] = sorted(series.trainer_names, key=len)[-largest:]
     check_room(published)
 

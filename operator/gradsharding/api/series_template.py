@@ -11,7 +11,7 @@ import yaml
 
 from gradsharding.api.fields import describe_value
 from gradsharding.api.secure import DEFAULT_RANGE
-from gradsharding.api.series import KIND, NUMBER, load_series
+from gradsharding.api.series import KIND, NUMBER, WAIT, load_series
 from gradsharding.api.spec import API_VERSION
 from gradsharding.api.trainer_settings import validated_settings
 from gradsharding.errors import ResourceError
@@ -41,6 +41,8 @@ spec:
   initialModel: {{key: {initial_key}}}
   # Clients read the pointer to find the current round and its model.
   pointer: {{bucket: {bucket}, key: {pointer_key}}}
+  # Wait gives a round a new deadline while silent sites keep it from its quorum. Fail does not.
+  onSilentMembers: {on_silent_members}
 {policy}\
 {compression}\
 {evaluation}\
@@ -58,7 +60,7 @@ spec:
     updates:
       bucket: {bucket}
       prefix: {updates_prefix}
-      minCount: {min_clients}  # a round fails if it has fewer updates at its deadline
+      minCount: {min_clients}  # the quorum: a round needs this many updates
 {max_count}\
       deadlineSeconds: {deadline_seconds}  # allow for the slowest client's download, training and upload
 {selection}\
@@ -85,7 +87,7 @@ _BUFFERS = """\
       # The list replaces the default names, so it also has any BatchNorm statistics of the model.
       buffers: [{}]
 """
-_SKIP = "  onRoundFailure: Skip  # a missed deadline does not end the series for everyone\n"
+_SKIP = "  onRoundFailure: Skip  # a failed round does not end the series for everyone\n"
 _MEMBERS = """\
   # Only their updates count, and a round closes as soon as all have delivered.
   # This list and rounds can change while the series runs.
@@ -213,6 +215,7 @@ class SeriesTemplate:
     custom: CustomFunction | None = None
     memory_mib: int | None = None
     timeout_seconds: int | None = None
+    on_silent_members: str = WAIT
     buffers: tuple[str, ...] | None = None
     """Patterns of the tensors that are not trained, to which ``init_series`` adds the default ones.
 
@@ -294,6 +297,7 @@ class SeriesTemplate:
             addressing_style=self._addressing_line(),
             updates_prefix=_quoted(f"{self.prefix}{NUMBER}/updates/"),
             min_clients=self.min_clients,
+            on_silent_members=self.on_silent_members,
             policy=policy,
             best=self._best_line(),
             retention=self._retention_line(),

@@ -80,6 +80,9 @@ _SECONDS = range(1, _YEAR + 1)
 BEST_METRIC = "gradsharding.dev/best-metric"
 SAMPLE = "gradsharding.dev/sample"
 RESERVE = "gradsharding.dev/has-reserve"
+WIDENINGS = "gradsharding.dev/widenings"
+_ANNOTATED = ("best_metric", "sample", "has_reserve", "widenings")
+"""The fields of a ``RoundSpec`` that come from these annotations, and enter no digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +120,8 @@ class RoundSpec:
     has_reserve: bool = field(default=False, compare=False)
     """Whether the series adds members to the sample if the round misses its quorum, so that the round
     waits instead of failing. It reaches a round in a cluster as the annotation ``RESERVE``."""
+    widenings: int = field(default=0, compare=False)
+    """How often the sample has grown after a missed quorum. Its annotation is ``WIDENINGS``."""
 
     @property
     def prefixes(self) -> tuple[str, ...]:
@@ -241,6 +246,7 @@ def parse_round(document: object) -> RoundSpec:
         best_metric=_annotation(manifest.mapping("metadata"), BEST_METRIC),
         sample=annotated_sample(manifest.mapping("metadata")),
         has_reserve=_annotation(manifest.mapping("metadata"), RESERVE) == "true",
+        widenings=_widenings(manifest.mapping("metadata")),
     )
 
 
@@ -248,6 +254,13 @@ def annotated_sample(metadata: Mapping[str, Any]) -> tuple[str, ...] | None:
     """Return the sample in a round's metadata, or None if the round takes every member."""
     text = _annotation(metadata, SAMPLE)
     return None if text is None else tuple(text.split())
+
+
+def _widenings(metadata: Mapping[str, Any]) -> int:
+    try:
+        return int(_annotation(metadata, WIDENINGS) or 0)
+    except ValueError:
+        return 0
 
 
 def _annotation(metadata: Mapping[str, Any], key: str) -> str | None:
@@ -423,7 +436,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        if row.name in ("secrets", "members", "secure", "best_metric", "sample", "has_reserve"):
+        if row.name in ("secrets", "members", "secure", *_ANNOTATED):
             continue
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name

@@ -163,6 +163,7 @@ def wire(
         wiring.tuning,
         wiring.round_timing,
         replace(wiring.pauses, blocked=start_limit),
+        monotonic=wiring.monotonic,
     )
 
     metrics.queued.set_function(lambda: factory.queue.queued)

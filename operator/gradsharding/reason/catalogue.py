@@ -123,6 +123,11 @@ class Reason(StrEnum):
         "The round's sample has delivered fewer than `minCount` updates. Its series is about to "
         "create the round again with more members.",
         "If this lasts, check the status of the series.")
+    MEMBERS_SILENT = "MembersSilent", blocked(
+        "The round has missed its quorum because sites have sent nothing. It keeps its updates and "
+        "has a new deadline, since its series has `onSilentMembers: Wait`.",
+        "Check the sites that the message names, and their route to the store. To give the round "
+        "up, set `spec.onSilentMembers` to `Fail`.")
     SECRET_UNUSABLE = "SecretUnusable", blocked(
         "A Secret is missing, lacks a required key, or is not readable by the operator.",
         "Fix the Secret named in the message.")

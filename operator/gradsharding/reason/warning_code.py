@@ -42,6 +42,8 @@ class WarningCode(StrEnum):
     OCTAL_NUMBER = "OctalNumber"
     UNRELATED_MODELS = "UnrelatedModels"
     MEMBER_UNUSED = "MemberUnused"
+    SILENCE_SKIPS_ROUNDS = "SilenceSkipsRounds"
+    CLOCK_SKEW = "ClockSkew"
     SAT_OUT = "SatOut"
     TOO_FEW_MEMBERS = "TooFewMembers"
     MODEL_NOT_PINNED = "ModelNotPinned"

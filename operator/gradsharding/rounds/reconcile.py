@@ -37,7 +37,7 @@ from math import inf
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
-from gradsharding.errors import GradsShardingError, RoundFailed, StoreRefused, StoreUnreachable
+from gradsharding.errors import GradsShardingError, RoundFailed
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import check_patch
@@ -55,6 +55,7 @@ from gradsharding.rounds.collection.collected import Collected, Replacements
 from gradsharding.rounds.collection.collection_status import listing_state, waiting_step
 from gradsharding.rounds.collection.config_files import config_files, copy_config
 from gradsharding.rounds.collection.propose import propose, quorum_failure
+from gradsharding.rounds.collection.silence import Silence, find_silence
 from gradsharding.rounds.forecast import Forecast, KnownInputs, plain_forecast, secure_forecast
 from gradsharding.rounds.peeks import UpdatePeeks
 from gradsharding.rounds.results import is_final, manifest_damage
@@ -86,7 +87,6 @@ from gradsharding.rounds.rules.revise import discover_updates_region, put_plan, 
 from gradsharding.rounds.rules.stored import StoredRound, read_stored
 from gradsharding.rounds.secure.board import mark_failed
 from gradsharding.rounds.secure.exchange import Poll, SecureCollection
-from gradsharding.rounds.state.deadline import Deadline
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.output import Output
@@ -95,6 +95,7 @@ from gradsharding.rounds.state.progress import Progress, fully_uploaded, progres
 from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, Timing
+from gradsharding.rounds.timer import CollectionTimer
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
 
@@ -129,6 +130,9 @@ class RoundOptions:
         unusable: Returns the ETags of updates that an earlier run could not use. The round waits
             for their replacements until the deadline.
         members: Replaces ``spec.members`` if they can change while the round collects.
+        awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
+            from its quorum.
+        monotonic: Reveals jumps of ``clock``, which count as a restart of the process.
         check_store: Called before the first plan; raises StoreUnsupported.
         price: Computes the cost of the round, whether it succeeds or fails.
     """
@@ -142,6 +146,8 @@ class RoundOptions:
     rerun: bool = False
     unusable: Callable[[], Collection[str]] = tuple
     members: CurrentMembers | None = None
+    awaits_silent: Callable[[], bool] = lambda: False
+    monotonic: Callable[[], float] | None = None
     check_store: Callable[[Bucket, str], None] = lambda _bucket, _prefix: None
     price: Price = lambda _document: None
     clock: Callable[[], float] = time.time
@@ -202,13 +208,14 @@ class Round:
         self._stop_requested = False
         self._missing_record_polls = 0
         self._response_polls = 0
-        self._outage_since: float | None = None
-        self._follows_outage = False
-        self._deadline = Deadline(output, keys, spec.updates.deadline_seconds, self.started)
-        self._collection_start = self.started
-        """The value of ``started`` that ``_deadline`` was last set from."""
-        self._is_taking_over = options.keeps_deadline
-        """Whether the round may have been without a runner until now."""
+        self._timer = CollectionTimer(
+            self.context,
+            self._exchange,
+            self.started,
+            is_stored=options.keeps_deadline,
+            monotonic=options.monotonic,
+        )
+        self._deadline = self._timer.deadline
 
     @property
     def has_new_members(self) -> bool:
@@ -221,19 +228,17 @@ class Round:
         An outcome that this release cannot read is left for ``reconcile`` to report, and so is the
         failure of a secure round. With ``keeps_failure``, any failure is left.
         """
-        discard_earlier_run(
-            self.context, keeps_result=self._options.keeps_result, keeps_failure=keeps_failure
-        )
+        with self._timer.using_store():
+            discard_earlier_run(
+                self.context, keeps_result=self._options.keeps_result, keeps_failure=keeps_failure
+            )
 
     def reconcile(self, calls: Calls, intent: Intent = Intent.RUN) -> Step:
         """Reconcile once. Raises StoreError, after which it is safe to retry."""
-        begun = self.context.clock()
         self.peek_delay = inf
         try:
-            step = self._apply_rules(calls, intent)
-        except (StoreUnreachable, StoreRefused):
-            self.note_outage(begun)
-            raise
+            with self._timer.using_store():
+                step = self._apply_rules(calls, intent)
         except ContractError as error:
             # The round may be half done, so its objects are left for a release that can read them.
             remedy = (
@@ -241,7 +246,8 @@ class Round:
                 f"delete the objects under {self.context.keys.folder}"
             )
             return self._finish(False, Reason.INCOMPATIBLE_RELEASE, f"{error}: {remedy}", None)
-        self._outage_since = None
+        self._timer.note_step(step.until)
+        self._timer.expect_in(min(step.delay, self.peek_delay))
         limit = self.context.spec.active_deadline_seconds
         is_undecided = step.phase in (RoundPhase.COLLECTING, RoundPhase.REDUCING)
         if limit is not None and is_undecided and step.delay:
@@ -254,12 +260,11 @@ class Round:
 
         Rejected keys count too, since they have also signed the sites' URLs.
         """
-        if self._outage_since is None:
-            self._outage_since = since
+        self._timer.note_outage(since)
 
     def note_earlier_outage(self) -> None:
         """Give the collection its full time again, after an outage whose start is unknown."""
-        self._follows_outage = True
+        self._timer.note_earlier_outage()
 
     def peek(self) -> bool:
         """Look only for the updates of a collecting round, and return whether to reconcile early.
@@ -270,13 +275,13 @@ class Round:
         self.peek_delay = inf
         peeks = self._exchange or self._peeks
         try:
-            is_due = peeks.peek(begun)
-        except GradsShardingError as error:
-            if isinstance(error, StoreUnreachable | StoreRefused):
-                self.note_outage(begun)
+            with self._timer.using_store():
+                is_due = self._timer.has_news or peeks.peek(begun)
+        except GradsShardingError:
             return True
         self.peek_delay = peeks.peek_delay
-        return is_due
+        self._timer.expect_in(self.peek_delay)
+        return is_due or self._timer.has_news
 
     def forecast(self, step: Step) -> Forecast | None:
         """Return the prospects after the last ``step``, if it waits for sites and knows a layout.
@@ -358,11 +363,12 @@ class Round:
             self._deadline.discard(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
-        if early is None:
-            step = self._collect(observation)
-        else:
-            self._update_deadline(observation, context.clock())
-            step = self._close_or_wait(early, observation)
+        self._timer.update(listing, self.started)
+        if self._timer.was_absent:
+            early = None  # its time may be from before a jump of the clock
+        step = (
+            self._collect(observation) if early is None else self._close_or_wait(early, observation)
+        )
         if step.until is None:
             return step
         self._is_waiting = self._exchange is None
@@ -543,7 +549,6 @@ class Round:
     def _collect(self, observation: Observation) -> Step:
         context = self.context
         begun = context.clock()
-        self._update_deadline(observation, begun)
         try:
             base = read_base_inputs(context.output, context.spec, self._base_inputs)
             self._base_inputs = base
@@ -556,12 +561,15 @@ class Round:
         except RoundFailed as error:
             return fail(context, observation, error, collected=self._collected)
         self._listed_members = members = self._current_members()
-        if self._is_taking_over and self._needs_new_deadline(begun):
-            self._deadline.restart(begun)
-        self._is_taking_over = False
+        if self._timer.was_absent:
+            self._timer.take_over(begun, lambda: len(self._list_updates().accepted))
+            self._peeks = UpdatePeeks(context, self._list_updates)  # its times may be obsolete
         if self._exchange is not None and base is not None:
             deadline = self._deadline.until if self._options.wait else begun
-            poll = Poll(base.layout, members or (), begun, deadline, lambda: self.has_new_members)
+            renew = self._timer.renew if self._options.awaits_silent() else None
+            poll = Poll(
+                base.layout, members or (), begun, deadline, lambda: self.has_new_members, renew
+            )
             return self._exchange_masks(self._exchange, poll, observation)
         return self._close_or_wait(_ListedUpdates(self._list_updates(), begun), observation)
 
@@ -580,22 +588,55 @@ class Round:
         max_count = None if awaited else closing_count(context.spec, collected)
         match quorum(accepted, limits.min_count, max_count, left):
             case Quorum.WAIT:
-                self._peeks.follow(collected, awaited, started=self.started, begun=begun)
-                self.peek_delay = self._peeks.peek_delay
-                delay = self._waiting_delay(collected, begun, until)
-                return waiting_step(limits, collected, awaited, until, delay)
+                return self._wait(listed, awaited)
             case Quorum.FAILED:
-                failure = quorum_failure(context.spec, collected)
-                if not context.spec.has_reserve or failure.reason is not Reason.QUORUM_NOT_MET:
-                    return fail(context, observation, failure, collected=collected)
-                step = waiting_step(limits, collected, awaited, until, context.timing.longest)
-                return replace(step, blocker=(Reason.AWAITING_SAMPLE, failure.message))
+                return self._miss_quorum(listed, observation)
             case Quorum.START if self.has_new_members:
                 # A listing can be slow, and a member that was removed meanwhile must not count.
                 return waiting_step(limits, collected, awaited, until, 0.0)
             case Quorum.START:
                 self._options.check_store(context.output, context.keys.folder)
                 return self._plan(collected, observation)
+
+    def _wait(self, listed: _ListedUpdates, awaited: list[str]) -> Step:
+        collected = listed.collected
+        until = self._deadline.until
+        started = min(self.started, self._deadline.started)  # the clock may have stepped back
+        self._peeks.follow(collected, awaited, started=started, begun=listed.begun)
+        self.peek_delay = self._peeks.peek_delay
+        delay = self._waiting_delay(collected, listed.begun, until)
+        step = waiting_step(self.context.spec.updates, collected, awaited, until, delay)
+        return self._with_silence(step, self._silence(collected))
+
+    def _miss_quorum(self, listed: _ListedUpdates, observation: Observation) -> Step:
+        """Ask for a larger sample, or else wait for silent sites, or else fail."""
+        context = self.context
+        spec = context.spec
+        collected = listed.collected
+        failure = quorum_failure(spec, collected)
+        is_silent = self._silence(collected) is not None
+        may_widen = spec.has_reserve and (is_silent or not spec.widenings)
+        if may_widen and failure.reason is Reason.QUORUM_NOT_MET:
+            until = self._deadline.until
+            step = waiting_step(spec.updates, collected, [], until, context.timing.longest)
+            return replace(step, blocker=(Reason.AWAITING_SAMPLE, failure.message))
+        if is_silent:
+            self._timer.renew()
+            return self._wait(listed, self._replacements.awaited(collected))
+        return fail(context, observation, failure, collected=collected)
+
+    def _silence(self, collected: Collected) -> Silence | None:
+        if not self._options.awaits_silent():
+            return None
+        return find_silence(self.context.spec.updates, collected)
+
+    def _with_silence(self, step: Step, silence: Silence | None) -> Step:
+        """Report the silent sites, once they have made the round miss a deadline."""
+        # A sample's first growth is routine, but only silence makes it grow again.
+        is_overdue = self._deadline.renewals > 0 or self.context.spec.widenings > 1
+        if silence is None or not is_overdue:
+            return step
+        return replace(step, blocker=silence.blocker(step.message))
 
     def _waiting_delay(self, collected: Collected, begun: float, until: float) -> float:
         timing = self.context.timing
@@ -604,36 +645,6 @@ class Round:
         if timing.expects_updates:  # its peeks watch the updates, and its series the rest
             return min(timing.recheck, left)
         return self._cadence.after(listing_state(collected), now - begun, left)
-
-    def _update_deadline(self, observation: Observation, now: float) -> None:
-        """Apply a resumption, a stored deadline, and an outage that has ended."""
-        if self.started != self._collection_start:  # resuming restarted the collection
-            self._collection_start = self.started
-            self._deadline.restart(self.started)
-        if self._is_taking_over:
-            self._deadline.load(observation.listing)
-        if self._outage_since is not None:  # the store has responded again
-            self._deadline.extend(now - self._outage_since)
-            if self._exchange is not None:
-                self._exchange.postpone(now - self._outage_since)
-            self._outage_since = None
-        if self._follows_outage:
-            self._deadline.restart(now)
-            self._follows_outage = False
-
-    def _needs_new_deadline(self, now: float) -> bool:
-        """Return whether the round would fail for the time that it has spent without a runner."""
-        spec = self.context.spec
-        left = self._deadline.until - now
-        # The sites of a secure round are promised half of the time for training.
-        is_short = left < spec.updates.deadline_seconds / 2
-        if self._exchange is not None and is_short and self._exchange.is_before_training():
-            return True
-        if left > 0:
-            return False
-        collected = self._list_updates()
-        threshold = spec.secure.roster.threshold if spec.secure else 0
-        return len(collected.accepted) < max(spec.updates.min_count, threshold)
 
     def _exchange_masks(
         self, exchange: SecureCollection, poll: Poll, observation: Observation
@@ -649,7 +660,7 @@ class Round:
         self._collected = exchange.collected
         if isinstance(result, Step):
             self.peek_delay = exchange.peek_delay if result.delay else inf
-            return result
+            return self._with_silence(result, exchange.silence)
         assert self._collected is not None
         return self._plan(self._collected, observation, result)
 

@@ -146,6 +146,7 @@ async def run_on_platform(
     is_method_replaced: bool = False,
     keeps_failure: bool = False,
     outage_seconds: float = 0.0,
+    awaits_silent: Callable[[], bool] = lambda: False,
 ) -> Finished:
     """Start or resume a round on open buckets. Cancellation leaves it resumable.
 
@@ -173,6 +174,8 @@ async def run_on_platform(
             The round then does not wait for its own, which may never return.
         keeps_failure: Whether to report a stored failure instead of running the round again.
         outage_seconds: The least time for which an unreachable store is retried.
+        awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
+            from its quorum.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -198,6 +201,8 @@ async def run_on_platform(
         timing=timing,
         unusable=lambda: unusable,
         members=members,
+        awaits_silent=awaits_silent,
+        monotonic=time.monotonic,
     )
     round_ = Round(spec, cli_uid(spec), updates, output, options)
     driver = RoundDriver(round_, platform, ca_pem, noise_secret=secret_for(spec, noise_secret))

@@ -160,6 +160,8 @@ def execute_series(
                 members=lambda: members_of(series_run.series, spec),
                 opened=series_run.opened,
                 leaves_cleanup=True,
+                # Like its store, the sites of a trial have nobody to bring them back.
+                awaits_silent=lambda: runtime.awaits_store and series_run.series.awaits_silent,
                 is_method_replaced=is_method_replaced(spec, series_run.series),
                 keeps_failure=not series_run.may_discard_failure,
                 outage_seconds=series_run.outage_seconds,

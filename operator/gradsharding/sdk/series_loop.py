@@ -293,8 +293,9 @@ class SeriesRun:
                     self._notify(f"round {round_.number} rejects {update.key!r}: {update.cause}")
             round_ = replace(round_, rejections=RoundRejections(round_.number, step.rejections))
         reason, cause = step.blocker or (None, "")
-        if reason is not round_.blocked_by:
-            message = f"{cause}. {_HELD}" if reason else ""
+        is_silent = reason is Reason.MEMBERS_SILENT
+        if reason is not round_.blocked_by or (is_silent and cause != round_.message):
+            message = f"{cause}. {_HELD}" if reason and not is_silent else cause
             round_ = replace(round_, blocked_by=reason, message=message)
             self._changed.set()
         if step.deadline not in (None, self._deadline):

@@ -6,6 +6,7 @@ sites may be training. A round whose sample has grown is deleted and started aga
 
 from collections.abc import Container, Sequence
 from dataclasses import replace
+from math import ceil
 
 from gradsharding.api.members import MAX_SAMPLE
 from gradsharding.api.series import SeriesSpec
@@ -57,32 +58,53 @@ def needs_more_members(
         return False
     if len(remaining) < min(needed, len(series.trainer_names), MAX_SAMPLE):
         return True  # with expired members, the round at least waits instead of failing
-    return _can_grow(series, sample, expired)
+    return can_grow(series, sample, expired)
 
 
 def has_reserve(series: SeriesSpec, record: RoundRecord, expired: Container[str]) -> bool:
     """Return whether ``widen`` would add members to a round that misses its quorum."""
-    if record.sample is None or record.is_widened:
+    if record.sample is None or (record.is_widened and not series.awaits_silent):
         return False
-    return _can_grow(series, record.sample, expired)
+    return can_grow(series, record.sample, expired)
 
 
-def _can_grow(series: SeriesSpec, sample: Sequence[str], expired: Container[str]) -> bool:
+def count_widenings(
+    series: SeriesSpec, record: RoundRecord, tries: int, expired: Container[str]
+) -> int:
+    """Estimate from its size how often ``widen`` has added to a sample. Only zero is exact."""
+    if not record.is_widened or record.sample is None:
+        return 0
+    if series.sampling is None:
+        return 1
+    able = sum(name not in expired for name in record.sample)
+    return max(1, ceil(able / series.sampling.count) - tries)
+
+
+def can_grow(series: SeriesSpec, sample: Sequence[str], expired: Container[str]) -> bool:
+    """Return whether a member with access could still join a sample."""
     names = set(series.trainer_names)
     has_room = len(names.intersection(sample)) < MAX_SAMPLE
     return has_room and any(name not in expired for name in names.difference(sample))
 
 
 def widen(
-    series: SeriesSpec, output: Bucket, number: int, keys: Keys, expired: Container[str]
+    series: SeriesSpec,
+    output: Bucket,
+    number: int,
+    keys: Keys,
+    expired: Container[str],
+    tried: Sequence[str],
 ) -> None:
-    """Add the next names to the sample of a round that has missed its quorum, at most once.
+    """Add the next names to the sample of a round that has missed its quorum with ``tried``.
 
-    Raises StoreError.
+    That happens only once, unless the series waits for silent members. Raises StoreError.
     """
     key = series.output_key(number)
     stored = read_record(output, key)
-    if stored is None or stored.sample is None or stored.is_widened:
+    if stored is None or stored.sample is None:
+        return
+    has_grown = not set(tried).issuperset(stored.sample)  # by a rival, or before a crash
+    if stored.is_widened and (has_grown or not series.awaits_silent):
         return
     # Outside a cluster, the round would resume its deadline. Deleting that first ensures that the
     # added members get the whole time, even after a crash.

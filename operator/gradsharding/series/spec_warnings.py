@@ -1,7 +1,7 @@
 """Warn about a series' spec that is valid, but probably not what its author meant. No I/O."""
 
 from gradsharding.api.members import sampling_warnings
-from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.api.trainer_settings import settings_warnings
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import WarningCode
@@ -9,12 +9,20 @@ from gradsharding.reason import WarningCode
 _STEERING_FIELDS = ("suspend", "discardedRounds")
 """Without patience, which many trainers have as a setting of their own."""
 
+_SILENCE_SKIPS_ROUNDS = ModelWarning(
+    WarningCode.SILENCE_SKIPS_ROUNDS,
+    "while its sites cannot reach the store, this series skips a round at every deadline, until "
+    "none is left. Set spec.onSilentMembers to Wait, or to Fail to keep this behavior",
+)
+
 
 def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
     """Return the warnings about mistyped settings, misplaced fields and poor combinations."""
     warnings = settings_warnings(series.trainer_settings) + _misplaced_fields(series)
     if series.sampling is not None and series.sampling.count < len(series.trainer_names):
         warnings += sampling_warnings(series.compression)
+    if series.on_round_failure == SKIP and series.on_silent_members is None:
+        warnings += (_SILENCE_SKIPS_ROUNDS,)
     return warnings
 
 

@@ -27,7 +27,7 @@ from gradsharding.series.records import (
     with_settings,
     write_record,
 )
-from gradsharding.series.samples import has_reserve, sample_for
+from gradsharding.series.samples import count_widenings, has_reserve, sample_for
 from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)
@@ -93,7 +93,11 @@ def start_round(
         claim_prefix,
     )
     spec = with_sample(series, spec, written.sample)
-    return replace(spec, has_reserve=has_reserve(series, written, expired))
+    return replace(
+        spec,
+        has_reserve=has_reserve(series, written, expired),
+        widenings=count_widenings(series, written, tries, expired),
+    )
 
 
 def _check_not_rebased(

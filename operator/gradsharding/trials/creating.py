@@ -3,6 +3,7 @@
 from dataclasses import replace
 from urllib.parse import urlsplit
 
+from gradsharding.api.series import FAIL
 from gradsharding.client.secure.identity_file import create_identity, read_identity
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding.sdk.new_series import init_series
@@ -25,7 +26,8 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
     folder.series.unlink(missing_ok=True)
     folder.completed_series.unlink(missing_ok=True)
     folder.functions.unlink(missing_ok=True)
-    wanted = job.series
+    # No outage separates a trial from its sites, so a silent one would never return.
+    wanted = replace(job.series, on_silent_members=FAIL)
     if wanted.evaluators:
         # The rounds' deadline would otherwise apply, and a slow test would leave gaps.
         wanted = replace(wanted, evaluation_seconds=NO_DEADLINE)

@@ -24,6 +24,7 @@ from gradsharding.kube.rounds.orphans import Orphaned, is_orphan
 from gradsharding.kube.rounds.status import (
     POINTER,
     RoundObservation,
+    awaits_silent,
     blocked_by,
     collecting_since,
     find_condition,
@@ -108,6 +109,7 @@ class RoundReconciler:
         self._keys = RotatingKeys()
         self._ca = ""
         self._was_open = False
+        self._awaits_silent = False
         self._members: tuple[Member, ...] | None = None
         self._driver: RoundDriver | None = None
         self._lock = asyncio.Lock()
@@ -162,6 +164,7 @@ class RoundReconciler:
         except ResourceError as error:
             return self._ended("", Reason.INVALID_SPEC, str(error))
         self.method = spec.aggregation.method
+        self._awaits_silent = awaits_silent(body)
         if deleting:
             intent = Intent.DELETE
         elif spec.suspend:
@@ -352,7 +355,13 @@ class RoundReconciler:
         is_over = intent is Intent.DELETE
         self._driver = await in_thread(
             lambda: factory.driver(
-                spec, self.identity, self._keys, ca, is_over, lambda: self._members
+                spec,
+                self.identity,
+                self._keys,
+                ca,
+                is_over,
+                lambda: self._members,
+                lambda: self._awaits_silent,
             )
         )
         self._ca = ca
@@ -377,7 +386,8 @@ class RoundReconciler:
                 blocker = None
         if blocker is None and step.blocker is not None:
             reason, cause = step.blocker
-            blocker = (reason, cause if reason is Reason.AWAITING_SAMPLE else f"{cause}. {_HELD}")
+            is_collecting = step.phase is RoundPhase.COLLECTING
+            blocker = (reason, cause if is_collecting else f"{cause}. {_HELD}")
         if driver.dispatcher.store_error is not None and not calls.running:
             blocker = (Reason.STORE_DENIED, str(driver.dispatcher.store_error))
         return RoundObservation(

@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import AnyReason, Group, Reason
 from gradsharding.rounds.report import report
@@ -19,6 +20,8 @@ Json = dict[str, Any]
 POINTER = "gradsharding.dev/pointer"
 """Annotation: the location of the series' pointer. Without one, clients cannot learn that an update
 must be replaced."""
+ON_SILENT_MEMBERS = "gradsharding.dev/on-silent-members"
+"""Annotation: Wait while the round's series has that policy."""
 MAX_WARNINGS = 16
 """The ``maxItems`` of ``status.warnings`` in both CRDs."""
 MAX_REJECTION_CHARACTERS = 4096
@@ -324,6 +327,12 @@ def collecting_since(status: Mapping[str, Any], created: float, now: float) -> f
 def parse_time(text: str) -> float:
     """Convert a Kubernetes timestamp to Unix seconds."""
     return datetime.fromisoformat(text).timestamp()
+
+
+def awaits_silent(body: Mapping[str, Any]) -> bool:
+    """Whether a round's series has asked it to wait for silent members."""
+    annotations = body["metadata"].get("annotations", {})
+    return owner_of(body) is not None and annotations.get(ON_SILENT_MEMBERS) == WAIT
 
 
 def owner_of(body: Mapping[str, Any]) -> str | None:

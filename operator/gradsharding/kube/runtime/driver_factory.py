@@ -83,6 +83,7 @@ class DriverFactory:
     timing: Timing = field(default_factory=Timing)
     pauses: Pauses = field(default_factory=Pauses)
     queue: WorkQueue = field(default_factory=WorkQueue)
+    monotonic: Callable[[], float] | None = None
 
     async def read_secrets(
         self, spec: RoundSpec, namespace: str, keys: RotatingKeys, max_age: float = 0.0
@@ -171,6 +172,7 @@ class DriverFactory:
         ca: str,
         only_clean_up: bool = False,
         members: CurrentMembers | None = None,
+        awaits_silent: Callable[[], bool] = lambda: False,
     ) -> RoundDriver:
         """Build a driver.
 
@@ -200,6 +202,9 @@ class DriverFactory:
             timing=self.timing,
             unusable=partial(unusable_updates, output, spec) if identity.has_pointer else tuple,
             members=members,
+            awaits_silent=awaits_silent,
+            # A restart of the operator does not renew the deadline of a single round either.
+            monotonic=self.monotonic if identity.is_in_series else None,
         )
         round_ = Round(spec, identity.uid, updates, output, options)
         return RoundDriver(

@@ -120,11 +120,15 @@ class SeriesApi:
 
     async def set_members(self, round_: Mapping[str, Any], members: list[Json] | None) -> None:
         """Replace a round's members. Raises Conflict if the round has changed, or Unacceptable."""
+        await self._patch_round(round_, {"spec": {"members": members}})
+
+    async def annotate(self, round_: Mapping[str, Any], key: str, value: str) -> None:
+        """Set an annotation of a round. Raises Conflict if the round has changed, or Unacceptable."""
+        await self._patch_round(round_, {"metadata": {"annotations": {key: value}}})
+
+    async def _patch_round(self, round_: Mapping[str, Any], patch: dict[str, Any]) -> None:
         meta = round_["metadata"]
-        patch = {
-            "metadata": {"resourceVersion": meta["resourceVersion"]},
-            "spec": {"members": members},
-        }
+        patch.setdefault("metadata", {})["resourceVersion"] = meta["resourceVersion"]
         write = self._custom.patch_namespaced_custom_object
         path = (meta["namespace"], PLURAL, meta["name"])
         with _round_errors(conflicts=(404, 409)):

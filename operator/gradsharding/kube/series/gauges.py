@@ -11,7 +11,9 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from gradsharding.api.series import WAIT
 from gradsharding.kube.rounds.status import find_condition, parse_time
+from gradsharding.reason import Reason
 
 _LABELS = ("series_namespace", "series")
 """Not ``namespace``, which Prometheus sets to the namespace of the operator's pod."""
@@ -19,6 +21,7 @@ _LABELS = ("series_namespace", "series")
 _ROUND = "gradsharding_series_round"
 _MISSING = "gradsharding_series_members_missing"
 _EXPIRED = "gradsharding_series_members_expired"
+_SILENT = "gradsharding_series_blocked_by_silence"
 _LAST_MODEL = "gradsharding_series_last_model_timestamp_seconds"
 _WAITING_SINCE = "gradsharding_series_waiting_since_timestamp_seconds"
 
@@ -26,6 +29,7 @@ _HELP = {
     _ROUND: "Number of the current or most recent round.",
     _MISSING: "Members that the series is waiting for.",
     _EXPIRED: "Members whose access has expired.",
+    _SILENT: "1 while silent sites keep a round waiting past its deadline, otherwise 0.",
     _LAST_MODEL: "Unix time at which the operator first saw the latest model.",
     _WAITING_SINCE: "Unix time since which the series has been waiting for its next model.",
 }
@@ -73,6 +77,9 @@ def _values(body: Mapping[str, Any]) -> dict[str, float]:
     if "members" in body["spec"]:
         values[_MISSING] = len(status.get("awaited", ()))
         values[_EXPIRED] = len(status.get("expired", ()))
+    if body["spec"].get("onSilentMembers") == WAIT:
+        reason = find_condition(status, "Succeeded").get("reason")
+        values[_SILENT] = float(reason == Reason.MEMBERS_SILENT)
     if "lastModelTime" in status:
         values[_LAST_MODEL] = parse_time(status["lastModelTime"])
     since = _waiting_since(body)

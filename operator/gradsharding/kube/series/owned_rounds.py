@@ -6,11 +6,12 @@ from typing import Any
 
 from gradsharding.api.members import EVALUATOR
 from gradsharding.api.secure import FIELD as SECURE
-from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series import WAIT, SeriesSpec
 from gradsharding.api.spec import (
     BEST_METRIC,
     RESERVE,
     SAMPLE,
+    WIDENINGS,
     RoundSpec,
     annotated_sample,
     parse_round,
@@ -18,6 +19,7 @@ from gradsharding.api.spec import (
 from gradsharding.errors import ResourceError
 from gradsharding.kube.rounds.orphans import NUMBER_LABEL, SERIES_LABEL
 from gradsharding.kube.rounds.status import (
+    ON_SILENT_MEMBERS,
     POINTER,
     blocked_by,
     collecting_since,
@@ -187,6 +189,10 @@ def round_body(
         annotations[SAMPLE] = " ".join(start.sample)
     if start is not None and start.has_reserve:
         annotations[RESERVE] = "true"
+    if start is not None and start.widenings:
+        annotations[WIDENINGS] = str(start.widenings)
+    if series.awaits_silent:
+        annotations[ON_SILENT_MEMBERS] = WAIT
     if series.pointer is not None:
         annotations[POINTER] = f"{series.pointer.bucket}/{series.pointer.key}"
     if series.best_metric is not None:

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.api.series import SeriesSpec, parse_series
+from gradsharding.api.series import FAIL, SeriesSpec, parse_series
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed, StoreError, StoreRefused
 from gradsharding.execution.functions import check_usable
 from gradsharding.execution.threads import in_thread
@@ -32,6 +32,7 @@ from gradsharding.kube.invitations.mirror import SecretMirror
 from gradsharding.kube.invitations.status import with_invitation_warnings
 from gradsharding.kube.rounds.events import Event, bounded
 from gradsharding.kube.rounds.orphans import is_orphan
+from gradsharding.kube.rounds.status import ON_SILENT_MEMBERS, awaits_silent
 from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.work_queue import FIRST, LAST, Deferral, UntilUrgent, store_of
@@ -389,6 +390,7 @@ class SeriesReconciler:
         """Take a step, and delete the rounds beyond ``history``."""
         for number in sorted(owned):
             await self._hand_over_members(body, owned[number])
+            await self._hand_over_policy(spec, owned[number])
             reported = warnings_in(owned[number].body.get("status", {}))
             self._warnings |= {warning.code: warning for warning in reported}
         stepper = await self._open(spec, body, owned)
@@ -472,6 +474,16 @@ class SeriesReconciler:
             await self._api.set_members(round_.body, members)
         except Unacceptable as error:
             message = f"the API server rejected the members of round {round_.number}: {error}"
+            raise SeriesBlocked(message) from None
+
+    async def _hand_over_policy(self, spec: SeriesSpec, round_: RoundObject) -> None:
+        """Pass on an edit of ``onSilentMembers``. Raises SeriesBlocked or Conflict."""
+        if not round_.is_collecting or awaits_silent(round_.body) == spec.awaits_silent:
+            return
+        try:
+            await self._api.annotate(round_.body, ON_SILENT_MEMBERS, spec.on_silent_members or FAIL)
+        except Unacceptable as error:
+            message = f"the API server rejected an annotation of round {round_.number}: {error}"
             raise SeriesBlocked(message) from None
 
     async def _delete_round(self, round_: RoundObject) -> None:

@@ -19,6 +19,7 @@ from gradsharding.reason.rejection_code import OVERWRITTEN
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import describe_members
+from gradsharding.rounds.collection.silence import Silence
 from gradsharding.rounds.secure.board import Board, Message
 from gradsharding.rounds.secure.phase_status import Attendees, waiting_step
 from gradsharding.rounds.state import step
@@ -44,6 +45,8 @@ class Poll(NamedTuple):
     deadline: float
     """The collection deadline, which outages postpone."""
     has_new_members: Callable[[], bool]
+    renew: Callable[[], float] | None = None
+    """Moves the deadline and returns it. None unless the series waits for silent members."""
 
 
 class SecureCollection:
@@ -78,13 +81,15 @@ class SecureCollection:
         self._problems: dict[tuple[str, str], str] = {}
         self.board = Board(bucket, self._prefix, spec.secure)
         self.collected: Collected | None = None
+        self.silence: Silence | None = None
+        """The members that the last listing found silent, if the round waits for them."""
 
     def postpone(self, seconds: float) -> None:
         """Extend the open phase by a time in which no site could write."""
         self._opened = {phase: opened + seconds for phase, opened in self._opened.items()}
 
     def restart(self) -> None:
-        """Give the open phase its full time again, after a suspension."""
+        """Give the open phase its full time again, after a suspension or without a runner."""
         self._opened.clear()
 
     def is_before_training(self) -> bool:
@@ -129,6 +134,7 @@ class SecureCollection:
 
         Raises RoundFailed or StoreError.
         """
+        self.silence = None
         transcript = self.board.transcript
         try:
             self.board.adopt(listing)
@@ -194,7 +200,8 @@ class SecureCollection:
         awaited = tuple(name for name in missing if name not in left)
         # With fewer than minCount in an early phase, sites would train for nothing.
         needed = max(self._roster.threshold, 0 if is_fixed else self._limits.min_count)
-        return Attendees(phase, usable, awaited, left, needed, next(problems, ""))
+        silent = tuple(name for name in awaited if name not in written)
+        return Attendees(phase, usable, awaited, left, needed, next(problems, ""), silent)
 
     def _updates(
         self, found: Collected, listing: Mapping[str, ObjectInfo]
@@ -248,6 +255,22 @@ class SecureCollection:
         rejected.sort(key=lambda rejection: rejection.key)
         self.collected = replace(found, accepted=tuple(kept), rejected=tuple(rejected))
 
+    def _end_of_keys(self, attendees: Attendees, poll: Poll) -> float:
+        """Return when the first phase ends, after renewing the deadline for silent members.
+
+        No later phase waits for them: a site that has lost its secrets can never answer.
+        """
+        training = self._limits.deadline_seconds / 2
+        until = poll.deadline - training
+        missing = attendees.needed - len(attendees.usable)
+        if missing <= 0:
+            return until
+        if poll.renew is None or len(attendees.silent) < missing:
+            return poll.deadline
+        self.silence = Silence(attendees.silent)
+        # Renewing only at the deadline would leave sites that return late no time to train.
+        return until if poll.begun < until else poll.renew() - training
+
     def _wait_or_close(self, attendees: Attendees, poll: Poll) -> step.Step:
         assert self.collected is not None
         phase = attendees.phase
@@ -257,8 +280,8 @@ class SecureCollection:
         seconds = self._limits.deadline_seconds
         until = opened + min(max(seconds / 4, timing.shortest_phase), timing.longest_phase)
         has_quorum = len(attendees.usable) >= attendees.needed
-        if phase is Phase.KEYS:  # leave half of the time for training
-            until = poll.deadline - (seconds / 2 if has_quorum else 0)
+        if phase is Phase.KEYS:
+            until = self._end_of_keys(attendees, poll)
         elif phase is Phase.UPDATE:
             until = max(until, poll.deadline)
         elif phase is Phase.SHARES and attendees.left and not has_quorum:

@@ -25,6 +25,8 @@ class Attendees(NamedTuple):
     needed: int
     rejection: str
     """The key and problem of the first invalid message, if any."""
+    silent: tuple[str, ...]
+    """The awaited members that have written nothing in this phase."""
 
 
 def waiting_step(

@@ -22,7 +22,9 @@ _MAX_SECONDS = 2**35
 _SECONDS = scalar(
     "a number of seconds", lambda value: type(value) in (int, float) and 0 <= value < _MAX_SECONDS
 )
-_SHAPE = record({"version": count, "started": _SECONDS, "outage_seconds": _SECONDS})
+_SHAPE = record(
+    {"version": count, "started": _SECONDS, "outage_seconds": _SECONDS}, {"renewals": count}
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +33,8 @@ class CollectionTime:
 
     started: float
     outage_seconds: float = 0.0
+    renewals: int = 0
+    """The number of deadlines that silent members have made the round miss."""
 
     def deadline(self, seconds: float) -> float:
         """Return the Unix time at which a round with this ``deadlineSeconds`` stops waiting."""
@@ -45,7 +49,9 @@ def read_collection_time(output: Bucket, keys: Keys) -> CollectionTime | None:
         return None
     if document["version"] != VERSION:
         return None
-    return CollectionTime(document["started"], document["outage_seconds"])
+    return CollectionTime(
+        document["started"], document["outage_seconds"], document.get("renewals", 0)
+    )
 
 
 class Deadline:
@@ -63,9 +69,23 @@ class Deadline:
         """The deadline, in Unix seconds."""
         return self._time.deadline(self._seconds)
 
+    @property
+    def started(self) -> float:
+        """The Unix time at which the round last got its full time."""
+        return self._time.started
+
+    @property
+    def renewals(self) -> int:
+        """The number of calls of ``renew``, including those of earlier processes."""
+        return self._time.renewals
+
     def restart(self, started: float) -> None:
         """Give the round its full time again."""
-        self._time = CollectionTime(started)
+        self._time = CollectionTime(started, renewals=self.renewals)
+
+    def renew(self, started: float) -> None:
+        """Give the round its full time again, because its members are silent."""
+        self._time = CollectionTime(started, renewals=self.renewals + 1)
 
     def extend(self, seconds: float) -> None:
         """Add a time in which no site could upload."""
@@ -80,8 +100,10 @@ class Deadline:
     def save(self) -> None:
         """Store the deadline if it has changed. Raises StoreError."""
         if self._time != self._stored:
-            body = canonical_json({"version": VERSION, **asdict(self._time)})
-            self._output.put(self._keys.deadline, body)
+            document = {"version": VERSION, **asdict(self._time)}
+            if not self.renewals:
+                del document["renewals"]
+            self._output.put(self._keys.deadline, canonical_json(document))
             self._stored = self._time
 
     def discard(self, listing: Listing) -> None:

@@ -119,6 +119,8 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         changes.append(f"suspend is now {str(new.suspend).lower()}")
     if new.on_round_failure != old.on_round_failure:
         changes.append(f"onRoundFailure is now {new.on_round_failure}")
+    if new.on_silent_members != old.on_silent_members:
+        changes.append(f"onSilentMembers is now {new.on_silent_members or 'unset'}")
     if new.retention != old.retention:
         kept = "unset" if new.retention is None else new.retention.rounds
         changes.append(f"retention.rounds is now {kept}")

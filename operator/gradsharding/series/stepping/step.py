@@ -54,7 +54,7 @@ from gradsharding.series.actions import (
 from gradsharding.series.going_back import obsolete_updates
 from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.records import read_record
-from gradsharding.series.samples import needs_more_members, widen
+from gradsharding.series.samples import can_grow, needs_more_members, widen
 from gradsharding.series.session import PointerChanged, SeriesBlocked, SeriesSession
 from gradsharding.series.stepping import position as positions
 from gradsharding.series.stepping.position import SeriesPosition
@@ -297,8 +297,10 @@ class SeriesStepper:
         is_overtaken = number == progress.current and self._is_overtaken(number, rounds)
         if is_overtaken or number in progress.skipped:
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
-        awaits_sample = running.blocked_by is Reason.AWAITING_SAMPLE
-        if awaits_sample and not has_closed(session.view, self._keys(running)):
+        if running.blocked_by is Reason.MEMBERS_SILENT and progress.current is None:
+            # An edit has ended the series before this round, which might never end by itself.
+            return Decision(None, RETRY_SECONDS, DeleteRound(running))
+        if self._awaits_sample(running) and not has_closed(session.view, self._keys(running)):
             return self._widen(running)
         if number > session.series.last_round and not running.is_collecting:
             self._close_past_round(rounds)
@@ -313,6 +315,16 @@ class SeriesStepper:
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         return self._announce(running)
 
+    def _awaits_sample(self, running: OwnedRound) -> bool:
+        if running.blocked_by is not Reason.MEMBERS_SILENT:
+            return running.blocked_by is Reason.AWAITING_SAMPLE
+        series = self.session.series
+        spec = running.spec
+        if spec is None or spec.sample is None or spec.has_reserve or not series.awaits_silent:
+            return False
+        # The round does not know of members that became available after it started.
+        return can_grow(series, spec.sample, self.session.locked_out_of(running.number))
+
     def _widen(self, running: OwnedRound) -> Decision:
         """Replace a round that has missed its quorum with one that samples more members."""
         session = self.session
@@ -320,7 +332,8 @@ class SeriesStepper:
         if number != session.progress.current:  # it would wait forever
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         expired = session.locked_out_of(number)
-        widen(session.series, session.view, number, self._keys(running), expired)
+        tried = None if running.spec is None else running.spec.sample
+        widen(session.series, session.view, number, self._keys(running), expired, tried or ())
         return Decision(positions.widening(running), RETRY_SECONDS, DeleteRound(running))
 
     def _has_lost_quorum(self, running: OwnedRound) -> bool:
