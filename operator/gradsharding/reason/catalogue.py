@@ -147,7 +147,8 @@ class Reason(StrEnum):
         error(4, "The prefix contains too many objects.", "Use one prefix per round."))
     STORE_UNREACHABLE = (
         "StoreUnreachable",
-        blocked("Store requests fail with connection errors, timeouts or 5xx responses.",
+        blocked("Store requests fail with connection errors, timeouts or 5xx responses. In a "
+                "series, the message says if only the functions cannot use the store.",
                 "Check the endpoint, the network policies and the store's health."),
         error(4, "The store is unreachable.", "Check the endpoint and the store's health."))
     FUNCTIONS_NOT_STARTING = (
@@ -301,7 +302,8 @@ class Reason(StrEnum):
         "Check quotas and node capacity.")
     STORE_DENIED = (
         "StoreDenied",
-        blocked("The store rejects requests: bad credentials, a missing bucket or no permission.",
+        blocked("The store rejects requests: bad credentials, a missing bucket or no permission, "
+                "or it is full or read-only.",
                 "See the store's error code in the message."),
         failure("The store rejected fresh presigned URLs twice in a row.",
                 "Check permissions to GET updates and PUT the output, and check for clock skew."))

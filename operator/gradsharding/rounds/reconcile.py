@@ -37,7 +37,7 @@ from math import inf
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.manifest import Manifest
-from gradsharding.errors import GradsShardingError, RoundFailed
+from gradsharding.errors import GradsShardingError, RoundFailed, StoreError
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import check_patch
@@ -85,6 +85,7 @@ from gradsharding.rounds.rules.manifest import Commit, Price, manifest, no_parti
 from gradsharding.rounds.rules.platform_hold import PlatformHold
 from gradsharding.rounds.rules.revise import discover_updates_region, put_plan, reduce, revise
 from gradsharding.rounds.rules.stored import StoredRound, read_stored
+from gradsharding.rounds.rules.write_probe import WriteProbe
 from gradsharding.rounds.secure.board import mark_failed
 from gradsharding.rounds.secure.exchange import Poll, SecureCollection
 from gradsharding.rounds.state.keys import Keys
@@ -122,6 +123,7 @@ class RoundOptions:
         keeps_result: Do not discard a manifest whose output is gone. Another runner of the series
             may have finished the round, and pruned its model since.
         awaits_platform: Wait for an unusable platform instead of failing.
+        awaits_store: Wait while the functions cannot use the store, or it takes no updates.
         leaves_cleanup: The caller cleans up a round that ends as Succeeded, so that it can
             announce the next round first.
         wait: If False, treat the collection deadline as reached.
@@ -141,6 +143,7 @@ class RoundOptions:
     keeps_deadline: bool = False
     keeps_result: bool = False
     awaits_platform: bool = False
+    awaits_store: bool = False
     leaves_cleanup: bool = False
     wait: bool = True
     rerun: bool = False
@@ -192,7 +195,10 @@ class Round:
         self._replacements = Replacements(options.unusable)
         self._completing = Completing(self.context)
         self._lost_digests = LostDigests(self.context)
-        self._hold = PlatformHold(self.context)
+        self._hold = PlatformHold(
+            self.context, awaits_platform=options.awaits_platform, awaits_store=options.awaits_store
+        )
+        self._write_probe = WriteProbe(self.context)
         self._cadence = Cadence(timing.shortest, timing.longest)
         self._peeks = UpdatePeeks(self.context, self._list_updates)
         self.peek_delay = inf
@@ -363,6 +369,7 @@ class Round:
             self._deadline.discard(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
+        self._check_writes()
         self._timer.update(listing, self.started)
         if self._timer.was_absent:
             early = None  # its time may be from before a jump of the clock
@@ -374,7 +381,18 @@ class Round:
         self._is_waiting = self._exchange is None
         if self._options.keeps_deadline:
             self._deadline.save()
+        if self._options.awaits_store:
+            step = self._write_probe.follow(step)
         return replace(step, deadline=self._deadline.until)
+
+    def _check_writes(self) -> None:
+        """Raise StoreError, and stop the deadline, if the store is found to take no updates."""
+        begun = self.context.clock()
+        try:
+            self._write_probe.check(self._collected)
+        except StoreError:
+            self.note_outage(begun - self._write_probe.unnoticed_seconds)
+            raise
 
     # Rules 0 and 1: the round has ended
 
@@ -540,7 +558,7 @@ class Round:
             for key, upload in plan.uploads.items():
                 context.output.abort_upload(key, upload)
             return revise(context, observation, plan, decided.drop, decided.measured)
-        if self._options.awaits_platform and (held := self._hold.wait(observation, revision)):
+        if held := self._hold.wait(observation, revision):
             return held
         if decided is None:
             return reduce(context, observation, revision)

@@ -173,7 +173,8 @@ async def run_on_platform(
         is_method_replaced: Whether the series has moved on to another file of its custom method.
             The round then does not wait for its own, which may never return.
         keeps_failure: Whether to report a stored failure instead of running the round again.
-        outage_seconds: The least time for which an unreachable store is retried.
+        outage_seconds: The least time for which an unreachable, full or read-only store is
+            retried. Unless it is 0, the round also waits while its functions cannot use the store.
         awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
             from its quorum.
 
@@ -192,6 +193,7 @@ async def run_on_platform(
         keeps_deadline=opened is not None,
         keeps_result=opened is not None,
         awaits_platform=opened is not None and not is_method_replaced,
+        awaits_store=outage_seconds > 0,
         leaves_cleanup=leaves_cleanup,
         wait=wait,
         rerun=True,

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreUnreachable
+from gradsharding.errors import ResourceError, RoundFailed, StoreError
 from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
 from gradsharding.execution.threads import in_thread
 from gradsharding.reason import Reason
@@ -342,9 +342,9 @@ class SeriesRun:
         return False
 
     async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Retry an operation with backoff while the store is unreachable."""
+        """Retry an operation with backoff while the store is unreachable, full or read-only."""
 
-        def report(error: StoreUnreachable) -> None:
+        def report(error: StoreError) -> None:
             self._notify(f"waiting for the store: {error}")
 
         return await retry_until_reachable(

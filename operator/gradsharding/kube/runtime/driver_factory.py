@@ -195,6 +195,7 @@ class DriverFactory:
             started=identity.created,
             keeps_deadline=identity.is_in_series,
             awaits_platform=identity.is_in_series,
+            awaits_store=identity.is_in_series,
             check_store=self.check_store,
             clock=self.clock,
             price=measured_cost,

@@ -32,9 +32,7 @@ _MAX_PAUSE_FACTOR = 10
 class PlatformHold:
     """Turns failures that a repair would end into a blocker and periodic retries."""
 
-    def __init__(
-        self, context: Context, *, awaits_platform: bool = True, awaits_store: bool = False
-    ) -> None:
+    def __init__(self, context: Context, *, awaits_platform: bool, awaits_store: bool) -> None:
         self._context = context
         self._awaits_platform = awaits_platform
         self._awaits_store = awaits_store

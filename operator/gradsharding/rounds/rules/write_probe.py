@@ -45,12 +45,14 @@ class WriteProbe:
     def follow(self, step: Step) -> Step:
         """Schedule the next probe, and return the waiting ``step`` with a delay that meets it."""
         assert step.until is not None
+        now = self._context.clock()
+        self._passed_at = min(self._passed_at, now)  # the clock may have stepped back
         # A round can outlast many deadlines, and then probes less often.
         age = self._passed_at - self._created
         periodic = self._passed_at + max(self._interval, age / _PROBES_PER_DEADLINE)
         closing = step.until - _LEAD_SECONDS
         self._due = min(periodic, closing) if self._passed_at < closing else periodic
-        left = max(0.0, periodic - self._context.clock())
+        left = max(0.0, periodic - now)
         return replace(step, delay=min(step.delay, left))
 
     def check(self, collected: Collected | None) -> None:
