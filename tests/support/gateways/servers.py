@@ -96,6 +96,7 @@ class Nginx(Gateway):
             "listen 443": f"listen {self._address}:{PORT}",
             "http {": f"http {{ {paths} {log_format}",
             "access_log off": "access_log requests.log brief",
+            "/var/log/nginx/error.log": "stderr",
         }
 
 
