@@ -290,6 +290,8 @@ def _write_new(file: Path, text: bytes) -> None:
     try:
         with stream:
             stream.write(text)
+            stream.flush()
+            os.fsync(stream.fileno())
     except BaseException:
         file.unlink(missing_ok=True)
         raise
