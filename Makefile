@@ -31,9 +31,7 @@ ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTE
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
 
-# Installing the package would download a compiler for its kernels, which the demo can do without.
-demo: .venv-demo/ready  ## Let ten sites train a model on this machine
-	@cd .venv-demo/lib/python*/site-packages && printf '../../../../%s\n' operator reducer_image >checkout.pth
+demo: .venv-demo/linked  ## Let ten sites train a model on this machine
 	@.venv-demo/bin/python scripts/demo.py
 
 bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare with other systems, in about 20 minutes on two cores (ARGS=--quick: three minutes)
@@ -189,6 +187,12 @@ $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reduc
 	@echo "Setting up .venv-$* from its lock (once) ..."
 	@$(PYTHON) -m venv --clear .venv-$*
 	@.venv-$*/bin/python $(INSTALL) --require-hashes -r $<
+	@touch $@
+
+# Installing the package would download a compiler for its kernels, which the demo can do without.
+# The paths are relative to site-packages, so that the checkout can be moved or copied.
+.venv-demo/linked: .venv-demo/ready
+	@cd .venv-demo/lib/python*/site-packages && printf '../../../../%s\n' operator reducer_image >checkout.pth
 	@touch $@
 
 # The stamp is the last step: an interrupted setup starts again.
