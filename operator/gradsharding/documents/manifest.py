@@ -89,6 +89,25 @@ class LeftOutUpdate(NamedTuple):
         return self.etag if is_unusable else None
 
 
+class PlanRecord(NamedTuple):
+    """How the last revision of a round divided its work."""
+
+    revision: int
+    shards: int
+    parts: int
+    part_bytes: int
+    range_bytes: int
+    prefetch: int
+    is_streamed: bool
+
+
+class Metric(NamedTuple):
+    """The weighted mean of a metric, and the number of sites that reported it."""
+
+    mean: float
+    sites: int
+
+
 class SecureRecord(NamedTuple):
     """The record of a round with secure aggregation.
 
@@ -174,6 +193,32 @@ class Manifest:
         return None if plan is None else (self.round, plan["revision"], plan["sha256"])
 
     @property
+    def plan(self) -> PlanRecord | None:
+        """The sizes of the plan, or None if the round failed without one."""
+        plan = self.document.get("plan")
+        if plan is None:
+            return None
+        return PlanRecord(
+            revision=plan["revision"],
+            shards=len(plan["shards"]),
+            parts=plan["parts"],
+            part_bytes=plan["part_bytes"],
+            range_bytes=plan["range_bytes"],
+            prefetch=plan["prefetch"],
+            is_streamed=bool(plan.get("is_streamed")),
+        )
+
+    @property
+    def release(self) -> str:
+        """The version of the coordinator that wrote the record."""
+        return self._nested("versions", "gradsharding") or ""
+
+    @property
+    def cost(self) -> dict[str, object]:
+        """The items of the bill. Empty if the round's platform has no prices."""
+        return dict(self.document.get("cost", {}))
+
+    @property
     def output_etag(self) -> str | None:
         """The ETag of the model or its index, or None if it was deleted before the commit."""
         return self.output.etag
@@ -204,6 +249,11 @@ class Manifest:
     def participants(self) -> list[StoredObject]:
         """The aggregated updates."""
         return [_stored(row) for row in self.document.get("participants", ())]
+
+    @property
+    def weights(self) -> dict[str, int]:
+        """The weight of each aggregated update after any cap, by key."""
+        return {row["key"]: row.get("weight", 0) for row in self.document.get("participants", ())}
 
     @property
     def left_out(self) -> list[LeftOutUpdate]:
@@ -345,6 +395,12 @@ class Manifest:
     def noise_multiplier(self) -> float | None:
         """The standard deviation of the noise, relative to the sensitivity."""
         return self._nested("noise", "multiplier")
+
+    @property
+    def metrics(self) -> dict[str, Metric]:
+        """The metrics that sites reported, by name."""
+        rows = self.document.get("metrics", {})
+        return {name: Metric(row["mean"], row["count"]) for name, row in rows.items()}
 
     @property
     def metric_means(self) -> dict[str, float]:

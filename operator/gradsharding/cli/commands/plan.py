@@ -18,8 +18,10 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding plan series.yaml --round 3
 
+  gradsharding plan series.yaml --estimate
+
 Reads only the headers of updates, and writes nothing to the store. \
-For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting, even before the first update. \
+For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting. \
 On Lambda, it recommends more memory or concurrency if the round would be much faster."""
 
 
@@ -43,6 +45,13 @@ def plan(
             "--round", metavar="N", help="Round of a series to preview. Default: the current one."
         ),
     ] = None,
+    estimate: Annotated[
+        bool,
+        typer.Option(
+            "--estimate",
+            help="Plan for all expected updates, even if none has arrived: one per member, or else minCount.",
+        ),
+    ] = False,
 ) -> int:
     """Preview a round's participants, shards and memory per function."""
     wiring: Wiring = context.obj
@@ -57,7 +66,7 @@ def plan(
 
         resource = checked_resource(read_resource(round_file), runtime, number, output_key)
         try:
-            document = execute_plan(resource, runtime, compare, number).to_dict()
+            document = execute_plan(resource, runtime, compare, number, estimate=estimate)
         except UnplannedRound as error:
             if not as_json:
                 print_table(unplanned_rows(error))

@@ -170,7 +170,7 @@ def _show_round(spec: "RoundSpec", source: "Source", html: Path | None, as_json:
         ("invocations", str(len(attempts))),
         ("read", format_bytes(sum(attempt.bytes_read for attempt in attempts))),
         *client_rows(sizes),
-        *egress_rows(document.get("cost")),
+        *egress_rows(manifest.cost),
         *metric_rows(manifest),
         ("HTML report", str(html or "use --html FILE to write one")),
         *warning_rows(document),

@@ -1,7 +1,6 @@
 """Render the plan of a round as table rows, and the table of ``plan --compare``."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from gradsharding.api.fields import describe_value
 from gradsharding.cli.ui.summary import (
@@ -16,6 +15,12 @@ from gradsharding.cli.ui.terminal import console, format_bytes, format_count, fo
 from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.platforms.aws_lambda.prices import PRICES
 from gradsharding.rounds.collection.candidates import describe_ignored
+from gradsharding.sdk.inspection.plan_document import (
+    ComparisonSection,
+    PlanDocument,
+    Recommendation,
+    UpdatesSection,
+)
 from gradsharding.sdk.inspection.preview import preview as preview
 from gradsharding.sdk.inspection.site_needs import UnplannedRound
 
@@ -32,11 +37,14 @@ _MEASURED = {
 }
 
 
-def rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
     """Yield the rows for an object that ``preview`` returned."""
     if "round" in document:
         yield "round", str(document["round"])
-    yield from _plan_rows(document)
+    yield "plan", document["message"]
+    yield from _participant_rows(document["updates"])
+    if "plan" in document:
+        yield from _plan_rows(document)
     if "site" in document:
         yield from site_rows(document["site"])
     yield from waiting_rows(document.get("waiting_hour"))
@@ -50,6 +58,7 @@ def unplanned_rows(error: UnplannedRound) -> Iterator[tuple[str, str]]:
         yield from site_rows(error.site)
     yield from waiting_rows(error.waiting_hour)
     yield from _recommended_rows(error.recommended)
+    yield "plan", "add --estimate to plan the round before its updates arrive"
 
 
 def site_rows(site: Mapping[str, int]) -> Iterator[tuple[str, str]]:
@@ -79,7 +88,7 @@ def waiting_rows(cost: Mapping[str, float] | None) -> Iterator[tuple[str, str]]:
     yield "waiting", f"{total}, ${extra:.4f} more per idle site"
 
 
-def print_comparison(comparison: Mapping[str, Any]) -> None:
+def print_comparison(comparison: ComparisonSection) -> None:
     """Print the table and the recommendation to stdout."""
     from rich.text import Text
 
@@ -91,9 +100,9 @@ def print_comparison(comparison: Mapping[str, Any]) -> None:
         line = f"{row['memory_mib']:>6}  {row['shards']:>6}  {row['seconds']:>7.1f} s  {'$' + format(row['usd'], '.6f'):>10}"
         marks = ", ".join(row["marks"])
         out.print(Text(f"{line}  {marks}".rstrip(), "bold" if marks else ""), soft_wrap=True)
-    for row in comparison["misfits"]:
+    for misfit in comparison["misfits"]:
         out.print(
-            Text(f"{row['memory_mib']:>6}  does not fit: {printable(row['message'])}"),
+            Text(f"{misfit['memory_mib']:>6}  does not fit: {printable(misfit['message'])}"),
             soft_wrap=True,
         )
     egress = (
@@ -103,9 +112,7 @@ def print_comparison(comparison: Mapping[str, Any]) -> None:
     out.print(Text(f"\n{comparison['why']}\n{egress}\n{_ASSUMPTIONS}"), soft_wrap=True)
 
 
-def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    updates = document["updates"]
-    yield "plan", f"{document['message']}"
+def _participant_rows(updates: UpdatesSection) -> Iterator[tuple[str, str]]:
     found = format_count(updates["found"], "update")
     yield "participants", f"{len(updates['participants'])} of {found} found"
     capped = (
@@ -124,9 +131,13 @@ def _plan_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield from update_rows("surplus", updates["surplus"])
     if "ignored" in updates:
         yield "ignored", describe_ignored(updates["ignored"])
-    if "plan" not in document:
-        return
-    plan, function, output = (document[name] for name in ("plan", "function", "output"))
+
+
+def _plan_rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
+    updates = document["updates"]
+    plan = document["plan"]
+    function = document["function"]
+    output = document["output"]
     if secure := document.get("secure"):
         yield (
             "secure aggregation",
@@ -195,7 +206,7 @@ def _held_parts(held: Mapping[str, int]) -> str:
     )
 
 
-def _recommended_rows(change: Mapping[str, Any] | None) -> Iterator[tuple[str, str]]:
+def _recommended_rows(change: Recommendation | None) -> Iterator[tuple[str, str]]:
     """Yield the gain of a better function size, and then the steps to take."""
     if change is None:
         return
@@ -216,7 +227,7 @@ def _recommended_rows(change: Mapping[str, Any] | None) -> Iterator[tuple[str, s
         yield "", step
 
 
-def _higher_limit_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _higher_limit_rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
     """Yield a row for each higher ``maxConcurrency`` that would shorten the round."""
     for row in document.get("higher_limits", ()):
         shards = format_count(row["shards"], "shard")

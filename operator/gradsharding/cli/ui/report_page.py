@@ -1,8 +1,8 @@
 """Render a finished round as a self-contained HTML page without scripts."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
@@ -34,8 +34,7 @@ _STYLES: dict[str, str] = dict.fromkeys(
     ("Throttled", "Unreachable", "NodeLost", "Cancelled"), "waited"
 )
 _STYLES |= dict.fromkeys(RESPONDED, "responded")
-_UPDATE_LISTS = {
-    "participants": "aggregated",
+_LEFT_OUT_LABELS = {
     "unchosen": "not chosen",
     "surplus": "surplus",
     "excluded": "excluded",
@@ -67,10 +66,10 @@ def page(manifest: Manifest, where: str, prefix: str = "", trial: str | None = N
         warnings=manifest.warnings,
         timeline=_timeline(attempts),
         members=member_table(manifest, prefix),
-        participants=_participants(manifest.document.get("participants", ())),
+        participants=_participants(manifest.weights),
         unused={status: manifest.reasons(status).items() for status in LEFT_OUT},
         invocations=[_invocation(attempt) for attempt in attempts],
-        cost=_cost(manifest.document.get("cost", {})),
+        cost=_cost(manifest.cost),
         row_height=ROW_HEIGHT,
         left=LEFT,
         right=RIGHT,
@@ -103,18 +102,19 @@ def _overview(
     yield "round", str(manifest.round)
     if manifest.method is not None:
         yield "method", " ".join(method_words(manifest)).strip()
-    counts = (f"{len(document.get(name, ()))} {label}" for name, label in _UPDATE_LISTS.items())
-    yield "updates", ", ".join(counts)
+    counts = Counter(update.status for update in manifest.left_out)
+    left_out = ", ".join(f"{counts[status]} {label}" for status, label in _LEFT_OUT_LABELS.items())
+    yield "updates", f"{len(manifest.participants)} aggregated, {left_out}"
     yield from member_rows(manifest)
     yield from tensor_rows(document)
     yield from metric_rows(manifest)
-    if plan := document.get("plan"):
+    if plan := manifest.plan:
         layout = (
-            f"revision {plan['revision']}: {format_count(len(plan['shards']), 'shard')}, "
-            f"{format_count(plan['parts'], 'part')} of {format_bytes(plan['part_bytes'])}, "
-            f"ranges of {format_bytes(plan['range_bytes'])}, {plan['prefetch']} in flight"
+            f"revision {plan.revision}: {format_count(plan.shards, 'shard')}, "
+            f"{format_count(plan.parts, 'part')} of {format_bytes(plan.part_bytes)}, "
+            f"ranges of {format_bytes(plan.range_bytes)}, {plan.prefetch} in flight"
         )
-        yield "plan", layout + (", one request per update" if plan.get("is_streamed") else "")
+        yield "plan", layout + (", one request per update" if plan.is_streamed else "")
     if "output" in document:
         yield "output", f"{format_bytes(output.bytes or 0)}, ETag {output.etag}"
     yield from client_rows(recorded_bytes(document))
@@ -126,10 +126,10 @@ def _overview(
             "peak reducer memory",
             format_bytes(max(attempt.peak_rss_bytes for attempt in attempts)),
         )
-    yield "written by", f"gradsharding {document.get('versions', {}).get('gradsharding', '')}"
+    yield "written by", f"gradsharding {manifest.release}"
 
 
-def _timeline(attempts: Sequence[Attempt]) -> dict[str, Any] | None:
+def _timeline(attempts: Sequence[Attempt]) -> dict[str, object] | None:
     """Lay out one row per shard and one bar per invocation that started."""
     started = [attempt for attempt in attempts if attempt.started > 0]
     if not started:
@@ -152,9 +152,9 @@ def _timeline(attempts: Sequence[Attempt]) -> dict[str, Any] | None:
     return {"shards": shards, "bars": bars, "seconds": seconds}
 
 
-def _participants(rows: Sequence[Mapping[str, Any]]) -> list[tuple[object, ...]]:
-    total = sum(row.get("weight", 0) for row in rows) or 1
-    return [(row["key"], row.get("weight"), f"{row.get('weight', 0) / total:.2%}") for row in rows]
+def _participants(weights: Mapping[str, int]) -> list[tuple[object, ...]]:
+    total = sum(weights.values()) or 1
+    return [(key, weight, f"{weight / total:.2%}") for key, weight in weights.items()]
 
 
 def _invocation(attempt: Attempt) -> tuple[object, ...]:
@@ -171,7 +171,7 @@ def _invocation(attempt: Attempt) -> tuple[object, ...]:
     )
 
 
-def _cost(cost: Mapping[str, Any]) -> list[tuple[str, object]]:
+def _cost(cost: Mapping[str, object]) -> list[tuple[str, object]]:
     fields = sorted(item for item in cost.items() if item[0] != "usd_egress")
     return [*((name.replace("_", " "), value) for name, value in fields), *egress_rows(cost)]
 

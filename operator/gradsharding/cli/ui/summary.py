@@ -107,15 +107,15 @@ def member_rows(manifest: Manifest) -> Iterator[tuple[str, str]]:
 
 def metric_rows(manifest: Manifest) -> Iterator[tuple[str, str]]:
     """Yield a manifest's metrics, after a row that states which model they describe."""
-    metrics = manifest.document.get("metrics", {})
+    metrics = manifest.metrics
     coverage = manifest.partial_coverage
     members = member_coverage(manifest)
     if metrics:
         yield "metrics", "weighted means, measured by clients before this aggregation"
-    for name, row in metrics.items():
-        clients = members.get(name) or format_count(row["count"], "client")
+    for name, metric in metrics.items():
+        clients = members.get(name) or format_count(metric.sites, "client")
         share = f", {format_share(coverage[name])} of the weight" if name in coverage else ""
-        yield "", f"{name}: {row['mean']:.6g} ({clients}{share})"
+        yield "", f"{name}: {metric.mean:.6g} ({clients}{share})"
 
 
 def warning_rows(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

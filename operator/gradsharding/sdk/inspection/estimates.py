@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.planning.estimates.compare import Estimate, compare, together
@@ -15,6 +14,10 @@ from gradsharding.planning.planner import shard_count
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.aws_lambda.prices import MEMORIES, PRICES, egress_usd, estimate
 from gradsharding.platforms.registry import pricing_of
+from gradsharding.sdk.inspection.plan_document import (
+    ComparisonSection,
+    EstimateRow,
+)
 
 HIGHER_LIMITS = (16, 128, 512, 1000)
 """The values of ``maxConcurrency`` that a plan may suggest. The last is the field's maximum."""
@@ -25,7 +28,7 @@ WORTH_SUGGESTING = 0.9
 
 def estimated(
     spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT, *, in_series: bool = False
-) -> dict[str, Any] | None:
+) -> EstimateRow | None:
     """Estimate all passes of the round as specified; None if its platform has no prices.
 
     Raises RoundFailed if the round does not fit its functions.
@@ -52,23 +55,23 @@ def higher_limits(
     tuning: Tuning = DEFAULT,
     *,
     in_series: bool = False,
-) -> list[dict[str, Any]]:
+) -> list[EstimateRow]:
     """Estimate a round that takes ``seconds`` with each higher ``maxConcurrency`` that shortens it."""
-    rows = []
+    rows: list[EstimateRow] = []
     for limit in HIGHER_LIMITS:
         if limit <= spec.function.max_concurrency:
             continue
         wider = replace(spec, function=replace(spec.function, max_concurrency=limit))
         row = estimated(wider, plans, tuning, in_series=in_series)
         if row is not None and row["seconds"] <= seconds * WORTH_SUGGESTING:
-            rows.append({"max_concurrency": limit} | row)
+            rows.append({"max_concurrency": limit, **row})
             seconds = row["seconds"]
     return rows
 
 
 def comparison(
     spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning = DEFAULT, *, in_series: bool = False
-) -> dict[str, Any]:
+) -> ComparisonSection:
     """Compare function sizes on AWS Lambda, whatever the round's platform.
 
     Raises RoundFailed if no size fits.
@@ -99,7 +102,7 @@ def _egress(plan: Plan) -> float:
     return egress_usd(len(plan.participants), planned_bytes(plan).download)
 
 
-def _row(row: Estimate, egress: float) -> dict[str, Any]:
+def _row(row: Estimate, egress: float) -> EstimateRow:
     return {
         "memory_mib": row.memory_mib,
         "shards": row.shards,

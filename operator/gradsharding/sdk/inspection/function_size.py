@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import RoundFailed
@@ -25,6 +25,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collect import closing_count
 from gradsharding.rounds.forecast import KnownInputs
 from gradsharding.sdk.inspection.estimates import estimated
+from gradsharding.sdk.inspection.plan_document import EstimateRow, Recommendation
 
 
 class SizeAdvice(NamedTuple):
@@ -37,7 +38,7 @@ class SizeAdvice(NamedTuple):
     """
 
     memory_mib: int | None = None
-    change: dict[str, Any] | None = None
+    change: Recommendation | None = None
     misfit: str = ""
 
     def added_to(self, message: str) -> str:
@@ -48,7 +49,7 @@ class SizeAdvice(NamedTuple):
 def advise_size(inputs: KnownInputs, *, in_series: bool, profile: str | None) -> SizeAdvice:
     """Size a round on Lambda for the expected updates."""
     spec = inputs.spec
-    updates = _expected_updates(inputs)
+    updates = expected_updates(inputs)
     try:
         passes = expected(inputs.plan(updates), spec, inputs.tuning)
         return size_for(spec, passes, inputs.tuning, in_series=in_series, profile=profile)
@@ -70,7 +71,7 @@ def size_for(
     own = spec.function
 
     @cache
-    def estimate(memory_mib: int, limit: int) -> dict[str, Any]:
+    def estimate(memory_mib: int, limit: int) -> EstimateRow:
         function = replace(own, memory_mib=memory_mib, max_concurrency=limit)
         row = estimated(replace(spec, function=function), passes, tuning, in_series=in_series)
         assert row is not None  # Lambda has prices
@@ -78,7 +79,7 @@ def size_for(
 
     def seconds(memory_mib: int, limit: int) -> float:
         try:
-            return float(estimate(memory_mib, limit)["seconds"])
+            return estimate(memory_mib, limit)["seconds"]
         except RoundFailed:
             return inf
 
@@ -99,7 +100,7 @@ def size_for(
     section = "spec.template.function" if in_series else "spec.function"
     fields: dict[str, int] = {}
     faster = estimate(memory_mib, limit)
-    change = {
+    change: Recommendation = {
         "memory_mib": memory_mib,
         "max_concurrency": limit,
         "shards": faster["shards"],
@@ -118,7 +119,7 @@ def size_for(
     return SizeAdvice(fast_mib, change)
 
 
-def _expected_updates(inputs: KnownInputs) -> int:
+def expected_updates(inputs: KnownInputs) -> int:
     """Expect an update from every member. ``maxCount`` is only a cap, and may be far too high."""
     collected = inputs.collected
     members = closing_count(inputs.spec, collected) if collected.attendance else None

@@ -13,6 +13,10 @@ from gradsharding.planning.estimates.traffic import ClientBytes
 from gradsharding.platforms.aws_lambda.prices import egress_usd
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding.sdk.inspection.plan_document import (
+    EstimateRow,
+    PlanDocument,
+)
 from gradsharding.sdk.inspection.preview import preview
 from gradsharding.sdk.inspection.site_needs import UnplannedRound, describe_site
 from gradsharding.sdk.inspection.waiting_cost import waiting_cost
@@ -84,7 +88,7 @@ class PlanResult:
     output_bytes: int | None
     estimate: CostEstimate | None
     comparison: tuple[CostEstimate, ...]
-    _document: dict[str, Any] = field(repr=False)
+    _document: PlanDocument = field(repr=False)
     warnings: tuple[ModelWarning, ...] = ()
     round: int | None = None
     bytes_per_client: ClientBytes | None = None
@@ -92,7 +96,7 @@ class PlanResult:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding plan --json` prints."""
-        return copy.deepcopy(self._document)
+        return copy.deepcopy(dict(self._document))
 
 
 def plan_round(
@@ -103,6 +107,7 @@ def plan_round(
     endpoint: str | None = None,
     profile: str | None = None,
     round_number: int | None = None,
+    estimate: bool = False,
 ) -> PlanResult:
     """Validate the existing updates and plan the round. Reads only headers and writes nothing.
 
@@ -115,13 +120,15 @@ def plan_round(
         profile: The AWS profile to use. Defaults to the standard credential lookup.
         round_number: The round of a series. Defaults to the current round, or to the last
             successful one if the series has finished.
+        estimate: Size the round for an update from every member, or for `minCount` updates without
+            members. If none has arrived, they are assumed to resemble the round's model.
 
     Returns:
         The participants, the rejected updates and the predicted resource use.
 
     Raises:
-        RoundFailed: No update is valid yet, the round does not fit its functions, or retention
-            has pruned its inputs.
+        RoundFailed: No update is valid yet and none can be estimated, the round does not fit its
+            functions, or retention has pruned its inputs.
         ResourceError: The resource is unreadable or invalid.
         StoreError: The store is unreachable or denies access.
         UsageError: An argument is invalid.
@@ -129,12 +136,17 @@ def plan_round(
     require_posix("plan_round")
     runtime = Runtime(profile, endpoint)
     checked = checked_resource(read_resource(resource), runtime, round_number, output_key)
-    return execute_plan(checked, runtime, compare, round_number)
+    return _result(execute_plan(checked, runtime, compare, round_number, estimate=estimate))
 
 
 def execute_plan(
-    resource: RoundSpec | SeriesSpec, runtime: Runtime, compare: bool, number: int | None = None
-) -> PlanResult:
+    resource: RoundSpec | SeriesSpec,
+    runtime: Runtime,
+    compare: bool,
+    number: int | None = None,
+    *,
+    estimate: bool = False,
+) -> PlanDocument:
     """Plan a round for the SDK or the CLI."""
     spec = any_round(resource)
     updates, output = runtime.buckets(spec)
@@ -146,7 +158,16 @@ def execute_plan(
             tuning = replace(tuning, site_part_bytes=_site_part_bytes(resource, spec, output))
         try:
             with explain_pruning(output, spec.output.key):
-                document = preview(spec, updates, output, compare, tuning, number, runtime.profile)
+                document = preview(
+                    spec,
+                    updates,
+                    output,
+                    compare,
+                    tuning,
+                    number,
+                    runtime.profile,
+                    estimate=estimate,
+                )
         except RoundFailed as error:
             # Sites choose their disks before the first update exists.
             is_waiting = error.reason == Reason.QUORUM_NOT_MET
@@ -167,6 +188,10 @@ def execute_plan(
                 document["waiting_hour"] = waiting_hour
     if number is not None:
         document["round"] = number
+    return document
+
+
+def _result(document: PlanDocument) -> PlanResult:
     sizes = document.get("bytes_per_client")
     return PlanResult(
         has_quorum=document["reason"] == Reason.PLANNED,
@@ -181,18 +206,19 @@ def execute_plan(
         comparison=tuple(map(_estimate, document.get("comparison", {}).get("rows", ()))),
         _document=document,
         warnings=warnings_in(document),
-        round=number,
+        round=document.get("round"),
         bytes_per_client=ClientBytes(**sizes) if sizes else None,
         absent=tuple(document["updates"].get("absent", ())),
     )
 
 
-def _price_downloads(document: dict[str, Any], download_bytes: int) -> None:
+def _price_downloads(document: PlanDocument, download_bytes: int) -> None:
     """Replace the egress in a round's estimates, which assume one patch for each participant."""
     rows = [*document.get("higher_limits", ()), *document.get("comparison", {}).get("rows", ())]
     if "estimate" in document:
         rows.append(document["estimate"])
-    usd = egress_usd(len(document["updates"]["participants"]), download_bytes)
+    sites = document.get("expected_updates", len(document["updates"]["participants"]))
+    usd = egress_usd(sites, download_bytes)
     for row in rows:
         row["usd_egress"] = round(usd, 8)
 
@@ -238,7 +264,7 @@ def _default_round(series: SeriesSpec, output: Bucket) -> int:
     return series.last_round if newest is None else newest
 
 
-def _estimate(row: Mapping[str, Any]) -> CostEstimate:
+def _estimate(row: EstimateRow) -> CostEstimate:
     return CostEstimate(
         row["memory_mib"], row["shards"], row["seconds"], row["usd"], row["usd_egress"]
     )

@@ -2,33 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, replace
-from typing import Any
+from typing import cast
 
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.estimates.traffic import planned_bytes
+from gradsharding.planning.inputs.participant import Participant
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import assumed_plan, check_patch, expected
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
-from gradsharding.rounds.collection.base_model import read_base_inputs
+from gradsharding.rounds.collection.base_model import BaseInputs, read_base_inputs
 from gradsharding.rounds.collection.collect import Collector, closing_count
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.collection.config_files import config_files, config_warnings
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.collection.propose import no_quorum, propose, quorum_failure
 from gradsharding.rounds.forecast import KnownInputs
-from gradsharding.rounds.rules.manifest import attendance_of, copied_of, roles_of
-from gradsharding.rounds.state.warnings import warnings_field, warnings_of
+from gradsharding.rounds.rules.manifest import copied_of, roles_of
+from gradsharding.rounds.state.warnings import warnings_of
 from gradsharding.sdk.inspection.estimates import comparison, estimated, higher_limits
-from gradsharding.sdk.inspection.function_size import SizeAdvice, advise_size
+from gradsharding.sdk.inspection.function_size import SizeAdvice, advise_size, expected_updates
+from gradsharding.sdk.inspection.plan_document import (
+    MeasuringPass,
+    OutputSection,
+    ParticipantRow,
+    PlanDocument,
+    TrafficSection,
+    UpdatesSection,
+)
 from gradsharding.sdk.inspection.site_needs import UnplannedRound
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.task import QUANTIZATIONS, OutputKind
+
+_NEEDS_MODEL = (
+    "An estimate needs one valid update, or a model in the store: name it in spec.initialModel "
+    "of a series, or in spec.updates.model of a round."
+)
 
 
 def preview(
@@ -39,7 +54,9 @@ def preview(
     tuning: Tuning = DEFAULT,
     number: int | None = None,
     profile: str | None = None,
-) -> dict[str, Any]:
+    *,
+    estimate: bool = False,
+) -> PlanDocument:
     """Plan a round on open buckets without writing anything.
 
     Args:
@@ -50,6 +67,7 @@ def preview(
         tuning: Limits for partitioning the round.
         number: The round's number, if it belongs to a series.
         profile: The AWS profile to name in a recommended command.
+        estimate: Size the round for all expected updates, even if none has arrived.
 
     Returns:
         The object that `gradsharding plan --json` prints.
@@ -69,67 +87,128 @@ def preview(
     collector = Collector.of(updates, spec, tuning.max_listed, output)
     collected = collector.collect(base.layout if base else None, spec.members)
     in_series = number is not None
-    advice = SizeAdvice()
-    if spec.function.aws_lambda is not None:
+    is_on_lambda = spec.function.aws_lambda is not None
+    inputs = None
+    if estimate or is_on_lambda:
         layout = base.layout if base else collected.layout or collector.expected.layout()
         if layout is not None:
             inputs = KnownInputs(spec, tuning, collected, base, layout)
-            advice = advise_size(inputs, in_series=in_series, profile=profile)
-    change = advice.change
-    recommended = {"recommended": change} if change else {}
-    if not collected.accepted and spec.secure is None:
-        failure = quorum_failure(spec, collected)
-        if advice.misfit:
-            raise RoundFailed(failure.reason, advice.added_to(failure.message))
-        raise UnplannedRound(failure, recommended=change) if change else failure
-    base_model = base.plan if base else None
+    advice = SizeAdvice()
+    if inputs is not None and is_on_lambda:
+        advice = advise_size(inputs, in_series=in_series, profile=profile)
+    predicted = _predicted_plan(inputs) if estimate and inputs is not None else None
+    if predicted is None and not collected.accepted and spec.secure is None:
+        raise _no_update_error(spec, collected, advice, estimate)
     try:
-        if base is not None and not collected.accepted:  # the base fixes a masked file's layout
-            first = assumed_plan(spec, base.layout, base.plan, tuning)
-        else:
-            masks = _assumed_masks(spec, len(collected.accepted))
-            first = propose(spec, cli_uid(spec), collected, tuning, base_model, masks)
+        first = predicted or _present_plan(spec, collected, base, tuning)
         passes = expected(first, spec, tuning)
     except RoundFailed as error:
         # The method may need more updates than have arrived.
         if error.reason != Reason.QUORUM_NOT_MET or len(collected.accepted) >= limits.min_count:
             raise
-        waiting = _without_plan(spec, collected)
-        return waiting | {"message": advice.added_to(waiting["message"])} | recommended
-    *measured, plan = passes
-    unused = collector.wanted.unused(collected)
-    sizes = planned_bytes(plan)
+        return _with_advice(_without_plan(spec, collected), advice)
+
+    plan = passes[-1]
+    count = len(first.participants) if predicted else None
     has_quorum = len(collected.accepted) >= limits.min_count
-    document: dict[str, Any] = {
+    document: PlanDocument = {
         "succeeded": True,
         "reason": Reason.PLANNED if has_quorum else Reason.NO_QUORUM_YET,
-        "message": advice.added_to(_message(spec, collected, in_series)),
-        "output": {
-            "bucket": spec.output.bucket,
-            "key": spec.output.key,
-            "bytes": sizes.model,
-            "exists": output.stat(spec.output.key) is not None,
-        },
-        "updates": _planned_updates(plan, collected),
-        "tensors": len(plan.layout.tensors),
+        "message": _message(spec, collected, in_series, count),
+        "output": _output(spec, plan, output, config),
+        "updates": _found_updates(collected) if predicted else _planned_updates(plan, collected),
+    }
+    if count is not None:
+        document["expected_updates"] = count
+    if unused := collector.wanted.unused(collected):
+        document["updates"]["unused_weights"] = unused
+    _add_tensors(document, plan)
+    _add_work(document, spec, passes, advice)
+    if warnings := warnings_of(plan, config_warnings(output, spec)):
+        document["warnings"] = [warning.to_json() for warning in warnings]
+    if spec.secure is not None and plan.secure is not None:
+        document["secure"] = {
+            "fingerprint": spec.secure.roster.fingerprint,
+            "threshold": spec.secure.roster.threshold,
+            "streams": len(plan.secure.streams),
+        }
+    if cost := estimated(spec, passes, tuning, in_series=in_series):
+        document["estimate"] = cost
+        if faster := higher_limits(spec, passes, cost["seconds"], tuning, in_series=in_series):
+            document["higher_limits"] = faster
+    if advise:
+        document["comparison"] = comparison(spec, passes, tuning, in_series=in_series)
+    return _with_advice(document, advice)
+
+
+def _predicted_plan(inputs: KnownInputs) -> Plan | None:
+    """Plan for all expected updates, or return None if they have arrived."""
+    count = expected_updates(inputs)
+    return inputs.plan(count) if count > len(inputs.collected.accepted) else None
+
+
+def _present_plan(
+    spec: RoundSpec, collected: Collected, base: BaseInputs | None, tuning: Tuning
+) -> Plan:
+    if base is not None and not collected.accepted:  # the base fixes a masked file's layout
+        return assumed_plan(spec, base.layout, base.plan, tuning)
+    masks = _assumed_masks(spec, len(collected.accepted))
+    return propose(spec, cli_uid(spec), collected, tuning, base.plan if base else None, masks)
+
+
+def _no_update_error(
+    spec: RoundSpec, collected: Collected, advice: SizeAdvice, estimate: bool
+) -> RoundFailed:
+    failure = quorum_failure(spec, collected)
+    if estimate:
+        return RoundFailed(failure.reason, f"{failure.message.removesuffix('.')}. {_NEEDS_MODEL}")
+    if advice.misfit:
+        return RoundFailed(failure.reason, advice.added_to(failure.message))
+    return UnplannedRound(failure, recommended=advice.change) if advice.change else failure
+
+
+def _with_advice(document: PlanDocument, advice: SizeAdvice) -> PlanDocument:
+    document["message"] = advice.added_to(document["message"])
+    if advice.change:
+        document["recommended"] = advice.change
+    return document
+
+
+def _output(spec: RoundSpec, plan: Plan, bucket: Bucket, config: list[str]) -> OutputSection:
+    output: OutputSection = {
+        "bucket": spec.output.bucket,
+        "key": spec.output.key,
+        "bytes": planned_bytes(plan).model,
+        "exists": bucket.stat(spec.output.key) is not None,
     }
     if plan.vectors:
-        document["output"]["state"] = [vector.key for vector in plan.vectors]
+        output["state"] = [vector.key for vector in plan.vectors]
     if plan.patch:
-        document["output"]["patch"] = plan.patch.key
+        output["patch"] = plan.patch.key
     if config:
-        document["output"]["config"] = config
+        output["config"] = config
     if plan.files:
-        document["output"]["files"] = [file.key for file in plan.files]
-    if unused:
-        document["updates"]["unused_weights"] = unused
+        output["files"] = [file.key for file in plan.files]
+    return output
+
+
+def _add_tensors(document: PlanDocument, plan: Plan) -> None:
+    """Count the tensors, and describe those that are not aggregated like weights."""
+    document["tensors"] = len(plan.layout.tensors)
     if plan.tensors:
         document["selected"] = dict(plan.tensors)
     if plan.layout.copied:
         document["copied"] = copied_of(plan)
-    document |= roles_of(plan)
+    document.update(cast(PlanDocument, roles_of(plan)))
+
+
+def _add_work(
+    document: PlanDocument, spec: RoundSpec, passes: Sequence[Plan], advice: SizeAdvice
+) -> None:
+    """Describe the traffic, the shards and each function's memory."""
+    *measured, plan = passes
     document["bytes_to_read"] = sum(work.bytes_to_read for work in passes)
-    document["bytes_per_client"] = asdict(sizes)
+    document["bytes_per_client"] = cast(TrafficSection, asdict(planned_bytes(plan)))
     if measured:
         document["measured_first"] = [_measured(measurement) for measurement in measured]
     if plan.aggregation.chooses:
@@ -151,41 +230,43 @@ def preview(
         "prefetch": plan.sizing.prefetch,
         "is_streamed": plan.sizing.is_streamed,
     }
-    document |= warnings_field(warnings_of(plan, config_warnings(output, spec)))
-    if spec.secure is not None and plan.secure is not None:
-        roster = spec.secure.roster
-        terms = {"fingerprint": roster.fingerprint, "threshold": roster.threshold}
-        document["secure"] = terms | {"streams": len(plan.secure.streams)}
-    estimate = estimated(spec, passes, tuning, in_series=in_series)
-    if estimate is not None:
-        document["estimate"] = estimate
-        if faster := higher_limits(spec, passes, estimate["seconds"], tuning, in_series=in_series):
-            document["higher_limits"] = faster
-    if advise:
-        document["comparison"] = comparison(spec, passes, tuning, in_series=in_series)
-    return document | recommended
 
 
-def _planned_updates(plan: Plan, collected: Collected) -> dict[str, Any]:
-    """Describe the updates that a plan uses and leaves out."""
-    participants = []
-    if collected.accepted:  # otherwise the plan's participants are only assumed
-        for participant in plan.participants:
-            row: dict[str, Any] = {"key": participant.key, "weight": participant.weight}
-            if participant.own_weight is not None:
-                row["own_weight"] = participant.own_weight
-            participants.append(row | participant.lateness)
-    updates = {
+def _found_updates(collected: Collected) -> UpdatesSection:
+    """Describe the updates in the store, before a plan has chosen among them."""
+    updates: UpdatesSection = {
         "found": collected.found,
         "accepted": len(collected.accepted),
-        "participants": participants,
-        "rejected": [{"key": row.key, "reason": row.reason} for row in plan.rejected],
-        "surplus": [{"key": row.key, "reason": row.reason} for row in plan.surplus],
-        **attendance_of(collected),
+        "participants": [
+            {"key": accepted.update.key, "weight": accepted.weight}
+            for accepted in collected.accepted
+        ],
+        "rejected": [{"key": row.key, "reason": row.reason} for row in collected.rejected],
+        "surplus": [],
     }
-    if plan.ignored:
-        updates["ignored"] = dict(plan.ignored)
+    if collected.attendance is not None:
+        updates["members"] = list(collected.attendance.members)
+        updates["absent"] = list(collected.attendance.absent)
+    if collected.ignored:
+        updates["ignored"] = dict(collected.ignored)
     return updates
+
+
+def _planned_updates(plan: Plan, collected: Collected) -> UpdatesSection:
+    """Describe the updates that a plan uses and leaves out."""
+    updates = _found_updates(collected)
+    if collected.accepted:  # otherwise the plan's participants are only assumed
+        updates["participants"] = [_participant(participant) for participant in plan.participants]
+    updates["rejected"] = [{"key": row.key, "reason": row.reason} for row in plan.rejected]
+    updates["surplus"] = [{"key": row.key, "reason": row.reason} for row in plan.surplus]
+    return updates
+
+
+def _participant(participant: Participant) -> ParticipantRow:
+    row: ParticipantRow = {"key": participant.key, "weight": participant.weight}
+    if participant.own_weight is not None:
+        row["own_weight"] = participant.own_weight
+    return row | cast(ParticipantRow, participant.lateness)
 
 
 def _assumed_masks(spec: RoundSpec, survivors: int) -> SecurePlan | None:
@@ -197,30 +278,17 @@ def _assumed_masks(spec: RoundSpec, survivors: int) -> SecurePlan | None:
     return SecurePlan(streams, roster.range, roster.total_weight, {})
 
 
-def _without_plan(spec: RoundSpec, collected: Collected) -> dict[str, Any]:
+def _without_plan(spec: RoundSpec, collected: Collected) -> PlanDocument:
     """Describe the updates of a round that has too few to be planned."""
     return {
         "succeeded": True,
         "reason": Reason.NO_QUORUM_YET,
         "message": f"no quorum yet: {no_quorum(spec, collected)}",
-        "updates": {
-            "found": collected.found,
-            "accepted": len(collected.accepted),
-            "participants": [
-                {"key": accepted.update.key, "weight": accepted.weight}
-                for accepted in collected.accepted
-            ],
-            "rejected": [
-                {"key": rejected.key, "reason": rejected.reason} for rejected in collected.rejected
-            ],
-            "surplus": [],
-            **attendance_of(collected),
-            **({"ignored": dict(collected.ignored)} if collected.ignored else {}),
-        },
+        "updates": _found_updates(collected),
     }
 
 
-def _measured(plan: Plan) -> dict[str, Any]:
+def _measured(plan: Plan) -> MeasuringPass:
     """Describe a measuring pass, which precedes the aggregation."""
     return {
         "what": plan.work.name,
@@ -252,12 +320,19 @@ def _effective_sizing(plan: Plan) -> memory.Sizing:
     return replace(plan.sizing, prefetch=min(plan.sizing.prefetch, max(1, reads - 1)))
 
 
-def _message(spec: RoundSpec, collected: Collected, in_series: bool) -> str:
+def _message(spec: RoundSpec, collected: Collected, in_series: bool, assumed: int | None) -> str:
+    """Say when the round would start, and how many updates are ``assumed``, if any."""
+    prediction = f"; planned with all expected updates ({assumed})" if assumed else ""
+    if len(collected.accepted) >= spec.updates.min_count:
+        return _describe_start(spec, collected, in_series) + prediction
+    inputs = "the available updates" if collected.accepted else "an update from every member"
+    basis = prediction or f"; planned with {inputs}"
+    return f"no quorum yet: {no_quorum(spec, collected)}{basis}"
+
+
+def _describe_start(spec: RoundSpec, collected: Collected, in_series: bool) -> str:
     limits = spec.updates
     accepted = len(collected.accepted)
-    if accepted < limits.min_count:
-        assumed = "the available updates" if accepted else "an update from every member"
-        return f"no quorum yet: {no_quorum(spec, collected)}; planned with {assumed}"
     count = closing_count(spec, collected)
     if count is not None and accepted >= count:
         return "the round would start immediately"

@@ -1,7 +1,6 @@
 """Describe what a series takes of each site, for ``plan``."""
 
 from dataclasses import asdict
-from typing import Any
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
@@ -13,6 +12,9 @@ from gradsharding.planning.estimates.traffic import sampled_download
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.rounds.state.output import MAX_HEADER
+from gradsharding.sdk.inspection.plan_document import (
+    Recommendation,
+)
 from gradsharding.site_needs import SeriesKind, site_needs
 from gradsharding.store import Bucket
 
@@ -31,7 +33,7 @@ class UnplannedRound(RoundFailed):
         failure: RoundFailed,
         site: dict[str, int] | None = None,
         waiting_hour: dict[str, float] | None = None,
-        recommended: dict[str, Any] | None = None,
+        recommended: Recommendation | None = None,
     ) -> None:
         super().__init__(failure.reason, failure.message)
         self.site = site

@@ -11,6 +11,7 @@ from support.series_kit import series as series_resource
 from support.sized_series import tensors_of
 
 from gradsharding.planning.sizing.tuning import DEFAULT
+from gradsharding.platforms.aws_lambda.prices import egress_usd
 
 MODEL = "digits/0.safetensors"
 ON_LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
@@ -112,6 +113,7 @@ def test_secure_series_gets_the_promised_time(bucket, plan):
     after = plan(resource)
     assert "recommended" not in after
     assert after["estimate"]["seconds"] == pytest.approx(change["seconds"], rel=0.02)
+    assert plan(resource, "--estimate")["estimate"] == after["estimate"]
 
 
 def test_text_gives_the_gain_and_then_the_steps_in_order(bucket, plan, printed):
@@ -216,3 +218,64 @@ def test_warning_about_the_expected_updates_is_printed(bucket, wired, command, t
     _, out, errors = command("plan", str(file))
 
     assert "With 108 updates" in " ".join((out + errors).split())
+
+
+@pytest.mark.parametrize("arrived", [0, 1, 5])
+@pytest.mark.parametrize("method", [{}, {"method": "Krum", "byzantine": 1}], ids=str)
+def test_estimate_predicts_the_plan_of_all_updates(bucket, plan, method, arrived):
+    put_model(bucket)
+    put_updates(bucket, MEMBERS[:arrived])
+    resource = series(aggregation=MEAN | method)
+    early = plan(resource, "--estimate")
+    put_updates(bucket)
+    complete = plan(resource)
+
+    assert early["expected_updates"] == len(MEMBERS)
+    assert len(early["updates"]["participants"]) == arrived
+    assert early["reason"] == ("Planned" if arrived == 5 else "NoQuorumYet")
+    for figure in ("seconds", "usd", "usd_egress", "shards"):
+        assert early["estimate"][figure] == pytest.approx(complete["estimate"][figure], rel=0.02)
+    assert early.get("warnings") == complete.get("warnings")
+    assert plan(resource, "--estimate") == complete
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {},
+        {"function": {"platform": "Knative"}},
+        {"compression": "Int1"},
+        {"lateUpdates": {"maxStaleness": 2}},
+    ],
+    ids=str,
+)
+def test_only_an_estimate_succeeds_without_updates(bucket, wired, command, tmp_path, fields):
+    wired["tuning"] = DEFAULT
+    bucket.put(MODEL, safetensors.numpy.save(tensors_of("F32")))
+    file = tmp_path / "resource.yaml"
+    file.write_text(json.dumps(series(**fields)))
+
+    status, out, _ = command("plan", str(file))
+    assert status == 3
+    assert "--estimate" in out
+
+    status, out, _ = command("plan", str(file), "--estimate", "--compare")
+    assert status == 0
+    assert "memory per function" in out
+    assert "site disk" in out
+
+
+def test_estimate_counts_only_the_sample(bucket, plan):
+    put_model(bucket)
+    document = plan(series(compression="Int8", sampling={"count": 6}), "--estimate")
+    assert document["expected_updates"] == 6
+    egress = egress_usd(6, document["site"]["download"])
+    assert document["estimate"]["usd_egress"] == pytest.approx(egress)
+
+
+def test_estimate_needs_a_model_or_an_update(plan):
+    template = json.dumps(series()["spec"]["template"]).replace("{round}", "1")
+    resource = series() | {"kind": "AggregationRound", "spec": json.loads(template)}
+    document = plan(resource, "--estimate")
+    assert (document["succeeded"], document["reason"]) == (False, "QuorumNotMet")
+    assert "spec.updates.model" in document["message"]
