@@ -153,8 +153,8 @@ metrics:
     # Labels that Prometheus uses to select the ServiceMonitor.
     labels: {}
   prometheusRule:
-    # Create alerts for failed rounds, frequent retries, an unresponsive operator and, with `metrics.perSeries`,
-    # stalled series.
+    # Create alerts for failed rounds, silent sites, frequent retries, an unresponsive operator and, with
+    # `metrics.perSeries`, stalled series.
     enabled: false
     # Labels that Prometheus uses to select the PrometheusRule.
     labels: {}

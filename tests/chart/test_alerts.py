@@ -1,4 +1,4 @@
-"""Evaluate the alert for stalled series. ``PROMTOOL`` names the binary (default: on PATH)."""
+"""Evaluate the alerts about series. ``PROMTOOL`` names the binary (default: on PATH)."""
 
 import json
 import os
@@ -13,6 +13,7 @@ pytestmark = pytest.mark.cluster
 
 ALERT = "GradsShardingSeriesStalled"
 GAUGE = "gradsharding_series_waiting_since_timestamp_seconds"
+SILENCE_GAUGE = "gradsharding_series_blocked_by_silence"
 LABELS = {"namespace": "system", "series_namespace": "team-a", "series": "digits"}
 
 
@@ -70,6 +71,10 @@ def rule_file(tmp_path_factory):
 
 @pytest.mark.parametrize(("series", "expected"), CASES.values(), ids=CASES)
 def test_alert_fires_only_for_a_stalled_series(rule_file, tmp_path, series, expected):
+    check_alerts(rule_file, tmp_path, series, expected)
+
+
+def check_alerts(rule_file, tmp_path, series, expected):
     test = {"interval": "1m", "input_series": series, "alert_rule_test": expected}
     path = tmp_path / "test.yaml"
     path.write_text(yaml.safe_dump({"rule_files": [str(rule_file)], "tests": [test]}))
@@ -77,8 +82,25 @@ def test_alert_fires_only_for_a_stalled_series(rule_file, tmp_path, series, expe
     assert process.returncode == 0, process.stdout + process.stderr
 
 
-def test_alert_queries_an_existing_gauge(rule_file):
-    assert GAUGE in metrics_in(rule_file.read_text()) & metrics_of_the_operator()
+def test_alert_fires_while_members_are_silent(rule_file, tmp_path):
+    series = waiting_since("0x9 1x9 0x20")
+    series["series"] = series["series"].replace(GAUGE, SILENCE_GAUGE)
+    annotations = {
+        "summary": "AggregationSeries team-a/digits has missed a deadline, and waits for silent sites.",
+        "description": "kubectl describe aggseries -n team-a digits names the members. Check them "
+        "and their route to the store.",
+    }
+    alert = {"exp_labels": LABELS | {"severity": "warning"}, "exp_annotations": annotations}
+    expected = [
+        {"eval_time": time, "alertname": "GradsShardingMembersSilent", "exp_alerts": alerts}
+        for time, alerts in [("9m", []), ("10m", [alert]), ("25m", [])]
+    ]
+    check_alerts(rule_file, tmp_path, [series], expected)
+
+
+@pytest.mark.parametrize("gauge", [GAUGE, SILENCE_GAUGE])
+def test_alert_queries_an_existing_gauge(rule_file, gauge):
+    assert gauge in metrics_in(rule_file.read_text()) & metrics_of_the_operator()
 
 
 def test_dashboard_queries_are_valid(tmp_path):

@@ -415,6 +415,7 @@ def test_alerts_query_existing_metrics():
         "RoundsFail",
         "ManyRetries",
         "OperatorDeaf",
+        "MembersSilent",
     }
     queried = metrics_in(" ".join(alert["expr"] for alert in alerts))
     assert queried

@@ -77,6 +77,22 @@ spec:
           annotations:
             summary: {{ "AggregationSeries {{ $labels.series_namespace }}/{{ $labels.series }} has produced no model for {{ $value | humanizeDuration }}." | quote }}
             description: {{ "kubectl describe aggseries -n {{ $labels.series_namespace }} {{ $labels.series }} shows the cause, and the awaited and expired members." | quote }}
+        - alert: GradsShardingMembersSilent
+          # The round has already missed a deadline. The range keeps the alert firing while the operator restarts.
+          expr: >-
+            max by (namespace, series_namespace, series)
+            (max_over_time(gradsharding_series_blocked_by_silence{ {{- $job }}}[5m])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: {{ "AggregationSeries {{ $labels.series_namespace }}/{{ $labels.series }} has missed a deadline, and waits for silent sites." | quote }}
+            description: {{ "kubectl describe aggseries -n {{ $labels.series_namespace }} {{ $labels.series }} names the members. Check them and their route to the store." | quote }}
+        {{- else }}
+        - alert: GradsShardingMembersSilent
+          expr: max(max_over_time(gradsharding_rounds_blocked_by_silence{ {{- $job }}}[5m])) > 0
+          labels: {severity: warning}
+          annotations:
+            summary: An AggregationSeries has missed a deadline, and waits for silent sites.
+            description: "Find it with kubectl get aggseries -A. kubectl describe names the members."
         {{- end }}
 ---
 {{- end }}

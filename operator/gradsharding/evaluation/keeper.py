@@ -26,6 +26,7 @@ from gradsharding.errors import StoreError, StoreUnreachable
 from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.members.documents import concurrently
 from gradsharding.rounds.collection.membership import describe_members
+from gradsharding.rounds.state.timing import HANG_SECONDS
 from gradsharding.store import Bucket
 from gradsharding.store.arrivals import Arrivals, KnownEtags
 
@@ -83,7 +84,7 @@ class EvaluationKeeper:
 
     @contextmanager
     def crediting_outages(self) -> Iterator[None]:
-        """Stop the deadlines from a failure of the enclosed request until its next success."""
+        """Stop the deadlines while the enclosed request hangs, or from its failure to a success."""
         begun = self._clock()
         try:
             yield
@@ -91,8 +92,11 @@ class EvaluationKeeper:
             if self._outage_since is None:
                 self._outage_since = begun
             raise
+        now = self._clock()
+        if self._outage_since is None and now - begun > HANG_SECONDS:
+            self._outage_since = begun
         if self._outage_since is not None:
-            seconds = begun - self._outage_since
+            seconds = max(0.0, now - self._outage_since)
             self._extensions = {
                 number: self._extensions.get(number, 0.0) + seconds for number in self._open
             }

@@ -144,6 +144,9 @@ def wire(
     reporter = AttemptReporter()
     api_servers: set[tuple[str, int]] = set()
     reconcilers: dict[str, RoundReconciler] = {}
+    metrics.blocked_by_silence.set_function(
+        lambda: sum(reconciler.is_blocked_by_silence for reconciler in reconcilers.values())
+    )
     start_limit = settings.function_start_seconds
     # Retry a blocked function at least once before its rounds fail.
     timing = KnativeTiming(retry=min(KnativeTiming().retry, start_limit / 2))

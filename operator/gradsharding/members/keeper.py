@@ -64,6 +64,7 @@ from gradsharding.members.signing import Signer, credentials_warnings
 from gradsharding.reason import WarningCode
 from gradsharding.store import Bucket
 from gradsharding.store.arrivals import Arrivals
+from gradsharding.store.clock import JUMP_SECONDS
 
 _log = logging.getLogger(__name__)
 
@@ -446,7 +447,8 @@ class AccessKeeper:
             and len(entries) == 1  # revoking another one has aborted this one's upload too
             and record.admitted is not None
             and not self._misleads_pod(entries[-1])
-            and self._clock() < record.due
+            # A time from before a step back of the clock would postpone the renewal.
+            and record.signed - JUMP_SECONDS <= self._clock() < record.due
         )
 
     def _keeps_resting(self, pointer: Pointer | None, entries: Sequence[Entry]) -> bool:
@@ -463,8 +465,10 @@ class AccessKeeper:
         return entry.host != urlsplit(self._public(self._home).origin).netloc
 
     def _admitted(self, entry: Entry, now: float) -> Entry:
-        if entry.record.admitted is not None:
-            return entry
+        admitted = entry.record.admitted
+        if admitted is not None:
+            # A time from before a step back of the clock would postpone a revocation.
+            return replace(entry, record=replace(entry.record, admitted=min(admitted, now)))
         record = replace(entry.record, admitted=now)
         if entry.member in self.with_secret:
             record = replace(record, invited=max(record.invited, now - _BACKDATED_SECONDS))

@@ -16,12 +16,8 @@ from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.secure.exchange import SecureCollection
 from gradsharding.rounds.state.deadline import Deadline
 from gradsharding.rounds.state.round_store import Listing
-
-HANG_SECONDS = 10.0
-"""A reconciliation or peek that takes longer counts as an outage, even if it succeeds."""
-
-JUMP_SECONDS = 5.0
-"""A larger difference between the elapsed Unix time and the elapsed monotonic time is a jump."""
+from gradsharding.rounds.state.timing import HANG_SECONDS
+from gradsharding.store.clock import JUMP_SECONDS
 
 FROZEN_SECONDS = 30.0
 """A runner that is this late was frozen, as by Ctrl-Z, which stops neither of its clocks."""

@@ -18,6 +18,7 @@ from gradsharding.rounds.state.overlap import read_both
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.store import Bucket
+from gradsharding.store.clock import store_clock
 
 
 class MemberServices:
@@ -33,6 +34,8 @@ class MemberServices:
         *,
         fills_secrets: bool = False,
     ) -> None:
+        # A site keeps the invitation that expires last, so its time must not follow a wrong clock.
+        clock = store_clock(pointer, clock)
         self._series = series
         self._output = output
         self._clock = clock
@@ -85,23 +88,27 @@ class MemberServices:
     def renew(self) -> float:
         """Renew, revoke and freeze if that is due, and return the seconds until it is due again."""
         if self._clock() >= self._due or self._keeper.has_new_key():
-            if self._keeper.is_due():
+            with self.crediting_outages():
+                needs_pass = self._keeper.is_due()
+                may_freeze = needs_pass or self._evaluations.is_due()
+            if may_freeze:
                 self.freeze_evaluations()
+            if needs_pass:
                 self._keeper.renew(self._reader.stored)
-            elif self._evaluations.is_due():
-                self.freeze_evaluations()
             pointer = self._reader.stored
             delay = min(self._evaluations.delay(pointer), self._keeper.delay(pointer))
             self._due = self._clock() + delay
         return max(0.0, self._due - self._clock())
 
     def crediting_outages(self) -> AbstractContextManager[None]:
-        """Extend the evaluations' deadlines by the time in which the enclosed request fails."""
+        """Extend the evaluations' deadlines while the enclosed request fails or hangs."""
         return self._evaluations.crediting_outages()
 
     def freeze_evaluations(self) -> None:
         """Freeze the evaluations that are complete or overdue, without waiting for ``renew``."""
-        self._evaluations.advance(self._reader.read())
+        with self.crediting_outages():
+            pointer = self._reader.read()
+        self._evaluations.advance(pointer)
 
     def is_evaluation_left_behind(self, number: int | None) -> bool:
         """Return whether the record for which the ranking waits is followed by many closed ones."""

@@ -41,6 +41,7 @@ from gradsharding.series.skipped_rounds import unrepeated_warnings
 from gradsharding.series.spec_warnings import spec_warnings
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
+from gradsharding.store.clock import JUMP_SECONDS, skew_warnings
 
 if TYPE_CHECKING:
     from gradsharding.series.access import MemberServices
@@ -117,7 +118,24 @@ class SeriesSession:
         self._access: MemberServices | None = None
         self._shortage: str | None = None
         """The last result of ``shortage``, which is logged only when it changes."""
+        self._last_time = clock()
         self._adopt(series)
+
+    def check_clock(self) -> bool:
+        """Start afresh if the clock has stepped back, and return whether it has. No requests.
+
+        Renewals are scheduled in Unix time, so they would otherwise pause for the step's length.
+        """
+        now = self.clock()
+        elapsed = now - self._last_time
+        self._last_time = now
+        if elapsed >= -JUMP_SECONDS:
+            return False
+        self.rival_expires += elapsed
+        self._obsolete = ObsoleteUpdates(self._updates, self.clock)
+        self._access = None
+        self._adopt(self.series)
+        return True
 
     def _adopt(self, series: SeriesSpec) -> None:
         """Forget what was derived from another spec or other restarts."""
@@ -500,6 +518,7 @@ class SeriesSession:
         own += unrepeated_warnings(self.series, self.progress)
         own += access + unpinned_warnings(self.series)
         own += spec_warnings(self.series)
+        own += skew_warnings(self.output)
         if not self._fills_secrets:
             own += ignored_secret_warnings(self.series)
         self.standing = replace(standing, warnings=standing.warnings + own)

@@ -134,7 +134,7 @@ def test_call_that_loses_its_model_does_not_wait_for_the_next_turn(world, tmp_pa
 
 @pytest.mark.parametrize(("count", "codes"), [(2, ["SampledCompression"]), (6, [])])
 def test_compression_warns_if_sites_wait(count, codes):
-    warnings = spec_warnings(sampled(count=count, compression="Int8"))
+    warnings = spec_warnings(sampled(count=count, compression="Int8", onSilentMembers="Wait"))
     assert [warning.code for warning in warnings] == codes
 
 

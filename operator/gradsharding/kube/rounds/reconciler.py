@@ -331,6 +331,12 @@ class RoundReconciler:
         return 0.0 if self._callers else self._monotonic() - self._last_pass
 
     @property
+    def is_blocked_by_silence(self) -> bool:
+        """Whether silent sites keep the round waiting past a deadline."""
+        blocker = self._observed.blocker if self._observed else None
+        return blocker is not None and blocker[0] is Reason.MEMBERS_SILENT
+
+    @property
     def active(self) -> int:
         """Number of invocations in flight."""
         return len(self._driver.dispatcher.snapshot().running) if self._driver is not None else 0

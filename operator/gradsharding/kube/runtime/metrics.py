@@ -32,6 +32,11 @@ class Metrics:
         self.running = Gauge(
             "gradsharding_rounds_running", "Unfinished rounds.", registry=self.registry
         )
+        self.blocked_by_silence = Gauge(
+            "gradsharding_rounds_blocked_by_silence",
+            "Rounds that silent sites keep waiting past a deadline.",
+            registry=self.registry,
+        )
         self.series = Gauge(
             "gradsharding_series_running", "Unfinished series.", registry=self.registry
         )

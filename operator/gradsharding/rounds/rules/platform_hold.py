@@ -69,6 +69,8 @@ class PlatformHold:
         if self._retry_at is None:
             self._retry_at = now + self._pause_factor * self._context.timing.longest
             self._pause_factor = min(2 * self._pause_factor, _MAX_PAUSE_FACTOR)
+        # The clock may have stepped back.
+        self._retry_at = min(self._retry_at, now + _MAX_PAUSE_FACTOR * self._context.timing.longest)
         return Step(
             RoundPhase.REDUCING,
             delay=max(0.0, self._retry_at - now),

@@ -58,6 +58,9 @@ class Timing:
 
 DEFAULT_TIMING = Timing()
 
+HANG_SECONDS = 10.0
+"""A check of the store that takes longer counts as an outage, even if it succeeds."""
+
 
 GROWTH = 1.5
 """Backoff factor after a poll that finds nothing new."""

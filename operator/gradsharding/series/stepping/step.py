@@ -142,6 +142,7 @@ class SeriesStepper:
         ``recorded`` is the number and attempt of the last position that had a number.
         """
         with self._lock:
+            self.session.check_clock()
             try:
                 self.session.update(spec)
                 if self.session.read_pointer():
@@ -164,6 +165,8 @@ class SeriesStepper:
         """
         with self._lock:
             session = self.session
+            if session.check_clock():
+                return None
             renewal = session.renew_access(rejections)
             if session.members_snapshot() != self._members:
                 return None
@@ -177,6 +180,7 @@ class SeriesStepper:
     def serve_finished(self, spec: SeriesSpec) -> Decision:
         """Only renew the members' access, in place of a step. No deleted model is recomputed."""
         with self._lock:
+            self.session.check_clock()
             self.session.update(spec)
             renewal = self.session.serve_members()
             self._members = self.session.members_snapshot()

@@ -6,6 +6,7 @@ import time
 from datetime import timedelta
 
 from gradsharding.store.checks.bench import LIFETIME, Bench, Broken, md5, one_of, same, stored_etag
+from gradsharding.store.clock import describe_skew
 
 
 def pinned_ranges(bench: Bench) -> None:
@@ -37,6 +38,13 @@ def expired_url_is_rejected(bench: Bench) -> None:
     while (status := bench.request("GET", url).status) == 200 and time.monotonic() < deadline:
         time.sleep(0.1)
     one_of("the status for an expired URL", status, (403, 400))  # Cloudflare R2: 400
+
+
+def clocks_agree(bench: Bench) -> None:
+    bench.keys()  # any response has the store's time
+    skew = describe_skew(bench.bucket)
+    if skew is not None:
+        raise Broken(f"this machine's clock is {skew}")
 
 
 def url_cannot_copy(bench: Bench) -> None:

@@ -83,6 +83,11 @@ class S3Bucket:
         """The ``scheme://host[:port]`` of the bucket's URLs."""
         return self._transport.origin
 
+    @property
+    def clock_offset(self) -> timedelta:
+        """The store's clock minus ours, as of the last response. Zero within a minute."""
+        return self._transport.state.clock_offset
+
     @classmethod
     def connect(
         cls,

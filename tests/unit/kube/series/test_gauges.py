@@ -49,6 +49,12 @@ def gauges_of(body):
     return scrape(registry)
 
 
+def test_silence_shows_only_while_it_blocks_the_series():
+    silent = replace(FIRST, reason=Reason.MEMBERS_SILENT)
+    assert gauges_of(series(silent, onSilentMembers="Wait"))["blocked_by_silence"] == 1
+    assert gauges_of(series(silent, SECOND, onSilentMembers="Wait"))["blocked_by_silence"] == 0
+
+
 def test_gauges_follow_the_status():
     waiting = replace(SECOND, awaited=("north", "south"), expired=("south",))
     assert gauges_of(series(FIRST, waiting, members=[{"name": "north"}, {"name": "south"}])) == {

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from threading import Barrier
 from types import SimpleNamespace
@@ -28,6 +29,10 @@ class ReadsWhatWasBefore(MemoryBucket):
 
     def get(self, key):
         return self.before and self.before.body
+
+
+class RunsLate(MemoryBucket):
+    clock_offset = timedelta(hours=-1)
 
 
 class ListsOtherSizes(MemoryBucket):
@@ -257,6 +262,7 @@ def completing_over_others(bench):
 DEFECTS = {
     "read-after-write": (defective(ReadsWhatWasBefore), "None, not b'body'"),
     "listing": (defective(ListsOtherSizes), "size.*5, not 4"),
+    "clock": (defective(RunsLate), "60 min ahead"),
     "pages": (defective(ListsOnePage), "listing of ''"),
     "odd-keys": (defective(DecodesKeys), r"'a\+b'.*listing"),
     "removal": (defective(RemovesOne), "listing.*removal/a"),
@@ -290,6 +296,7 @@ DEFECTS = {
 }  # fmt: skip
 
 LIMITATIONS = {
+    "clock",
     "conditional-overwrite", "metadata", "etag-is-md5", "versions", "urls-copy-nothing", "parts-unequal", "signed-checksum",
     "minio-policy", "complete-once",
 }  # fmt: skip

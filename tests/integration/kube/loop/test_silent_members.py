@@ -1,0 +1,50 @@
+"""A series that waits for silent members, run by the real operator."""
+
+from support.member_series import UPDATES, members
+from support.operator_series import Training
+from support.round_kit import tensors, upload
+
+from gradsharding.api.members import Sampling
+
+
+def start(world, min_count=2, **fields):
+    training = Training(world)
+    updates = UPDATES | {"deadlineSeconds": 1, "minCount": min_count}
+    training.apply(template={"updates": updates}, onSilentMembers="Wait", **fields)
+    world.operator()
+    return training
+
+
+def test_round_waits_until_its_members_deliver_or_the_policy_changes(world, eager):
+    training = start(world, members=members("12"), rounds=2, onRoundFailure="Skip")
+    assert "silent: 1, 2" in training.until("MembersSilent")["message"]
+    assert training.get()["status"]["awaited"] == ["1", "2"]
+    announced = training.pointer().deadline
+    world.cluster.wait(lambda: training.pointer().deadline > announced, "a new deadline")
+
+    training.send(1)
+    training.until_round(2, "MembersSilent")
+    training.patch(onSilentMembers="Fail")
+    training.until("Finished")
+    status = training.get()["status"]
+    assert (status["succeeded"], status["skipped"]) == (1, 1)
+    assert training.created() == ["digits-1", "digits-2"]
+
+
+def test_lowering_rounds_ends_the_wait(world, eager):
+    training = start(world, members=members("12"), rounds=2)
+    training.send(1)
+    training.until_round(2, "MembersSilent")
+    training.patch(rounds=1)
+    training.until("Finished")
+    assert training.rounds() == ["digits-1"]
+
+
+def test_silent_sample_grows_until_a_member_delivers(world, eager):
+    training = start(world, min_count=1, members=members("123"), rounds=1, sampling={"count": 1})
+    training.until("MembersSilent")
+    assert training.pointer().sample == Sampling(3).draw("123", 1)
+    upload(world.bucket, "4.safetensors", tensors(1), prefix="digits/1/updates/")
+    training.patch(members=members("1234"))
+    training.until("Finished")
+    assert training.get()["status"]["succeeded"] == 1
