@@ -36,48 +36,50 @@ plugins:
 not_in_nav: /guides/series.md
 
 nav:
-  - Overview: index.md
-  - Try it:
-      - guides/simulate.md
-      - guides/flower.md
-      - guides/nvflare.md
-      - guides/custom-method.md
+  - Manual:
+      - Overview: index.md
       - quickstart.md
-      - guides/average.md
-      - guides/python.md
-      - PyTorch example: examples/digits-torch.md
-      - Fashion-MNIST example: examples/fashion-mnist.md
-  - Operate a cluster:
+      - concepts/architecture.md
       - guides/kubernetes.md
-      - guides/cluster-federation.md
       - guides/lambda.md
       - guides/stores.md
-      - guides/cluster-integration.md
-      - guides/upgrading.md
-      - guides/backup.md
-      - guides/rotate-keys.md
-      - guides/spot-nodes.md
-      - guides/troubleshooting.md
-  - Coordinate a federation:
-      - guides/federation.md
-      - guides/gateway.md
-      - guides/steering.md
-      - guides/evaluation.md
-      - guides/reports.md
-      - guides/slow-sites.md
-      - guides/compression.md
-      - guides/large-model.md
-      - guides/secure-aggregation.md
-      - guides/troubleshooting-federation.md
-  - Run a site:
-      - guides/join.md
-      - guides/trainer.md
-      - guides/site.md
-      - guides/site-chart.md
       - guides/clients.md
-      - guides/differential-privacy.md
+      - guides/simulate.md
+      - guides/federation.md
+      - guides/join.md
+      - guides/troubleshooting.md
+      - guides/upgrading.md
+  - More guides:
+      - Bring your own code:
+          - guides/flower.md
+          - guides/nvflare.md
+          - guides/custom-method.md
+          - guides/average.md
+          - guides/python.md
+          - PyTorch example: examples/digits-torch.md
+          - Fashion-MNIST example: examples/fashion-mnist.md
+      - Operate a cluster:
+          - guides/cluster-federation.md
+          - guides/cluster-integration.md
+          - guides/backup.md
+          - guides/rotate-keys.md
+          - guides/spot-nodes.md
+      - Coordinate a federation:
+          - guides/gateway.md
+          - guides/steering.md
+          - guides/evaluation.md
+          - guides/reports.md
+          - guides/slow-sites.md
+          - guides/compression.md
+          - guides/large-model.md
+          - guides/secure-aggregation.md
+          - guides/troubleshooting-federation.md
+      - Run a site:
+          - guides/trainer.md
+          - guides/site.md
+          - guides/site-chart.md
+          - guides/differential-privacy.md
   - Concepts:
-      - concepts/architecture.md
       - concepts/protocol.md
       - concepts/methods.md
       - concepts/security.md
@@ -103,6 +105,8 @@ nav:
           - reference/members.md
           - reference/compression.md
           - reference/custom-methods.md
+          - reference/reports.md
+          - reference/trials.md
           - reference/trial-workers.md
           - reference/resuming-trials.md
           - reference/flower.md
@@ -140,6 +144,7 @@ nav:
       - testing.md
       - releasing.md
       - project/changelog.md
+      - project/upgrade-history.md
       - project/security.md
       - Design decisions:
           - decisions/README.md

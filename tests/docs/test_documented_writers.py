@@ -61,7 +61,7 @@ def test_documented_client_writes_c_order(saved, monkeypatch, tmp_path):
         SimpleNamespace(client=lambda _: SimpleNamespace(upload_file=lambda *_, **__: None)),
     )
     names = {}
-    for block in python_blocks("guides/clients.md", "upload_file"):
+    for block in python_blocks("reference/updates.md", "upload_file"):
         exec(block, names)
     check(saved, [(3, 4), (3,), (15,)])
 

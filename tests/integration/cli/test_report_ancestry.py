@@ -16,7 +16,7 @@ from support.series_kit import pointer, series
 
 from gradsharding.errors import StoreRefused
 
-REFERENCE = Path(__file__).parents[3] / "docs/guides/reports.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/reports.md"
 EXAMPLES = {"east": 600, "north": 300, "west": 100}
 SITES = tuple(EXAMPLES)
 
