@@ -101,7 +101,6 @@ def context() -> dict[str, Any]:
         "caps": comparison.caps(main.trials),
         "table": table_rows.models(table_runs),
         "wide_table": table_rows.models(table_runs, "wide"),
-        "half_cpu_table": table_rows.models(table_runs, "half-cpu"),
         "check_table": table_rows.models(table_runs, "check"),
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},

@@ -2,8 +2,6 @@
 
     python -m benchmarks reducer [--quick] [--only NAME] [--json] [--directory DIR]
 
-``--only rate --only paper --only tls`` takes and publishes the figures of the documentation.
-
 Everything runs against a temporary embedded SeaweedFS. Compared programs alternate, and the median of the paired
 ratios is reported. Absolute values depend on the machine. The exit status is 1 if a target is missed.
 """
@@ -43,7 +41,6 @@ CLIENTS = 20
 DEEP = Sizing(part_bytes=8 * MIB, range_bytes=8 * MIB, prefetch=16)
 """One block per part, so that a part uploads while the whole next part is read."""
 CAP_MIB = 128
-PUBLISHED = ("rate", "paper", "tls")
 TLS_SECONDS = "{http:.2f} s → {https:.2f} s"
 
 
@@ -446,7 +443,6 @@ def main() -> int:
             native, scale, options.connection * 1e6, options.only or FIGURES, Path(folder)
         )
     print((as_json if options.json else markdown)(location, figures))
-    covered = [name for name in PUBLISHED if name in (options.only or FIGURES)]
-    run = record(as_results(figures), quick=options.quick, published_parts=covered)
+    run = record(as_results(figures), quick=options.quick, parts=list(options.only or FIGURES))
     save("reducer", run, options.output)
     return int(any(figure.passed is False for figure in figures))

@@ -15,11 +15,11 @@ from harness.functions import Size
 from harness.measured_store import requests_in_flight
 from harness.native import Native
 from harness.reducer_runs import ReducerRunner
-from harness.results import COST, MICRO_RESULTS, SPEED, UPLOAD, ResultFile, read_json
+from harness.results import COST, SPEED, UPLOAD, ResultFile
 from harness.updates import URL_LIFETIME, Workload, download
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
-from suites.micro import figures, peaks, reducer
+from suites.micro import peaks, reducer
 from suites.scaling import rounds
 from support.sweeps import soak
 
@@ -196,18 +196,6 @@ def test_peaks_suite(backend):
     work.upload_updates(backend.bucket(), dtype="U32")
     peak = peaks.peak(backend.store.server, backend.bucket(), work, "ModularSum", 256)
     assert all(10_000_000 < size < 256 * MIB for size in peak)
-
-
-@pytest.mark.soak  # test_reducer_suite is the short run.
-def test_reducer_run_has_every_published_figure(backend, native):
-    work, tls = (
-        ReducerRunner.on(backend.store.access(backend.bucket_name, endpoint))
-        for endpoint in (None, f"https://127.0.0.1:{backend.store.https_port}")
-    )
-    bench = reducer.Bench(work, native, reducer.Scale(1, 1, 1, (), 0), tls, 0)
-    found = [figure for name in reducer.PUBLISHED for figure in reducer.FIGURES[name](bench)]
-    (published,) = read_json(MICRO_RESULTS / "reducer.json")
-    assert figures.as_results(found).keys() >= published["results"].keys()
 
 
 @pytest.mark.soak  # test_peaks_suite is the short run.
