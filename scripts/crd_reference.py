@@ -26,8 +26,8 @@ HEADER = """# {kind}
 
 {description}
 
-Use `apiVersion: {group}/{version}` and `kind: {kind}`; the short name is `{short}`. `gradsharding plan` and the API server
-also validate names, keys and combinations of fields, and explain each violation.
+Use `apiVersion: {group}/{version}` and `kind: {kind}`; the short name is `{short}`.
+`gradsharding plan` and the API server also validate names, keys and combinations of fields, and explain each violation.
 """
 
 Schema = Mapping[str, Any]

@@ -24,7 +24,8 @@ TEMPLATE = """\
 {optional}
 ## Checks of a site's path
 
-For a series, `doctor` also [tries the address that sites use](stores.md#doctor). A check with an "Otherwise" is optional.
+For a series, `doctor` also [tries the address that sites use](stores.md#doctor).
+A check with an "Otherwise" is optional.
 
 {site}"""
 

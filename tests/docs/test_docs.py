@@ -106,6 +106,26 @@ def test_lists_and_tables_follow_a_blank_line():
     assert_none(offenders)
 
 
+MAX_LINE = 200
+# Like a table's rows, these pages give each option, field or reason one line.
+GENERATED_LISTS = {
+    DOCS / f"reference/{name}.md"
+    for name in ("cli", "conditions", "errors", "round", "series", "store-checks")
+}
+
+
+def long_lines(page):
+    without_targets = re.sub(r"!?\[([^\]]*)\]\([^)]*\)", r"\1", prose(page))
+    lines = (line.strip() for line in without_targets.splitlines())
+    return [line for line in lines if len(line) > MAX_LINE and not line.startswith("|")]
+
+
+def test_lines_of_prose_are_short():
+    """Write one sentence per line, and split a sentence that is still too long."""
+    pages = [page for page in PAGES if page not in GENERATED_LISTS]
+    assert_none(f"{relative(page)}: {line}" for page in pages for line in long_lines(page))
+
+
 def test_pages_cited_by_code_exist():
     named = set()
     for file in [*CODE.rglob("*.py"), *(ROOT / "reducer_image").rglob("*.py")]:
