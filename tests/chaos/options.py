@@ -6,8 +6,9 @@ from support.e2e.private_cluster import add_cluster_option
 
 DESCRIPTION = (
     "Run a FedAdam series with invited sites on a new three-node kind cluster. At random, processes "
-    "are killed or paused, nodes frozen or drained, the series restored and its keys rotated. The "
-    "exit status is 0 if all checks pass, 1 if one fails, and 2 if the run cannot start."
+    "are killed or paused, nodes frozen or drained, the network cut, the store filled, the series "
+    "restored and its keys rotated. The exit status is 0 if all checks pass, 1 if one fails, and 2 "
+    "if the run cannot start."
 )
 
 

@@ -100,7 +100,7 @@ def _count_table(results):
         for result in results
     ]
     yield from _header("Run", *range(1, len(results) + 1), "Total")
-    for title in columns[-1]:
+    for title in max(columns, key=len):  # runs of earlier releases had fewer kinds of faults
         counts = [column.get(title, 0) for column in columns]
         yield _row(title, *counts, sum(counts))
 

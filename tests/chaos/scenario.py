@@ -15,6 +15,7 @@ from chaos.administration import FIRST_USER, Administrator
 from chaos.history import MANIFEST_SUFFIX, read_history
 from chaos.injector import Injector
 from chaos.leftovers import find_leftovers, wait_for_cleanup
+from chaos.network import Network
 from chaos.nodes import Nodes
 from chaos.options import parse_options, repeating_arguments
 from chaos.processes import Processes
@@ -27,8 +28,10 @@ from minio.versioningconfig import ENABLED, VersioningConfig
 from support.cluster import kubectl, pin_test_cluster
 from support.e2e.federation import Store
 from support.e2e.namespace import Namespace
+from support.e2e.outages import Outages
 from support.e2e.private_cluster import ClusterError, PrivateCluster
 from support.e2e.release import Release
+from support.e2e.s3_proxy import own_address
 from support.e2e.training import POINTER, invite_members, model_key, upload_initial_model
 
 from gradsharding.api.pointer import Pointer, SeriesState
@@ -174,7 +177,7 @@ def create_bucket():
     return federation
 
 
-def create_injector(cluster, administrator, options, stack):
+def create_injector(cluster, administrator, network, options, stack):
     processes = Processes(cluster)
     processes.require_servers()
     nodes = Nodes(cluster, processes)
@@ -187,6 +190,9 @@ def create_injector(cluster, administrator, options, stack):
         schedule.DRAIN: nodes.drain,
         schedule.RESTORE: administrator.restore,
         schedule.ROTATE: administrator.rotate,
+        schedule.CUT: network.cut,
+        schedule.FILL: network.fill,
+        schedule.NEARLY_FILL: network.fill,
     }
     faults = schedule.schedule(options.seed, options.rounds, options.faults_per_round)
     return Injector(faults, actions, log)
@@ -236,7 +242,10 @@ def run(cluster, options, stack):
     users = Users(federation, federation.store.keys)
     keys = users.issue(FIRST_USER)
     namespace = Namespace(None, keys, "chaos")
-    release = Release([namespace.name], [federation.store.address])
+    host = own_address(federation.store.endpoint)
+    outages = Outages(federation.store.address, host)
+    stack.callback(outages.close)
+    release = Release([namespace.name], [host])
     if options.cluster:  # the faults of a later run must not hit this one's processes
         stack.callback(retry, namespace.kubectl, "delete", "ksvc", "--all")
         stack.callback(retry, release.remove)
@@ -244,13 +253,14 @@ def run(cluster, options, stack):
     log(f"installed {release.operator_image} for the bucket {federation.name}")
 
     series = build_series(federation, options.rounds, FUNCTION, options.secure)
+    outages.route(series)
     # The invitations must depend on keys that a rotation revokes.
     os.environ.update(AWS_ACCESS_KEY_ID=keys[0], AWS_SECRET_ACCESS_KEY=keys[1])
     invitations = invite_members(series, folder)
     if left := find_leftovers(federation.bucket, rounds=0):  # inviting makes real uploads
         return [f"before the series started, {item.message}" for item in left]
     administrator = Administrator(namespace, release, federation.bucket, users, invitations, folder)
-    injector = create_injector(cluster, administrator, options, stack)
+    injector = create_injector(cluster, administrator, Network(outages), options, stack)
     started = time.monotonic()
     namespace.apply(series)
     try:

@@ -11,6 +11,7 @@ API_SERVER = "API server"
 NODE = "node"
 SERIES = "series"
 KEYS = "keys"
+SITES = "sites"
 
 KILL = "kill"
 PAUSE = "pause"
@@ -19,6 +20,9 @@ LOSE = "lose"
 DRAIN = "drain"
 RESTORE = "restore"
 ROTATE = "rotate"
+CUT = "cut off"
+FILL = "fill"
+NEARLY_FILL = "nearly fill"
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,11 @@ KINDS = (
     Kind(NODE, DRAIN, 1, "Node drained"),
     Kind(SERIES, RESTORE, 1, "Series restored"),
     Kind(KEYS, ROTATE, 1, "Keys rotated"),
+    Kind(OPERATOR, CUT, 2, "Operator cut off from the store"),
+    Kind(FUNCTION, CUT, 2, "Functions cut off from the store"),
+    Kind(SITES, CUT, 2, "Sites cut off from the store"),
+    Kind(MINIO, FILL, 2, "Store full"),
+    Kind(MINIO, NEARLY_FILL, 2, "Store nearly full"),
 )
 
 FUNCTION_TIMEOUT_SECONDS = 15
@@ -53,6 +62,8 @@ LONG_PAUSE_SECONDS = 18
 LONG_PAUSE_SHARE = 0.08
 LOST_SECONDS = 20
 """How long a node stays frozen once it is NotReady: longer than the operator's tolerations."""
+OUTAGE_SECONDS = (5, 40)
+"""The shortest and longest cut or full store. Retries hide the one, but not the other."""
 
 
 class Stage(IntEnum):
@@ -75,7 +86,7 @@ class Fault:
         target: The component.
         action: What happens to it.
         delay: Seconds from the trigger to the signal.
-        seconds: The length of a pause or a freeze; otherwise 0.
+        seconds: The length of a pause, a freeze or an outage; otherwise 0.
         choice: Selects one of the component's processes or nodes, modulo their number.
     """
 
@@ -110,7 +121,7 @@ def _draw_fault(generator, kind, rounds):
     last_round = rounds - 1 if kind.target in (NODE, KEYS) else rounds
     return Fault(
         round=generator.randint(1, last_round),
-        stage=_draw_stage(generator, kind.target),
+        stage=_draw_stage(generator, kind),
         target=kind.target,
         action=kind.action,
         delay=round(generator.uniform(0, 0.3), 2),
@@ -119,10 +130,11 @@ def _draw_fault(generator, kind, rounds):
     )
 
 
-def _draw_stage(generator, target):
-    if target == FUNCTION:
-        return Stage.REDUCING
-    if target == SERIES:
+def _draw_stage(generator, kind):
+    if kind.target == FUNCTION:
+        # A cut needs no running function, and must be in place before the last request.
+        return Stage.DELIVERED if kind.action == CUT else Stage.REDUCING
+    if kind.target == SERIES:
         return Stage.COLLECTING
     return generator.choice([stage for stage in Stage if stage < Stage.COMMITTED])
 
@@ -130,6 +142,8 @@ def _draw_stage(generator, target):
 def _draw_seconds(generator, action):
     if action == LOSE:
         return LOST_SECONDS
+    if action in (CUT, FILL, NEARLY_FILL):
+        return generator.randint(*OUTAGE_SECONDS)
     if action not in (PAUSE, FREEZE):
         return 0
     if generator.random() < LONG_PAUSE_SHARE:

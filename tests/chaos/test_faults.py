@@ -6,16 +6,20 @@ import subprocess
 import sys
 import threading
 import uuid
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import replace
 
 import pytest
+import urllib3
 from chaos.injector import Injector
+from chaos.network import Network
 from chaos.nodes import Nodes
 from chaos.processes import ON_WORKERS, Processes
 from chaos.schedule import KEYS, KILL, KINDS, NODE, OPERATOR, PAUSE, SERIES, Fault, Stage, schedule
+from support.e2e.outages import DOCUMENT_BYTES, Outages
 from support.e2e.private_cluster import ClusterError
 from support.e2e.waiting import wait_for
+from support.memory_store import MemoryStore
 
 FAULT = Fault(1, Stage.REDUCING, OPERATOR, KILL, delay=0, seconds=0, choice=0)
 END_OF_ROUND = (1, Stage.COMMITTED)
@@ -54,6 +58,14 @@ def child():
 @pytest.fixture
 def processes(child):
     return Processes(LocalCluster(), dict.fromkeys(ON_WORKERS, f"^{child.args[0]}$"), waits=[0])
+
+
+@pytest.fixture
+def outages():
+    with closing(MemoryStore()) as store:
+        address = store.origin.removeprefix("http://")
+        with closing(Outages(address, "127.0.0.1")) as made:
+            yield made
 
 
 def responds(child):
@@ -112,6 +124,23 @@ def test_no_command_can_start_in_a_node_while_it_freezes(processes):
 def test_cluster_without_minio_on_its_control_plane_is_rejected():
     with pytest.raises(ClusterError, match="MinIO must run on control-plane"):
         Processes(LocalCluster()).require_servers()
+
+
+def test_outage_that_no_request_meets_is_not_counted(outages):
+    network = Network(outages, wait_seconds=0)
+    for action in (network.cut, network.fill):
+        assert inject(action, FAULT) == (0, [])
+
+
+def test_nearly_full_store_rejects_only_large_writes_until_it_is_repaired(outages):
+    def is_rejected(size):
+        url = f"{outages.public.endpoint}/bucket/key"
+        return urllib3.request("PUT", url, body=bytes(size), retries=False).status == 507
+
+    with outages.fill_store(DOCUMENT_BYTES):
+        assert is_rejected(DOCUMENT_BYTES + 1)
+        assert not is_rejected(DOCUMENT_BYTES)
+    assert not is_rejected(DOCUMENT_BYTES + 1)
 
 
 def test_failed_fault_is_reported_and_not_counted():

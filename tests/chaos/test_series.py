@@ -145,7 +145,7 @@ def test_publishing_adds_a_run_or_replaces_its_earlier_result(bucket, tmp_path):
     keys = [f"{model_key(number)}.manifest.json" for number in range(1, ROUNDS + 1)]
     history = {key: [SimpleNamespace(document=json.loads(bucket.get(key)))] for key in keys}
     options = parse_options(["--rounds=2", "--secure", "--publish", "--cluster=mine"])
-    hits = schedule(seed=1, rounds=60, faults_per_round=1)  # one whole deck
+    hits = schedule(seed=1, rounds=70, faults_per_round=1)  # one whole deck
     result = page.Result(
         arguments=repeating_arguments(options),
         machine="abacus",
@@ -161,7 +161,7 @@ def test_publishing_adds_a_run_or_replaces_its_earlier_result(bucket, tmp_path):
         page.publish(published, file, tmp_path / "results.json")
     text = file.read_text()
     for expected in (
-        "4 rounds survived **120 faults**, 12 of them on nodes",
+        "4 rounds survived **140 faults**, 12 of them on nodes",
         "| 1 | `--rounds 2 --seed 1 --faults-per-round 4 --secure` | 10.0 | abacus | 1 |",
         "| Operator killed | 5 | 5 | 10 |",
         "| Retried invocations in the manifests | 0 | 0 | 0 |",

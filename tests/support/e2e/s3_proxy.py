@@ -28,7 +28,14 @@ class Request:
     query: dict
     client: str
     port: int
+    size: int
+    user_agent: str | None
     status: int = 0
+
+    @property
+    def is_from_reducer(self):
+        """The reducer's HTTP client is the only one that does not name itself."""
+        return self.user_agent is None
 
     @property
     def is_part(self):
@@ -53,7 +60,10 @@ class Request:
 class Hold:
     """Hold requests until ``release`` forwards them or ``drop`` discards them."""
 
-    def __init__(self, matches, limit):
+    response = None
+    """What a discarded request gets. None closes its connection."""
+
+    def __init__(self, matches, limit=None):
         self._matches, self._limit = matches, limit
         self._free, self._arrived = threading.Event(), threading.Condition()
         self._passes = True
@@ -73,10 +83,14 @@ class Hold:
         self._free.wait()
         return self._passes
 
+    def receives(self, count, seconds):
+        """Return whether ``count`` requests are held within that time."""
+        with self._arrived:
+            return self._arrived.wait_for(lambda: len(self.requests) >= count, seconds)
+
     def wait(self, count=1, seconds=90):
         """Wait until ``count`` requests are held."""
-        with self._arrived:
-            done = self._arrived.wait_for(lambda: len(self.requests) >= count, seconds)
+        done = self.receives(count, seconds)
         assert done, f"{len(self.requests)} of {count} requests came within {seconds} s"
         return self.requests
 
@@ -88,6 +102,17 @@ class Hold:
         self._free.set()
 
 
+class Rejection(Hold):
+    """Respond to requests with an S3 error at once, until ``drop`` is called."""
+
+    def __init__(self, matches, status, body):
+        super().__init__(matches)
+        self.response = status, None, [("Content-Type", "application/xml")], body
+
+    def verdict(self):
+        return False
+
+
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
@@ -96,13 +121,21 @@ class _Handler(BaseHTTPRequestHandler):
     def _pass_on(self):
         proxy, parts = self.server.proxy, urlsplit(self.path)
         query = parse_qs(parts.query, keep_blank_values=True)
-        request = Request(self.command, unquote(parts.path), query, *self.client_address[:2])
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        proxy.log.append(request)
-        if not proxy.lets_through(request):
+        key = unquote(parts.path)
+        size = int(self.headers.get("Content-Length", 0))
+        user_agent = self.headers.get("User-Agent")
+        request = Request(self.command, key, query, *self.client_address[:2], size, user_agent)
+        body = self.rfile.read(size)
+        if len(body) < size:  # the client is gone, and the store would wait for the rest
             self.close_connection = True
             return
-        status, reason, headers, content = self._forward(proxy.target, body)
+        proxy.log.append(request)
+        hold = proxy.discarding_hold(request)
+        response = hold.response if hold else self._forward(proxy.target, body)
+        if response is None:
+            self.close_connection = True
+            return
+        status, reason, headers, content = response
         request.status = status
         self.send_response_only(status, reason)
         for name, value in headers:
@@ -159,19 +192,26 @@ class S3Proxy:
     def hold(self, matches, limit=None):
         """Hold back requests that match, at most ``limit`` of them."""
         made = Hold(matches, limit)
-        self._holds.append(made)
+        self.add(made)
         return made
+
+    def add(self, hold):
+        self._holds.append(hold)
 
     def pace(self, matches, seconds):
         """Forward matching requests one at a time, ``seconds`` apart."""
         self._paces.append((matches, seconds))
 
-    def lets_through(self, request):
+    def discarding_hold(self, request):
+        """Wait while the request is held. Return the hold that discards it, or None."""
         for matches, seconds in self._paces:
             if matches(request):
                 with self._turn:
                     time.sleep(seconds)  # the pace itself, not a wait for something
-        return all(hold.verdict() for hold in self._holds if hold.takes(request))
+        for hold in self._holds:
+            if hold.takes(request) and not hold.verdict():
+                return hold
+        return None
 
     def reset(self):
         """Forget holds and the log, between tests."""
