@@ -19,7 +19,7 @@ from harness.results import COST, SPEED, UPLOAD, ResultFile
 from harness.updates import URL_LIFETIME, Workload, download
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
-from suites.micro import peaks, reducer
+from suites.micro import figures, peaks, reducer
 from suites.scaling import rounds
 from support.sweeps import soak
 
@@ -196,6 +196,17 @@ def test_peaks_suite(backend):
     work.upload_updates(backend.bucket(), dtype="U32")
     peak = peaks.peak(backend.store.server, backend.bucket(), work, "ModularSum", 256)
     assert all(10_000_000 < size < 256 * MIB for size in peak)
+
+
+@pytest.mark.soak  # test_reducer_suite is the short run.
+def test_reducer_run_compares_with_the_paper_and_over_tls(backend, native):
+    work, tls = (
+        ReducerRunner.on(backend.store.access(backend.bucket_name, endpoint))
+        for endpoint in (None, f"https://127.0.0.1:{backend.store.https_port}")
+    )
+    bench = reducer.Bench(work, native, reducer.Scale(1, 1, 1, (), 0), tls, 0)
+    for name in ("rate", "paper", "tls"):
+        assert figures.as_results(list(reducer.FIGURES[name](bench))), name
 
 
 @pytest.mark.soak  # test_peaks_suite is the short run.
