@@ -62,7 +62,7 @@ def describe(results):
     on_nodes = sum(faults[kind.title] for kind in KINDS if kind.target == NODE)
     rounds = sum(result.rounds for result in results)
     summary = (
-        f"{rounds} rounds survived **{faults.total()} faults**, {on_nodes} of them on nodes. "
+        f"{rounds} rounds survived **{faults.total()} faults**, {on_nodes} of them on nodes.\n"
         "No round failed, and every model was exact."
     )
     return "\n".join([summary, "", *_run_table(results), "", *_count_table(results), ""])
@@ -100,7 +100,7 @@ def _count_table(results):
         for result in results
     ]
     yield from _header("Run", *range(1, len(results) + 1), "Total")
-    for title in max(columns, key=len):  # runs of earlier releases had fewer kinds of faults
+    for title in max(columns, key=len):  # a stored run lacks the faults that were added since
         counts = [column.get(title, 0) for column in columns]
         yield _row(title, *counts, sum(counts))
 

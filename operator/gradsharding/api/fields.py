@@ -248,6 +248,3 @@ def _suggestion(name: object, names: Sequence[str], similarity: float = 0.6) -> 
     by_lower_case = {known.lower(): known for known in names}
     close = difflib.get_close_matches(name[:80].lower(), by_lower_case, 1, similarity)
     return f": did you mean {by_lower_case[close[0]]}?" if close else ""
-
-
-shown = describe_value

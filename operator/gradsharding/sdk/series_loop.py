@@ -19,7 +19,6 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError
 from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
-from gradsharding.execution.threads import in_thread
 from gradsharding.reason import Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.state.rejections import RoundRejections
@@ -35,6 +34,7 @@ from gradsharding.series.round_cleanup import RoundCleanup
 from gradsharding.series.session import SeriesSession
 from gradsharding.series.stepping.step import Decision, DeleteRound, SeriesStepper, StartRound
 from gradsharding.store import Bucket
+from gradsharding.threads import in_thread
 
 T = TypeVar("T")
 

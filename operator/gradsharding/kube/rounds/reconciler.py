@@ -18,7 +18,6 @@ from gradsharding.errors import (
     StoreUnreachable,
 )
 from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.threads import in_thread
 from gradsharding.kube.rounds.events import describe_retry
 from gradsharding.kube.rounds.orphans import Orphaned, is_orphan
 from gradsharding.kube.rounds.status import (
@@ -50,6 +49,7 @@ from gradsharding.rounds.state.step import Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.rounds.state.warnings import warnings_of
 from gradsharding.store.wire.outages import current_outage
+from gradsharding.threads import in_thread
 
 log = logging.getLogger(__name__)
 

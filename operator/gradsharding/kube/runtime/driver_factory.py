@@ -14,7 +14,6 @@ from gradsharding.api.spec import VIRTUAL_HOST, RoundSpec
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.retries import Pauses
-from gradsharding.execution.threads import in_thread
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.endpoints import check_endpoint, checked_addresses
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable, text
@@ -30,6 +29,7 @@ from gradsharding.rounds.state.timing import Timing
 from gradsharding.store import Bucket
 from gradsharding.store.credentials import Provider
 from gradsharding.store.wire.checked_pool import CheckHost
+from gradsharding.threads import in_thread
 from gradsharding_reducer.network.addresses import Resolve
 
 MAX_CERTIFICATE_BYTES = 128_000

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.api.series import FAIL, SeriesSpec, parse_series
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed, StoreError, StoreRefused
 from gradsharding.execution.functions import check_usable
-from gradsharding.execution.threads import in_thread
 from gradsharding.kube.invitations.mirror import SecretMirror
 from gradsharding.kube.invitations.status import with_invitation_warnings
 from gradsharding.kube.rounds.events import Event, bounded
@@ -67,6 +66,7 @@ from gradsharding.series.stepping.step import (
     SeriesStepper,
     StartRound,
 )
+from gradsharding.threads import in_thread
 
 if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from gradsharding.api.fields import shown
+from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ObjectGone, RoundFailed
 from gradsharding.reason import Reason
@@ -54,7 +54,7 @@ def checked_resource(
     last = resource.last_round
     if number is not None and not (type(number) is int and first <= number <= last):
         raise UsageError(
-            f"{name} must be a round of the series, from {first} to {last}, not {shown(number)}."
+            f"{name} must be a round of the series, from {first} to {last}, not {describe_value(number)}."
         )
     return resource
 
