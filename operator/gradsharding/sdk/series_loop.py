@@ -271,14 +271,14 @@ class SeriesRun:
         self._attempt.add_done_callback(lambda _attempt: self._changed.set())
 
     async def _run_attempt(self, start: StartRound, pointer: Pointer | None) -> RoundResult:
-        started = time.time()
+        started = time.monotonic()
         await self._serve(pointer)
         run_round = partial(self._run_round, start.spec, start.unusable, self._watch)
         # A round that waits for the store itself also remembers how long that took.
         finished = await (run_round() if self._awaits_store else self._retry(run_round))
         if finished.reason is Reason.SUCCEEDED:
             self._cleanup.defer(start.spec)
-        return round_result(start.spec, finished, time.time() - started, start.round.number)
+        return round_result(start.spec, finished, time.monotonic() - started, start.round.number)
 
     def _watch(self, step: Step) -> None:
         """Follow the running round, and ask for a step if the pointer or the position changes."""
@@ -294,7 +294,7 @@ class SeriesRun:
             round_ = replace(round_, rejections=RoundRejections(round_.number, step.rejections))
         reason, cause = step.blocker or (None, "")
         is_silent = reason is Reason.MEMBERS_SILENT
-        if reason is not round_.blocked_by or (is_silent and cause != round_.message):
+        if reason is not round_.blocked_by or (is_silent and step.deadline != self._deadline):
             message = f"{cause}. {_HELD}" if reason and not is_silent else cause
             round_ = replace(round_, blocked_by=reason, message=message)
             self._changed.set()

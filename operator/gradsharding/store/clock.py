@@ -11,7 +11,6 @@ JUMP_SECONDS = 5.0
 """Smaller steps of a clock are ignored."""
 
 SKEW_FIX = "synchronize both clocks, for example with NTP"
-SKEW_EFFECT = "sites misjudge the time left in a round, because they go by the store's clock"
 
 
 def _store_lead(bucket: Bucket) -> float:
@@ -39,5 +38,7 @@ def skew_warnings(bucket: Bucket) -> tuple[ModelWarning, ...]:
     skew = describe_skew(bucket)
     if skew is None:
         return ()
-    message = f"the runner's clock is {skew}, so {SKEW_EFFECT}: {SKEW_FIX}"
+    message = (
+        f"the runner's clock is {skew}, so sites misjudge the time left in a round: {SKEW_FIX}"
+    )
     return (ModelWarning(WarningCode.CLOCK_SKEW, message),)

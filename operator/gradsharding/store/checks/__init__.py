@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from gradsharding.errors import StoreError, StoreUnreachable
 from gradsharding.store.checks import minio_policy, objects, uploads, urls
 from gradsharding.store.checks.bench import Bench, Broken, Fact, Inconclusive, Untried
-from gradsharding.store.clock import SKEW_EFFECT, SKEW_FIX
+from gradsharding.store.clock import SKEW_FIX
 from gradsharding.store.preflight import CEPH_VERSIONING_FIX
 
 if TYPE_CHECKING:
@@ -118,7 +118,8 @@ FACTS: tuple[Fact, ...] = (
          _HEADERS, objects.signed_checksum_is_enforced,
          without="writes with credentials rely on TLS for integrity"),
     Fact("clock", "The store's clock is within a minute of this machine's.",
-         SKEW_FIX, urls.clocks_agree, without=f"if a series runs here, its {SKEW_EFFECT}"),
+         SKEW_FIX, urls.clocks_agree,
+         without="the sites of a series that runs here misjudge the time left in each round"),
     Fact("versions", "An overwritten or deleted version can still be read.",
          _OTHER_STORE, objects.versions,
          without="an update that is overwritten during a round is excluded"),
