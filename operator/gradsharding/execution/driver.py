@@ -10,6 +10,7 @@ nor recorded, and be repeated. Listing again would only narrow the race.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -31,7 +32,10 @@ from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
+from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding.threads import in_thread
+
+log = logging.getLogger(__name__)
 
 Watch = Callable[[Step, Calls], None]
 """Called after each reconciliation, with its step and the invocation snapshot that it used."""
@@ -210,6 +214,8 @@ class RoundDriver:
             if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
                 blocker = (Reason.STORE_DENIED, str(error).removesuffix("."))
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
+            elif isinstance(error, WriteFailed):
+                log.warning("waiting for the store: %s", error)
 
         try:
             while True:

@@ -1,7 +1,7 @@
 """Find out whether a round's updates are missing because the store takes none.
 
 A waiting round only reads, and a nearly full store still takes small writes. So a round that has
-waited for long writes as much as a site does in one request. It writes a part of an upload that it
+waited for long writes as much as a site sends at once. It writes a part of an upload that it
 then aborts, which leaves no object or version behind.
 """
 
@@ -13,11 +13,12 @@ from gradsharding.errors import StoreError, StoreNotWritable, StoreRefused, Stor
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.step import Step
-from gradsharding.transfer_sizes import part_size
+from gradsharding.store.wire.error_mapping import WriteFailed
 
 _PROBES_PER_DEADLINE = 4
 _MIN_INTERVAL_SECONDS = 10.0
 _MAX_BYTES = 64 << 20
+"""A site's usual four parts in flight. Those that a store has taken stay there."""
 
 _LEAD_SECONDS = 1.0
 """A reconciliation that starts this close to the end of a wait may turn out to close it."""
@@ -79,9 +80,11 @@ class WriteProbe:
 
     def _probe(self, update_bytes: int) -> None:
         try:
-            self._write(min(update_bytes, part_size(update_bytes), _MAX_BYTES))
+            self._write(min(update_bytes, _MAX_BYTES))
+        except WriteFailed:
+            raise
         except StoreUnreachable:
-            # Some full stores respond with 500, but so may a gateway to a slow upload.
+            # This process's own link may be too slow for its gateway, which must not hold the round.
             self._write(1)
 
     def _write(self, size: int) -> None:

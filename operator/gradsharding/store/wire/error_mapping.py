@@ -83,6 +83,10 @@ _WRONG_REGION = frozenset(
 )
 
 
+class WriteFailed(StoreUnreachable):
+    """The store itself kept responding to a write with InternalError, as MinIO may on a full disk."""
+
+
 def without_token(text: str) -> str:
     """Hide the random part of the key of a member's access document, which is a secret."""
     return re.sub(r"/\.[0-9a-f]{32}\.json", "/.[hidden].json", text)
@@ -164,4 +168,12 @@ def unreachable_error(
         f"The store {origin} is unreachable or failed to {_purpose(action, bucket)} "
         f"({cause}): {hint}check the endpoint and that the store is running, then "
         f"retry.{route}"
+    )
+
+
+def write_error(origin: str, bucket: str, action: str) -> WriteFailed:
+    """Build the error for a write that a reachable store failed to carry out."""
+    return WriteFailed(
+        f"The store {origin} failed to {_purpose(action, bucket)} (InternalError): check whether "
+        "the store is full or its disk is read-only, and read its log."
     )

@@ -17,6 +17,7 @@ from gradsharding.store.wire.error_mapping import (
     TOO_MANY_HEADERS,
     rejection_error,
     unreachable_error,
+    write_error,
 )
 from gradsharding.store.wire.gateway_limits import (
     METHOD_STATUSES,
@@ -198,9 +199,13 @@ class Sender:
             if request.into is not None and request.into.note_break():
                 failures = 0  # a long range may break more often than a short one
             failures += 1
-            watch.failed(cause)
+            is_failed_write = cause == "InternalError" and request.method in ("PUT", "POST")
+            if not is_failed_write:  # or each successful read would announce the end of an outage
+                watch.failed(cause)
             left = request.until - time.monotonic()
             if not may_retry or failures >= policy.tries or left <= 0 or self.is_cancelled():
+                if is_failed_write:
+                    raise write_error(origin, bucket, request.action)
                 failure = unreachable_error(origin, bucket, request.action, cause, route)
                 if is_method_rejected and request.method == "POST":
                     raise PostIntercepted(str(failure))

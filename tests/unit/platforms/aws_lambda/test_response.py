@@ -28,6 +28,7 @@ from gradsharding.platforms.base import (
     FunctionFailed,
     FunctionSpec,
     OutOfMemory,
+    StoreFailed,
     Throttled,
     TimedOut,
     Unreachable,
@@ -108,6 +109,7 @@ def test_invalid_result_is_function_failed(payload):
         ),
         ("", "2026-11-30T10:00:00.000Z 8f5 Task timed out after 3.00 seconds", 80, TimedOut),
         ("Runtime.ImportModuleError", "Unable to import module 'x'", 80, FunctionFailed),
+        ("StoreFailure", "writing part: 507", 80, StoreFailed),
         ("ReducerFailure", "the task's source URL is not a URL", 80, FunctionFailed),
     ],
 )
