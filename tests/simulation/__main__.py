@@ -7,6 +7,7 @@ import time
 from collections import Counter
 
 from simulation.seeds import run_seed
+from simulation.unattended import run_outage_seed
 
 
 def main():
@@ -14,12 +15,13 @@ def main():
     parser.add_argument("first", type=int, help="the first seed")
     parser.add_argument("count", type=int, nargs="?", default=1, help="the number of seeds")
     parser.add_argument("--trace", action="store_true", help="print every request and event")
+    parser.add_argument("--outages", action="store_true", help="run the real loops through outages")
     arguments = parser.parse_args()
     logging.disable()
     counts = Counter()
     failures = 0
     for seed in range(arguments.first, arguments.first + arguments.count):
-        result = run_seed(seed)
+        result = run_outage_seed(seed) if arguments.outages else run_seed(seed)
         counts += result.counts
         if arguments.trace:
             print("\n".join(result.trace))

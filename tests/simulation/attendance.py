@@ -14,6 +14,7 @@ from simulation.samples import stored_record, within
 from simulation.scheduler import require
 
 DECISION = re.compile(r"(?P<number>\d+)/.+\.round/(?P<uid>.+)/1/(?P<name>plan|outcome)\.json")
+SURVIVORS = re.compile(r"(\d+)/updates/\.secure/update\.json")
 
 
 @dataclass
@@ -33,28 +34,40 @@ class Attendance:
         self._ledger = ledger
         self._scheduler = scheduler
         self._views = defaultdict(View)
+        self.clock_jumps = 0.0
+        """The sum of the jumps of a runner's clock. A round with a quorum may close this early."""
         self._opened = {}
         self._decisions = {}
         self._closed_with = {}
         """The updates of each attempt, by its UID."""
         self._ever_expired = set()
+        self._is_secure = "secureAggregation" in ledger.specs[0]
+        self._survivors = {}
+        """The updates with which each secure round closed its Update phase."""
+
+    @property
+    def _view(self):
+        return self._views[self._scheduler.actor.owner]
 
     def record_opening(self, owned):
         self._opened.setdefault(owned.number, owned.opened)
 
     def record_sample(self, sample):
-        self._views[self._scheduler.actor].sample = sample
+        self._view.sample = sample
 
     def record_request(self, runner, operation, key):
         if key.endswith("/.expired.json"):
             self._ever_expired.update(self._ledger.expired)
         if operation == "list" and (prefix := re.fullmatch(r"(\d+)/updates/", key)):
             number = int(prefix[1])
-            view = self._views[self._scheduler.actor]
+            view = self._view
             view.updates[number] = self._ledger.stored_updates(number)
             uploads = self._ledger.stored_uploads(number)
             view.sitting_out[number] = set(uploads) - set(view.updates[number])
             view.members[number] = within(view.sample, trainer_names(runner.spec))
+        elif operation == "put_new" and (survivors := SURVIVORS.fullmatch(key)):
+            number = int(survivors[1])
+            self._survivors.setdefault(number, self._eligible(number))
         elif operation == "put_new" and (decision := DECISION.fullmatch(key)):
             stored = self._ledger.objects[key]
             if self._decisions.get(key) is stored:
@@ -63,12 +76,12 @@ class Attendance:
             number = int(decision["number"])
             if decision["name"] == "plan":
                 self._close(number, decision["uid"])
-            elif json.loads(stored.body)["reason"] == "QuorumNotMet":
+            elif json.loads(stored.body)["reason"] == "QuorumNotMet" and not self._is_secure:
                 self._check_missed_quorum(number)
 
     def record_outage(self, until):
         """Note that the store rejects the moving actor's keys until this time."""
-        view = self._views[self._scheduler.actor]
+        view = self._view
         view.outage_seconds += max(0.0, until - max(self._scheduler.now, view.outage_end))
         view.outage_end = until
 
@@ -88,7 +101,7 @@ class Attendance:
 
     def _reserve(self, number):
         """Return the members that could always have joined a sample that was never widened."""
-        sample = self._views[self._scheduler.actor].sample
+        sample = self._view.sample
         record = stored_record(self._ledger, number)
         if sample is None or record is None or record.get("is_widened"):
             return set()
@@ -96,8 +109,11 @@ class Attendance:
         return trainers - set(sample) - self._ever_expired
 
     def _close(self, number, uid):
+        if self._is_secure:  # a site that has missed a phase is not awaited
+            self._closed_with[uid] = self._survivors[number]
+            return
         updates = self._eligible(number)
-        members = self._views[self._scheduler.actor].members[number]
+        members = self._view.members[number]
         message = f"round {number} closes with {len(updates)} of {len(members)} updates"
         require(len(updates) >= self._ledger.min_count, f"{message}, below its quorum")
         require(self._may_end(number), f"{message} before its deadline")
@@ -105,7 +121,7 @@ class Attendance:
 
     def _may_end(self, number):
         """Before its deadline, a round needs an update or a notice of every member."""
-        view = self._views[self._scheduler.actor]
+        view = self._view
         delivered = {self._ledger.updates[update].site for update in self._eligible(number)}
         awaited = set(view.members[number]) - delivered - view.sitting_out[number]
         return not awaited or self._is_overdue(number)
@@ -113,14 +129,14 @@ class Attendance:
     def _is_overdue(self, number):
         """An edit races with the start of a round, so the shortest deadline so far applies."""
         seconds = min(spec["template"]["updates"]["deadlineSeconds"] for spec in self._ledger.specs)
-        outage_seconds = self._views[self._scheduler.actor].outage_seconds
+        outage_seconds = self._view.outage_seconds
         waited = self._scheduler.now - self._opened[number] - outage_seconds
-        return round(waited, 3) >= seconds
+        return round(waited + self.clock_jumps, 3) >= seconds
 
     def _eligible(self, number):
         """List the newest update of each member, unless a round has used it or a newer one."""
         ledger = self._ledger
-        view = self._views[self._scheduler.actor]
+        view = self._view
         awaited = set(view.members[number])
         updates = []
         for origin in range(number, max(0, number - ledger.max_staleness - 1), -1):

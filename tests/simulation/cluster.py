@@ -143,6 +143,7 @@ class Operator(Runner):
             round_,
             unusable=partial(unusable_updates, world.bucket, round_.spec),
             members=lambda: members_of(world.series, round_.spec),
+            awaits_silent=lambda: world.series.awaits_silent,
         )
         self._driven.add(round_.uid)
         actor = self.spawn(partial(self._reconcile, round_, driver))

@@ -1,7 +1,7 @@
 from contextlib import ExitStack
 
 import pytest
-from simulation.features import series_spec
+from simulation.features import series_spec, unattended_spec
 from simulation.world import RUNNERS, simulated
 
 
@@ -17,3 +17,15 @@ def start(request):
     """Start a series with the sites a and b, once under each kind of runner."""
     with ExitStack() as stack:
         yield lambda **fields: stack.enter_context(simulated(request.param, series_spec(**fields)))
+
+
+@pytest.fixture(params=RUNNERS)
+def start_real(request):
+    """Like ``start``, but with the product's loops, and a series as ``init`` writes it."""
+
+    def start(**fields):
+        spec = unattended_spec(**fields)
+        return stack.enter_context(simulated(request.param, spec, has_real_loops=True))
+
+    with ExitStack() as stack:
+        yield start

@@ -2,7 +2,6 @@
 
 import random
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -16,21 +15,22 @@ from gradsharding.client.series.access import renewal
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.outages import Watch
 
+REAL_CLOCKS = (time.time, time.monotonic)
+
 
 def _nothing(*_arguments):
     return None
 
 
 @contextmanager
-def deterministic(scheduler, network):
+def deterministic(scheduler, network, folder):
     """The threads that remain only compute, or belong to a reducer, which runs as one move."""
     entropy = random.Random(scheduler.random.random())
-    thread = threading.current_thread()
     real_sleep = time.sleep
 
     def sleep(seconds):
-        if threading.current_thread() is thread:
-            scheduler.run(seconds)
+        if scheduler.is_own_thread:
+            scheduler.wait(seconds)
         else:
             real_sleep(seconds)
 
@@ -44,11 +44,14 @@ def deterministic(scheduler, network):
         return parsed[text]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("time.time", scheduler.clock)
-        patch.setattr("time.monotonic", scheduler.clock)
+        patch.setattr("time.time", scheduler.wall_clock)
+        patch.setattr("time.monotonic", scheduler.monotonic_clock)
         patch.setattr("time.sleep", sleep)
         patch.setattr("random.uniform", entropy.uniform)
+        patch.setattr("random.random", entropy.random)
         patch.setattr("secrets.token_hex", lambda size: entropy.randbytes(size).hex())
+        # A pinned roster would otherwise outlast the world, and the next has the same invitations.
+        patch.setenv("XDG_STATE_HOME", folder)
         patch.delenv("AWS_CA_BUNDLE", raising=False)  # slow to load, and no site uses TLS
         patch.setattr("os.fsync", _nothing)
         patch.setattr(receiving, "sync_data", _nothing)
@@ -59,6 +62,19 @@ def deterministic(scheduler, network):
         patch.setattr(Connections, "send", staticmethod(network.send))
         patch.setattr("gradsharding.api.series.parse_round", parse_once)
         yield
+
+
+def rebind_clocks(patch, *classes):
+    """Replace the real clocks that constructors have as default arguments."""
+
+    def virtual(value):
+        return getattr(time, value.__name__) if value in REAL_CLOCKS else value
+
+    for constructor in (class_.__init__ for class_ in classes):
+        defaults = tuple(map(virtual, constructor.__defaults__ or ()))
+        patch.setattr(constructor, "__defaults__", defaults)
+        for name, value in (constructor.__kwdefaults__ or {}).items():
+            patch.setitem(constructor.__kwdefaults__, name, virtual(value))
 
 
 @contextmanager

@@ -39,6 +39,15 @@ def change_policy(world, random):
     world.edit(**random.choice(POLICIES))
 
 
+def change_policy_and_restart(world, random):
+    change_policy(world, random)
+    world.start_runner()
+
+
+def change_waiting(world, _random):
+    world.edit(onSilentMembers=None if "onSilentMembers" in world.spec else "Wait")
+
+
 def change_settings(world, random):
     world.edit(trainerSettings={"epochs": random.choice([1, True, 2])})
 
@@ -268,6 +277,7 @@ def possible_events(world):
         raise_rounds: 1,
         lower_rounds: 1,
         change_policy: 1,
+        change_policy_and_restart: 1,
         change_settings: 1,
         change_best: 1,
         change_retention: 1,
@@ -283,6 +293,8 @@ def possible_events(world):
     }
     if world.mode == "operator":
         weights[change_credentials_secret] = 1
+    if "onSilentMembers" in world.ledger.specs[0]:
+        weights[change_waiting] = 2
     if world.ledger.summaries:
         weights[spoil_summary] = 3
     weights |= {resume: 12} if world.series.suspend else {pause: 2}

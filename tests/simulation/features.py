@@ -1,11 +1,19 @@
 """Build the spec of a simulated series, and let a seed choose its features."""
 
+from functools import cache
+from string import ascii_lowercase
+
+import yaml
 from simulation.ledger import POINTER, model_key
+from support.secure_kit import SERIES_ID, identity_of
 
 from gradsharding.api.series import parse_series
+from gradsharding.api.series_template import SeriesTemplate
 
 BUCKET = "federation"
 DEADLINE_SECONDS = 12
+LONG_DEADLINE_SECONDS = 60
+"""For the real loops, whose sites back off for longer than the short deadline."""
 MAX_EXAMPLES = 10_000
 MOMENTUM = {"method": "FedAvgM", "serverLearningRate": 1.0, "serverMomentum": 0.5}
 ADAM = {"method": "FedAdam", "serverLearningRate": 1.0, "beta1": 0.5, "beta2": 0.75, "tau": 1.0}
@@ -19,6 +27,39 @@ POLICIES = (
 def members(names, evaluators=""):
     trainers = [{"name": name} for name in names]
     return trainers + [{"name": name, "role": "Evaluator"} for name in evaluators]
+
+
+def weight_of(name):
+    return 10 + ascii_lowercase.index(name)
+
+
+def secure(names):
+    """Return the fields of a series with secure aggregation. It needs the real loops."""
+    roster = [
+        {"name": name, "publicKey": identity_of(name).public_key, "weight": weight_of(name)}
+        for name in names
+    ]
+    return {"members": roster, "secureAggregation": {"id": SERIES_ID, "range": 8}}
+
+
+@cache
+def init_policy():
+    """Return the fields by which ``init`` decides what trouble does to a series with members."""
+    template = SeriesTemplate(
+        bucket=BUCKET,
+        prefix="series",
+        rounds=1,
+        deadline_seconds=60,
+        method="FedAvg",
+        members=("a", "b"),
+        name="series",
+        min_clients=2,
+        endpoint="http://store.test:9000",
+        region="us-east-1",
+        model_name="model.safetensors",
+    )
+    spec = yaml.safe_load(template.render())["spec"]
+    return {name: value for name, value in spec.items() if name.startswith("on")}
 
 
 def evaluator_names(spec):
@@ -43,16 +84,18 @@ def edited(spec, changes):
     return {name: value for name, value in (spec | changes).items() if value is not None}
 
 
-def series_spec(aggregation=None, min_count=1, **fields):
+def series_spec(aggregation=None, min_count=1, deadline_seconds=DEADLINE_SECONDS, **fields):
     updates = {
         "bucket": BUCKET,
         "prefix": "{round}/updates/",
         "minCount": min_count,
-        "deadlineSeconds": DEADLINE_SECONDS,
+        "deadlineSeconds": deadline_seconds,
         "maxNumExamples": MAX_EXAMPLES,
     }
     if "members" not in fields:
         updates["maxCount"] = 2
+    if "secureAggregation" in fields:  # the roster has the weights
+        del updates["maxNumExamples"]
     output = {"bucket": BUCKET, "key": model_key("{round}")}
     if aggregation:
         output["statePrefix"] = "{round}/state/"
@@ -69,6 +112,12 @@ def series_spec(aggregation=None, min_count=1, **fields):
         },
     }
     return edited(spec, fields)
+
+
+def unattended_spec(**fields):
+    """Return a series with the policy of ``init``, which needs both of its members."""
+    defaults = {"members": members("ab"), "min_count": 2, "deadline_seconds": LONG_DEADLINE_SECONDS}
+    return series_spec(**defaults | init_policy() | fields)
 
 
 def parse(spec):

@@ -144,6 +144,8 @@ def check_step(world, runner):
     """Check the result of a step."""
     pointer = world.pointer
     position = runner.position
+    if position.progress is not None:
+        world.lineage.check_progress(position.progress)
     # A step that only waits for a round's status shows the standing of an earlier one.
     is_renewed = position.standing is not None and position.standing is not runner.outset.standing
     # So does one whose requests failed, with a warning.
@@ -190,6 +192,7 @@ def check_end(world):
     ledger = world.ledger
     status = world.status
     check_models(world)
+    world.lost_rounds.check_end()
     for number in world.spec.get("discardedRounds", ()):
         require(number not in ledger.counted, f"the discard of round {number} is ignored")
     newest = max(number for number in [0, *ledger.counted] if number <= world.spec["rounds"])

@@ -20,6 +20,7 @@ class LocalRunner(Runner):
         self._round = None
         self._driver = None
         self._is_prepared = False
+        self._is_repeated = False
         self._deadline = None
         self._recorded = (-1, 1)
 
@@ -48,6 +49,7 @@ class LocalRunner(Runner):
     def _start(self, start):
         self._round = start.round
         self._is_prepared = False
+        self._is_repeated = start.is_repeated
         self._deadline = self.session.pointer.stored.deadline
         self._driver = SimulatedDriver(
             self.world,
@@ -56,6 +58,7 @@ class LocalRunner(Runner):
             leaves_cleanup=True,
             unusable=lambda: start.unusable,
             members=lambda: members_of(self.series, start.spec),
+            awaits_silent=lambda: self.series.awaits_silent,
         )
         actor = self.spawn(partial(self._reconcile, self._driver))
         self.round_actors = [(actor, self._driver)]
@@ -64,13 +67,15 @@ class LocalRunner(Runner):
         if driver is not self._driver:
             return None
         if not self._is_prepared:
-            driver.round.prepare_rerun()
+            driver.round.prepare_rerun(keeps_failure=not self._is_repeated)
+            if driver is not self._driver:  # it was stopped during a request
+                return None
+            self._is_prepared = True
         if not driver.is_due():
             return driver.delay
         step = driver.reconcile()
         if driver is not self._driver:  # it was stopped during a request
             return None
-        self._is_prepared = True
         if step.finished is not None and step.finished.reason is Reason.SUCCEEDED:
             self._cleanup.defer(driver.owned.spec)
         known = self._round

@@ -4,6 +4,7 @@ import re
 from types import SimpleNamespace
 from urllib.parse import unquote, urlsplit
 
+from simulation.outages import RESPONSES, SITES, Fault
 from support.memory_front import Front
 from urllib3 import HTTPHeaderDict
 
@@ -30,15 +31,19 @@ class _DirectFront(Front):
 
 
 class Network:
-    def __init__(self, store):
+    def __init__(self, store, scheduler, outages):
         self._store = store
+        self._scheduler = scheduler
+        self._outages = outages
 
-    def send(self, method, url, headers, body, _limit, _timeouts, _into=None):
+    def send(self, method, url, headers, body, _limit, timeouts, _into=None):
         """Stand in for ``Connections.send``."""
         assert method in ("GET", "HEAD", "PUT", "POST"), method
         claims = self._claims(url)
         if claims is None:
             return self._response(403, error="AccessDenied")
+        if refusal := self._meet_outage(method, claims["key"], timeouts):
+            return refusal
         if not isinstance(body, bytes | bytearray | memoryview):
             body = b"".join(bytes(chunk) for chunk in body or ())
         front = _DirectFront(self._store, headers)
@@ -52,6 +57,20 @@ class Network:
         except StoreUnreachable as error:
             raise NoResponse(str(error), self._store.origin, "", was_sent=True) from None
         return self._response(**reply)
+
+    def _meet_outage(self, method, key, timeouts):
+        """Return the response of a faulty store, or None. The site's own code retries."""
+        process = self._scheduler.process
+        if process is None:
+            return None
+        _, read_timeout = timeouts
+        fault = self._outages.endure((SITES, process.name), method, key, {Fault.HANG: read_timeout})
+        if fault is None:
+            return None
+        if fault is Fault.HANG:
+            raise NoResponse("the request timed out", self._store.origin, "", was_sent=True)
+        status, code = RESPONSES[fault]
+        return self._response(status, error=code)
 
     def _list_parts(self, claims):
         parts = self._store.bucket(claims["bucket"]).list_parts(claims["key"], claims["upload"])

@@ -8,7 +8,7 @@ from simulation.ledger import OUTPUT, POINTER, model_key, round_of
 from simulation.ranking import evaluated_score
 from simulation.scheduler import require
 
-UPDATE = re.compile(r"\d+/updates/\w+\.safetensors")
+UPDATE = re.compile(r"\d+/updates/(\w+\.safetensors|\.secure/.+)")
 
 
 class Retention:

@@ -36,7 +36,7 @@ class Runner:
             bucket,
             bucket,
             bucket,
-            self.scheduler.clock,
+            self.scheduler.wall_clock,
             fills_secrets=not self.in_process,
             limits=world.limits,
         )
@@ -54,7 +54,10 @@ class Runner:
         self.round_actors = []
         self._step_due = 0.0
         self.scheduler.disturb()
-        self.actor = self.spawn(self._move)
+        self.actor = self.launch()
+
+    def launch(self):
+        return self.spawn(self._move)
 
     def adopt(self):
         """Note the spec that the product gets with its next step, and by which it is judged."""
@@ -107,21 +110,28 @@ class Runner:
         return stored
 
     def step(self, series, rounds, recorded):
+        try:
+            return self.checked_step(series, rounds, recorded)
+        except SeriesBlocked as error:
+            self._report(SeriesPosition(error.reason, str(error)))
+            return Decision(self.position, BLOCKED_SECONDS)
+
+    def checked_step(self, series, rounds, recorded):
         if series != self.session.series:
             self.is_overtaken = False
             self.has_read_pointer = False
         self.adopt()
         self.outset = Outset.of(self.world, self)
         self.known_rounds = tuple(rounds)
-        try:
-            decision = self.stepper.step(series, rounds, recorded)
-        except SeriesBlocked as error:
-            decision = Decision(SeriesPosition(error.reason, str(error)), BLOCKED_SECONDS)
+        decision = self.stepper.step(series, rounds, recorded)
         if isinstance(decision.command, StartRound):
             templates = self.world.ledger.templates[decision.command.round.number]
             templates.append(self.adopted["template"])
-        if (position := decision.position) is not None:
-            self.position = position
-            self.scheduler.log(f"round {position.number} {position.reason}: {position.message}")
-            check_step(self.world, self)
+        if decision.position is not None:
+            self._report(decision.position)
         return decision
+
+    def _report(self, position):
+        self.position = position
+        self.world.tell(f"round {position.number} {position.reason}: {position.message}")
+        check_step(self.world, self)

@@ -65,6 +65,8 @@ class Samples:
                 draw.check_first(sample)
             elif is_widened and not was_widened:
                 draw.check_widened(old, sample)
+            elif was_widened and series.awaits_silent:  # it grows until a quorum responds
+                draw.check_grown(old, sample, series.tries)
             else:
                 has_lost_quorum = len(draw.able(old)) < self._ledger.min_count
                 is_due = has_lost_quorum or number in self._failed
@@ -114,6 +116,10 @@ class Draw:
     def check_widened(self, old, new):
         size = len(self.able(old)) + self._count
         self._check_size(new, size, size)
+
+    def check_grown(self, old, new, tries):
+        most = max(len(self.able(old)), self._count * tries) + self._count
+        self._check_size(new, self._count, most)
 
     def check_refilled(self, old, new, draws):
         with_turn = self.able([*old, *self._order[: self._count]])

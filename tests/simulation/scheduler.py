@@ -1,10 +1,12 @@
 """Run actors one at a time on a virtual clock, and inject faults into their requests.
 
 An actor that stalls in a request stays on the call stack while the others move. That interleaves
-them at any request without threads, so the seed alone decides the order.
+them at any request without threads, so the seed alone decides the order. Actors that wait for long
+have a stack of their own instead; see ``threads``.
 """
 
 import re
+import threading
 from collections import Counter
 from dataclasses import dataclass
 from math import inf
@@ -40,6 +42,8 @@ class Process:
     restart: object = None
     is_alive: bool = True
     frozen_until: float = 0.0
+    slept: float = 0.0
+    """The seconds for which its machine was suspended, which the monotonic clock does not count."""
 
 
 class Actor:
@@ -49,6 +53,10 @@ class Actor:
         self.process = process
         self.move = move
         self.due = due
+        self.pause = None
+        """In a simulated thread, ends the move, and returns with the next one."""
+        self.owner = self
+        """What remembers the responses to its requests. A round outlives the threads that run it."""
 
     @property
     def ready(self):
@@ -69,12 +77,41 @@ class Scheduler:
         """Called before and after every move."""
         self.interruption = None
         """A pattern of requests, and an actor that moves early, just before one of them."""
+        self.clock_errors = Counter()
+        """By how many seconds a machine's clock is ahead, by the name of its process."""
+        self.thread = threading.current_thread()
+        """The thread of the moving actor."""
+        self.failure = None
+        """An error in a simulated thread, to be raised after its move."""
         self._actors = []
         self._moving = []
         self._requests_at_once = 0
 
     def clock(self):
         return self.now
+
+    def wall_clock(self):
+        process = self.process
+        return self.now + (self.clock_errors[process.name] if process else 0)
+
+    def monotonic_clock(self):
+        process = self.process
+        return self.now - (process.slept if process else 0)
+
+    @property
+    def is_own_thread(self):
+        return threading.current_thread() is self.thread
+
+    def wait(self, seconds, until=lambda: False):
+        """Block the moving actor, while the others move."""
+        if not self._moving or self.actor.pause is None:
+            self.run(seconds, until)
+            return
+        end = self.monotonic_clock() + seconds
+        while not until():
+            self.actor.pause(end - self.monotonic_clock())
+            if self.monotonic_clock() >= end:
+                return
 
     def sleep(self, seconds):
         if seconds > 0:
@@ -117,7 +154,7 @@ class Scheduler:
         """Move the actors for a time, and return whether ``until`` ended it early."""
         end = self.now + seconds
         while not until():
-            self._actors = [actor for actor in self._actors if actor.process.is_alive]
+            self._remove_dead_actors()
             idle = [actor for actor in self._actors if actor not in self._moving]
             earliest = min((actor.ready for actor in idle), default=inf)
             self.sleep(min(earliest, end) - self.now)
@@ -125,8 +162,23 @@ class Scheduler:
             if earliest > end:
                 return False
             self._move(self.random.choice([actor for actor in idle if actor.ready <= self.now]))
+            if self.failure is not None:
+                raise self.failure
             self.check()
         return True
+
+    def end_processes(self):
+        for actor in self._actors:
+            actor.process.is_alive = False
+        self._requests_at_once = 0
+        self._remove_dead_actors()
+
+    def _remove_dead_actors(self):
+        while dead := [actor for actor in self._actors if not actor.process.is_alive]:
+            for actor in dead:
+                self._actors.remove(actor)
+                if actor.pause is not None:
+                    self._move(actor)  # its thread unwinds, and releases its file locks
 
     def _move(self, actor):
         self.moves += 1
@@ -155,7 +207,7 @@ class Scheduler:
             self.count("stalled request")
             seconds = self.random.choice([0, 1, 4, 12])
             self.disturb(seconds)
-            self.run(seconds)
+            self.wait(seconds)
         if self._strikes(is_write, share=0.15):
             self.count("crash")
             self.crash(process)

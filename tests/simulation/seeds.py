@@ -33,7 +33,6 @@ def run_seed(seed):
     theme = THEMES[name]
     mode = choices.choice(theme.modes)
     spec = random_spec(choices, theme.fields)
-    failure = None
     # No simulated series is long enough for a summary otherwise.
     limits = HistoryLimits(min_rounds=choices.choice([1, 1, 100]))
     parts = small_parts() if theme.sends_parts else nullcontext()
@@ -41,7 +40,6 @@ def run_seed(seed):
         scheduler = world.scheduler
         scheduler.count(f"mode: {mode}")
         scheduler.count(f"theme: {name}")
-        scheduler.log(spec)
         _draw_scores(world, choices)
         for evaluator in evaluator_names(spec):
             world.sites[evaluator].training_seconds = _in_turn(theme.scoring_seconds, turn)
@@ -52,14 +50,26 @@ def run_seed(seed):
         if losers.random() < 0.3:
             scheduler.count("shards are duplicated")
             world.duplicates.start(losers)
-        try:
+
+        def play():
             _disturb(world, theme, choices, turn)
             _calm(world)
-            scheduler.count(f"series ended: {_settle(world)}")
-        except Violation as violation:
-            failure = str(violation)
-        except Exception:  # noqa: BLE001 - reported with its seed
-            failure = traceback.format_exc(limit=-4)
+            return _settle(world)
+
+        return result_of(world, play)
+
+
+def result_of(world, play):
+    """Call ``play``, which returns the reason with which the series has ended."""
+    scheduler = world.scheduler
+    scheduler.log(world.spec)
+    failure = None
+    try:
+        scheduler.count(f"series ended: {play()}")
+    except Violation as violation:
+        failure = str(violation)
+    except Exception:  # noqa: BLE001 - reported with its seed
+        failure = traceback.format_exc(limit=-4)
     return Result(failure, scheduler.counts, scheduler.trace)
 
 
@@ -109,7 +119,9 @@ def _disturb(world, theme, choices, turn):
     # Some faults need a history, such as pruned rounds, and a round that is still open.
     quiet_rounds = choices.choice([0, 1, world.spec["rounds"] - 1])
     delay = choices.uniform(0, 2)
-    if opening:
+    if theme.skips_round:
+        _skip_round(world, choices)
+    elif opening:
         halfway = choices.choice([3, 4])
         scheduler.run(30, until=lambda: world.pointer and world.pointer.round >= halfway)
         delay = choices.uniform(0, 1)  # before any site has delivered
@@ -123,6 +135,16 @@ def _disturb(world, theme, choices, turn):
     scheduler.spawn(user, act, delay)
     while user.is_alive:
         scheduler.run(1)
+
+
+def _skip_round(world, choices):
+    world.run_until(lambda: world.pointer and world.pointer.round >= 2)
+    skipped = world.pointer.round
+    world.stop_sites()
+    world.run_until(lambda: world.pointer.round > skipped or world.pointer.has_ended)
+    world.start_sites()
+    for site in world.sites.values():
+        site.training_seconds = DEADLINE_SECONDS * choices.choice([0.3, 0.9, 1.3])
 
 
 def _settle(world):
@@ -144,6 +166,8 @@ def _calm(world):
     world.duplicates.stop()
     for site in world.sites.values():
         site.training_seconds = 1.0
+    if "onSilentMembers" in world.spec:  # the series would wait for a lost site for ever
+        world.start_sites()
     if world.mode == "run" and RIVAL in world.runners:
         # Two files may disagree for ever, so the user finally runs only the current one.
         world.scheduler.run(20)

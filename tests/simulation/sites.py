@@ -1,12 +1,11 @@
 """A site: a real ``Federation`` whose trainer adds seeded noise to the model."""
 
 from math import inf
-from string import ascii_lowercase
 
 import numpy as np
 import safetensors.numpy
 from simulation.backlog import Backlog
-from simulation.features import BUCKET
+from simulation.features import BUCKET, weight_of
 from simulation.ledger import POINTER, Training
 from simulation.scheduler import Process, require
 
@@ -25,7 +24,7 @@ RETRY_SECONDS = 3.0
 class Site:
     def __init__(self, world, name):
         self.name = name
-        self.weight = 10 + ascii_lowercase.index(name)
+        self.weight = weight_of(name)
         self.training_seconds = 1.0
         """An evaluator takes as long to score a model."""
         self.test_examples = self.weight
@@ -51,11 +50,7 @@ class Site:
         """Start a new process, which has only the files of the previous one."""
         self.stop()
         world = self._world
-        if self.invitation.exists():
-            self._federation = Federation(urls=self.invitation, state_dir=self.folder)
-        else:
-            store = Store(world.store.origin, BUCKET, "simulated", "simulated")
-            self._federation = Federation(store, POINTER, client=self.name, state_dir=self.folder)
+        self._federation = self._connect()
         self.is_removed = False
         self.final_model = None
         self._trained = None
@@ -64,6 +59,12 @@ class Site:
         self._backlog = Backlog(world, self.name)
         self.process = Process(self.name, self.start)
         self._actor = world.scheduler.spawn(self.process, self._move)
+
+    def _connect(self, **options):
+        if self.invitation.exists():
+            return Federation(urls=self.invitation, state_dir=self.folder, **options)
+        store = Store(self._world.store.origin, BUCKET, "simulated", "simulated")
+        return Federation(store, POINTER, client=self.name, state_dir=self.folder, **options)
 
     def stop(self):
         self.process.is_alive = False
@@ -139,8 +140,11 @@ class Site:
 
     def _download(self):
         done = self._federation.download(self.folder / "model.safetensors", tell=_ignore)
-        number = self._world.ledger.model_rounds[done.etag]
-        model = safetensors.numpy.load(done.path.read_bytes())
+        return self._read_model(done.path, done.etag)
+
+    def _read_model(self, path, etag):
+        number = self._world.ledger.model_rounds[etag]
+        model = safetensors.numpy.load(path.read_bytes())
         for name, stored in self._world.ledger.models[number].items():
             require(np.array_equal(model[name], stored), f"a site's model {number} is wrong")
         self.downloads.append(number)

@@ -14,6 +14,7 @@ FAVORED = 12
 
 SAMPLED = {"sampling": {"count": 2}, "lateUpdates": None}
 """A spec cannot have both."""
+WAITING = {"onSilentMembers": "Wait", "min_count": 2}
 RANKED = {"best": random_best, "retention": {"rounds": 2}, "rounds": 6, "compression": None}
 CHANGES_OF_EVALUATORS = (
     events.rename_evaluator,
@@ -31,6 +32,7 @@ class Theme:
     ``scoring_seconds`` that an evaluator needs for a model, and with the ``openings``. An opening is
     the first event, and comes halfway: a change of evaluators needs models before and after it.
     With ``sends_parts``, sites use multipart uploads, and one of these outlasts its round's deadline.
+    With ``skips_round``, the events begin while the sites train the round after a skipped one.
     """
 
     fields: dict = field(default_factory=dict)
@@ -41,6 +43,7 @@ class Theme:
     openings: tuple = ()
     test_growth: tuple = (1.0,)
     sends_parts: bool = False
+    skips_round: bool = False
 
     def weights(self, world):
         return {
@@ -107,5 +110,21 @@ THEMES = {
         {"members": members("ab"), "min_count": 2, "rounds": 3, "compression": None},
         (events.retry_failed_round, events.change_policy),
         sends_parts=True,
+    ),
+    "skipped rounds": Theme(
+        {"rounds": 4, **POLICIES[2]},
+        (events.change_policy, events.change_policy_and_restart, events.lower_rounds),
+        openings=(events.change_policy, events.change_policy_and_restart),
+        skips_round=True,
+    ),
+    "silent members": Theme(
+        WAITING | {"members": members("ab"), "rounds": 3},
+        (events.lose_site, events.slow_down_site),
+        has_straggler=True,
+    ),
+    "silent samples": Theme(
+        SAMPLED | WAITING | {"members": members("abcde"), "rounds": 4, "best": None},
+        (events.lose_sampled_sites, events.lose_site),
+        openings=(events.lose_sampled_sites,),
     ),
 }

@@ -4,12 +4,15 @@
 passes through this module, which keeps the ``ledger`` and checks the ``invariants``, the rounds'
 ``attendance``, the ``evaluations``, ``retention`` and the runners' ``promptness``. A scenario calls
 the user's methods itself, and ``seeds`` draws them from ``events``.
+
+With ``has_real_loops``, the runners (``real_loops``) and the sites (``joining_site``) also wait and
+retry with the product's code. Such a world can have ``outages`` and secure rounds, and must have no
+``lost_rounds``. Every world checks its models' ``lineage``.
 """
 
 import json
 import random
 import tempfile
-import threading
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -22,15 +25,20 @@ from simulation.determinism import deterministic
 from simulation.duplicates import Duplicates
 from simulation.evaluations import Evaluations
 from simulation.features import BUCKET, edited, member_names, parse
+from simulation.joining_site import JoiningSite
 from simulation.keys import StoreKeys
 from simulation.ledger import POINTER, Ledger, model_key, round_of
+from simulation.lineage import Lineage
 from simulation.local_runner import LocalRunner
+from simulation.lost_rounds import LostRounds
 from simulation.network import Network
 from simulation.oracle import MIN_QUANTIZED
+from simulation.outages import Outages
 from simulation.promptness import Promptness
+from simulation.real_loops import RealOperator, RealRun, real_loops
 from simulation.retention import Retention
 from simulation.samples import Samples
-from simulation.scheduler import Scheduler, require
+from simulation.scheduler import Scheduler, Violation, require
 from simulation.sites import Site
 from simulation.uploads import Uploads
 from support.memory_store import MemoryStore
@@ -43,30 +51,42 @@ from gradsharding.series.history_limits import DEFAULT_LIMITS
 from gradsharding.series.restart_record import with_restarts
 
 RUNNERS = {"run": LocalRunner, "operator": Operator}
+REAL_RUNNERS = {"run": RealRun, "operator": RealOperator}
 MAIN = "main"
 RIVAL = "rival"
 DAY = 86_400
 PATIENCE_SECONDS = 600
 WRITES = {"put", "put_new", "put_over", "delete", "complete_upload", "http PUT"}
-BUSY = (Reason.COLLECTING, Reason.AGGREGATING, Reason.EVALUATING, Reason.RUNTIME_UNAVAILABLE)
+AT_REST = (
+    Reason.FINISHED,
+    Reason.ROUND_FAILED,
+    Reason.SUSPENDED,
+    Reason.MODEL_MISSING,
+    Reason.MEMBERS_EXPIRED,
+    Reason.OUTPUT_EXISTS,
+)
 
 
 @contextmanager
-def simulated(mode, spec, seed=0, limits=DEFAULT_LIMITS):
+def simulated(mode, spec, seed=0, limits=DEFAULT_LIMITS, has_real_loops=False):
     """Yield a world whose runner and sites are about to make their first move."""
     with ExitStack() as stack:
         store = stack.enter_context(MemoryStore())
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         scheduler = Scheduler(random.Random(seed))
-        stack.enter_context(deterministic(scheduler, Network(store)))
-        world = World(mode, spec, scheduler, store, Path(folder), limits)
+        world = World(mode, spec, scheduler, store, Path(folder), limits, has_real_loops)
+        network = Network(store, scheduler, world.outages)
+        stack.enter_context(deterministic(scheduler, network, folder))
+        if has_real_loops:
+            stack.enter_context(real_loops(world))
         stack.callback(world.stop_sites)
         world.start()
         yield world
 
 
 class World:
-    def __init__(self, mode, spec, scheduler, store, folder, limits):
+    def __init__(self, mode, spec, scheduler, store, folder, limits, has_real_loops):
+        self.has_real_loops = has_real_loops
         self.mode = mode
         self.spec = spec
         self.series = parse(spec)
@@ -78,6 +98,9 @@ class World:
         self.ledger = Ledger(store.content(BUCKET).objects)
         self.ledger.specs.append(spec)
         self.attendance = Attendance(self.ledger, scheduler)
+        self.lineage = Lineage(self.ledger)
+        self.lost_rounds = LostRounds(self)
+        self.outages = Outages(scheduler, store.origin)
         self.samples = Samples(self.ledger)
         self.evaluations = Evaluations(self.ledger, scheduler)
         self.retention = Retention(self)
@@ -102,8 +125,8 @@ class World:
         """What rounds had stored, but not yet committed, when they were lost in a restore."""
         self.round_timing = Timing(quickest=0.5).in_series()
         """Quicker peeks would only cost CPU time. A test of requests sets the product's default."""
-        self._thread = threading.current_thread()
-        scheduler.check = Promptness(self).check
+        if not has_real_loops:  # those back off for minutes
+            scheduler.check = Promptness(self).check
         store.now = scheduler.clock
         store.before = self._before_request
         store.after = self._after_request
@@ -119,11 +142,30 @@ class World:
     def metrics(self, number):
         return {"loss": self.losses[number], "accuracy": 1 / self.losses[number]}
 
+    def tell(self, message):
+        """Trace a message of the product, without the store's port, which differs in a replay."""
+        self.scheduler.log(message.replace(self.store.origin, "STORE"))
+
+    # What happens to a runner's machine
+
+    def jump_clock(self, seconds, name=MAIN):
+        self.scheduler.log(f"the clock of {name} jumps by {seconds} s")
+        self.scheduler.clock_errors[name] += seconds
+        self.attendance.clock_jumps += abs(seconds)
+
+    def sleep_runner(self, seconds, name=MAIN):
+        """Suspend its machine, as closing a laptop does."""
+        self.scheduler.log(f"{name} sleeps for {seconds} s")
+        process = self.runners[name].process
+        process.frozen_until = max(process.frozen_until, self.scheduler.now) + seconds
+        process.slept += seconds
+
     # What the user does
 
     def start_runner(self, name=MAIN):
         self.stop_runner(name)
-        self.runners[name] = RUNNERS[self.mode](self, name)
+        kinds = REAL_RUNNERS if self.has_real_loops else RUNNERS
+        self.runners[name] = kinds[self.mode](self, name)
         if self.cluster.finished_spec is not self.series:
             self.status = None
 
@@ -138,7 +180,8 @@ class World:
     def start_site(self, name):
         """Start or restart a site. A member gets a new invitation."""
         if name not in self.sites:
-            self.sites[name] = Site(self, name)
+            kind = JoiningSite if self.has_real_loops else Site
+            self.sites[name] = kind(self, name)
         site = self.sites[name]
         if self.mode == "operator" and name in self.series.invitation_secrets:
             return  # it starts once the operator has filled its Secret
@@ -225,7 +268,7 @@ class World:
 
     @property
     def is_at_rest(self):
-        return self.status is not None and self.status.reason not in BUSY
+        return self.status is not None and self.status.reason in AT_REST
 
     def settle(self):
         """Run until the series ends or waits for the user, check that, and return the reason."""
@@ -243,24 +286,37 @@ class World:
         return process and self.runners.get(process.name)
 
     def _before_request(self, operation, key):
-        if threading.current_thread() is not self._thread:
+        if not self.scheduler.is_own_thread:
             return
         replacements = self.keys.replacements
         self.scheduler.before_request(f"{operation} {key}", operation in WRITES)
         runner = self._moving_runner
         if runner is None:
             return
+        self.outages.check_runner(runner.process.name, operation, key)
         self.keys.authenticate(runner, replacements)
         if operation == "delete":
             for deleted in key.split(","):
                 self.retention.check_deletion(runner, deleted)
 
     def _after_request(self, operation, key):
-        if threading.current_thread() is not self._thread:
+        if not self.scheduler.is_own_thread:
             return
+        try:
+            self._check_request(operation, key)
+        except Violation as violation:
+            self.scheduler.failure = (
+                violation  # the product ignores the error of an abandoned thread
+            )
+            raise
+        self.scheduler.after_request(operation in WRITES)
+
+    def _check_request(self, operation, key):
         if operation in WRITES:
             document = self.ledger.access.get(key)
             self.ledger.record_write(key)
+            self.lineage.record_write(key)
+            self.lost_rounds.record_write(key)
             self.samples.record_write(self._moving_runner, key)
             self.evaluations.record_write(self._moving_runner, key)
             self.retention.record_write(self._moving_runner, key)
@@ -274,7 +330,6 @@ class World:
             self.attendance.record_request(runner, operation, key)
             self.evaluations.record_request(runner, operation, key)
         self.uploads.record_request(self._moving_runner, operation, key)
-        self.scheduler.after_request(operation in WRITES)
 
     def _follow_pointer(self):
         new = Pointer.from_json(self.ledger.objects[POINTER].body, POINTER)
@@ -284,6 +339,7 @@ class World:
         self.scheduler.log(f"POINTER {new.round} {new.state} {new.model.key} {new.model.etag}")
         invariants.check_pointer(self, writer, self.pointer, new)
         self.uploads.check_pointer(writer, new)
+        self.lineage.record_pointer(new)
         self.pointer = new
         if new.best is not None:
             self.offered_as_best.add(round_of(new.best.key))
