@@ -139,7 +139,8 @@ def series_gauges():
     metadata = {"namespace": "frozen", "name": "frozen", "uid": "1", "creationTimestamp": time}
     status = {"round": 1, "lastModelTime": time}
     gauges = SeriesGauges(CollectorRegistry())
-    gauges.note({"metadata": metadata, "spec": {"members": []}, "status": status})
+    spec = {"members": [], "onSilentMembers": "Wait"}
+    gauges.note({"metadata": metadata, "spec": spec, "status": status})
     return {gauge.name: list(gauge.samples[0].labels) for gauge in gauges.collect()}
 
 

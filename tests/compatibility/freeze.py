@@ -2,8 +2,9 @@
 
 Usage: PYTHONPATH=tests .venv/bin/python -m compatibility.freeze COMMIT
 
-It needs the environment of ``make torch``. Add the printed digest to ``test_frozen.py``, and the commit
-to ``RELEASES`` in ``frozen.py``. A release that is already frozen is never rewritten.
+It needs the environments of ``make torch`` and ``make flower``. Add the printed digest to
+``test_frozen.py``, and the commit to ``RELEASES`` in ``frozen.py`` and ``tests/upgrade/releases.py``.
+A release that is already frozen is never rewritten.
 
 Only what the release adds or changes is saved. If it stores something that no recording shows,
 first add one to ``recordings``.
@@ -14,7 +15,6 @@ import os
 import re
 import subprocess
 import sys
-import sysconfig
 import tempfile
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from compatibility import (
     client_state,
     custom_series,
     federations,
+    flower_trial,
     frozen,
     grown_sample,
     python_trial,
@@ -83,9 +84,13 @@ print(json.dumps(getattr(adapter, sys.argv[3])(*sys.argv[4:])))
 """
 
 
-def torch_packages():
-    (packages,) = frozen.ROOT.glob(".venv-torch/lib/*/site-packages")
+def packages_of(environment):
+    (packages,) = environment.glob("lib/*/site-packages")
     return packages
+
+
+def torch_packages():
+    return packages_of(frozen.ROOT / ".venv-torch")
 
 
 class Release:
@@ -96,12 +101,17 @@ class Release:
         self.root.mkdir()
         archive = subprocess.check_output(["git", "archive", commit], cwd=frozen.ROOT)
         subprocess.run(["tar", "-x", "-C", self.root], input=archive, check=True)
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", scratch / "env"], check=True)
-        paths = [self.root / "operator", self.root / "reducer_image", sysconfig.get_path("purelib")]
-        (packages,) = scratch.glob("env/lib/*/site-packages")
-        (packages / "release.pth").write_text("".join(f"{path}\n" for path in paths))
-        self.python = scratch / "env/bin/python"
+        self.python = self.interpreter("env", libraries=Path(sys.prefix))
         self.task_log = scratch / "tasks"
+
+    def interpreter(self, name, libraries):
+        """Create an environment that has the release, and the packages of another environment."""
+        environment = self.scratch / name
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
+        paths = [self.root / "operator", self.root / "reducer_image", packages_of(libraries)]
+        lines = "".join(f"{path}\n" for path in paths)
+        (packages_of(environment) / "release.pth").write_text(lines)
+        return environment / "bin/python"
 
     def execute(self, *arguments, stdin=None):
         environment = CREDENTIALS | {"PATH": os.environ["PATH"], "TASK_LOG": str(self.task_log)}
@@ -226,6 +236,7 @@ def recordings(release):
     yield "custom-series.json", record_custom(release)
     yield "federations/grown.json", grown_sample.record(release)
     yield "python-trial.json", python_trial.record(release)
+    yield "flower-trial.json", flower_trial.record(release)
 
 
 def changed_descriptions(described):

@@ -26,6 +26,7 @@ RELEASES = (
     "46e23b21",
     "bfc6f79a",
     "32e41800",
+    "14a216d6",
 )
 LATEST = RELEASES[-1]
 

@@ -8,6 +8,7 @@ from compatibility.frozen import HERE, RELEASES, digest_of
 
 # Add a line for each new release. Never change one.
 DIGESTS = {
+    "14a216d6": "e166174b188aa753f6d964bf2ad8025a518b2d00a0afa01d5177f6a8006a79e3",
     "1c6ed214": "1253bb0e7223ed3dc686ed537bf5fb3302122df718d524816e2140d015f6ed6b",
     "32e41800": "71f0a7b0634c0cd4c4caf60640d57e06c3e995f63589b38291fd8a6da7104be4",
     "46e23b21": "04d79a71ec0bd844f0bb3cf347da6ab36ba8e21a6bbd6562bd119ffeb9f25421",

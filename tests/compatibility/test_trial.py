@@ -6,22 +6,26 @@ import pytest
 from compatibility import python_trial
 from compatibility.frozen import load, releases_with
 from compatibility.scenarios import tensor_data
-from compatibility.trial import FINAL_MODEL, simulate
+from compatibility.trial import FINAL_MODEL, restore_files, simulate
+
+
+def soak_between(oldest, *later):
+    """Each trial takes seconds, so only ``make soak`` runs more than the oldest and the newest."""
+    *between, newest = later
+    return [oldest, *(pytest.param(release, marks=pytest.mark.soak) for release in between), newest]
 
 
 @pytest.fixture
 def saved_trial(release, recording, tmp_path):
     """Restore the trial's folder, with its embedded store, and return the recording."""
     saved = load(release, recording)
-    for name, body in saved["files"].items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_bytes(body)
+    restore_files(saved["files"], tmp_path)
     return saved
 
 
 @pytest.mark.xdist_group("frozen-trial")  # all recordings have the same port
 @pytest.mark.parametrize("recording", ["trial.json"])
-@pytest.mark.parametrize("release", releases_with("trial.json"))
+@pytest.mark.parametrize("release", soak_between(*releases_with("trial.json")))
 def test_trial_continues_to_the_same_model(saved_trial, tmp_path):
     simulate(sys.executable, tmp_path, 4)
 

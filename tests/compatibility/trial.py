@@ -41,11 +41,11 @@ def simulate(python, folder, rounds, program=("-m", "gradsharding")):
     return run_python(python, folder, *program, "simulate", "initial.safetensors", *options)
 
 
-def run_python(python, folder, *arguments):
+def run_python(python, folder, *arguments, **variables):
     done = subprocess.run(
         [python, *arguments],
         cwd=folder,
-        env={"PATH": f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}"},
+        env={"PATH": f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}", **variables},
         capture_output=True,
         text=True,
         timeout=PATIENCE,
@@ -62,6 +62,12 @@ def files_in(folder):
         for file in folder.rglob("*")
         if file.is_file() and file not in logs
     }
+
+
+def restore_files(files, folder):
+    for name, body in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(body)
 
 
 def record(release):

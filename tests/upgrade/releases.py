@@ -35,5 +35,6 @@ RELEASES = {
         EarlierRelease("46e23b21", "0.4.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("bfc6f79a", "0.5.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("32e41800", "0.6.0", has_invitations=True, has_outdated_reducer=False),
+        EarlierRelease("14a216d6", "0.7.0", has_invitations=True, has_outdated_reducer=False),
     )
 }
