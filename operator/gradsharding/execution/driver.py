@@ -35,7 +35,7 @@ from gradsharding.rounds.state.timing import SpinGuard
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding.threads import in_thread
 
-log = logging.getLogger(__name__)
+_outage_log = logging.getLogger("gradsharding.store.outages")  # the CLI displays this one
 
 Watch = Callable[[Step, Calls], None]
 """Called after each reconciliation, with its step and the invocation snapshot that it used."""
@@ -215,7 +215,7 @@ class RoundDriver:
                 blocker = (Reason.STORE_DENIED, str(error).removesuffix("."))
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
             elif isinstance(error, WriteFailed):
-                log.warning("waiting for the store: %s", error)
+                _outage_log.warning("waiting for the store: %s", error)
 
         try:
             while True:
