@@ -64,6 +64,7 @@ class TrialFolder:
         self.runner_log = path / "run.log"
         self.workers_log = path / "workers.log"
         self.store = path / "store"
+        self.store_log = self.store / "weed.log"
         self.sites = path / "sites"
         self.server_scores = self.sites / ".evaluate_fn"
         """The results of a Flower app's ``evaluate_fn``, which the sites report with their own."""

@@ -17,6 +17,7 @@ from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.logs import has_code
 from gradsharding.trials.runner import Runner
 from gradsharding.trials.sites.base import Sites
+from gradsharding.trials.store_damage import DamageCheck
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 _INTERRUPT_SECONDS = 0.1
@@ -31,6 +32,7 @@ class Follower:
     ) -> None:
         self._folder = folder
         self._store = store
+        self._damage = DamageCheck(folder, store)
         self._watcher = watcher
         self._on_event = on_event
         self._warnings: set[str] = set()
@@ -81,9 +83,10 @@ class Follower:
 
     def _poll(self) -> Snapshot:
         while self._store.running:
+            self._damage.check()
             with suppress(StoreUnreachable):  # The store's client reports an outage and its end.
                 return self._watcher.poll()
-        log = self._folder.store / "weed.log"
+        log = self._folder.store_log
         raise StoreUnreachable(f"The trial's store exited unexpectedly. See {log}.")
 
     def _relay_warnings(self, runner: Runner, sites: Sites) -> None:

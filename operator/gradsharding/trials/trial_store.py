@@ -1,21 +1,35 @@
 """Start and reach the store of a trial, without reading or changing the user's AWS settings."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.client.connection.store import Store
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import GradsShardingError, StoreRefused
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
 from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import BUCKET
+from gradsharding.trials.store_damage import DamageCheck
 
 
-def start_store(folder: TrialFolder, port: int | None) -> EmbeddedStore:
-    """Start the store on this port, or on any. Raises StoreError."""
+@contextmanager
+def start_store(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
+    """Run the store on this port, or on any. Raises StoreError, also if damage ends the block."""
+    with _start(folder, port) as store:
+        try:
+            yield store
+        except GradsShardingError:
+            if store.running:
+                DamageCheck(folder, store).check()
+            raise
+
+
+def _start(folder: TrialFolder, port: int | None) -> EmbeddedStore:
     try:
-        return EmbeddedStore.start(folder.store, port, saves_memory=True)
+        return EmbeddedStore.start(folder.store, port, saves_memory=True, durable=True)
     except StoreRefused as error:
         if error.code != "PortTaken" or port is None:
             raise

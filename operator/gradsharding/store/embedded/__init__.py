@@ -22,7 +22,9 @@ from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store.credentials import static
 from gradsharding.store.embedded import supervisor
 from gradsharding.store.embedded.compaction import Compaction
+from gradsharding.store.embedded.durability import make_durable
 from gradsharding.store.embedded.seaweedfs import (
+    DATA,
     HOST,
     PortTaken,
     choose_ports,
@@ -49,6 +51,7 @@ class EmbeddedStore:
         secret_key: The secret access key.
         region: The region to sign for.
         compaction: Frees the disk space of deleted objects on request.
+        started_at: The Unix time at which the server was started.
     """
 
     region = REGION
@@ -65,6 +68,7 @@ class EmbeddedStore:
         self.access_key = access_key
         self.secret_key = secret_key
         self.compaction = Compaction(master)
+        self.started_at = time.time()
         self._process = process
         # A bucket with 40 GB in it takes more than ten seconds to remove.
         timeout = urllib3.Timeout(connect=10.0, read=120.0)
@@ -84,6 +88,7 @@ class EmbeddedStore:
         wait_seconds: float = 60.0,
         program: Path | None = None,
         saves_memory: bool = False,
+        durable: bool = False,
     ) -> Self:
         """Start a server and wait until it accepts writes, which takes a few seconds.
 
@@ -95,6 +100,8 @@ class EmbeddedStore:
             wait_seconds: How long to wait for the server.
             program: The SeaweedFS executable. Defaults to the installed one.
             saves_memory: Collect garbage more often, which takes some CPU time.
+            durable: Write to the disk before responding, so that the data survives a power failure.
+                This needs Linux, and a local file system such as ext4.
 
         Returns:
             The running server.
@@ -115,7 +122,7 @@ class EmbeddedStore:
         deadline = time.monotonic() + wait_seconds
         for _ in range(5):
             try:
-                return cls._launch(weed, directory, port, keys, environment, deadline)
+                return cls._launch(weed, directory, port, keys, environment, deadline, durable)
             except PortTaken:
                 if port is not None and not is_free(port):
                     break
@@ -134,11 +141,14 @@ class EmbeddedStore:
         keys: tuple[str, str],
         environment: dict[str, str],
         deadline: float,
+        durable: bool,
     ) -> Self:
         log = directory / "weed.log"
         with _lock_directory(directory) as lock, log.open("wb") as output:
             # Only now has a server that was exiting released its port.
             ports = choose_ports(port)
+            if durable:
+                make_durable(directory / DATA)
             process = subprocess.Popen(  # noqa: S603
                 [sys.executable, "-I", supervisor.__file__, ":".join(ports.sockets()), *command(weed, directory, ports)],
                 stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
@@ -316,6 +326,8 @@ def _credentials(directory: Path) -> tuple[str, str]:
                 os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w"
             ) as file:
                 json.dump({"identities": [identity]}, file)
+                file.flush()
+                os.fsync(file.fileno())
             draft.rename(config)
         kept = json.loads(config.read_text())["identities"][0]["credentials"][0]
         return str(kept["accessKey"]), str(kept["secretKey"])

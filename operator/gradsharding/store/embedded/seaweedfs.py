@@ -18,6 +18,10 @@ from gradsharding.errors import StoreRefused
 HOST = "127.0.0.1"
 
 
+DATA = "data"
+"""The server's own folder in a store's directory."""
+
+
 _GRPC = 10_000
 """SeaweedFS's fixed offset from a port to its gRPC port."""
 
@@ -109,7 +113,7 @@ def command(weed: Path, directory: Path, ports: Ports) -> list[str]:
 
     SeaweedFS splits ``-dir`` at commas and has no escape for them, so that path is relative.
     """
-    data = directory / "data"
+    data = directory / DATA
     # The master's state is named after its port, and can be rebuilt from the volumes. Stale state
     # triggers an election, which slows the start from 3 s to 20 s.
     for old in data.glob("m[0-9]*"):

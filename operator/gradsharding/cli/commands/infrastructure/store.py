@@ -50,7 +50,7 @@ def store(
         from gradsharding.store.embedded import EmbeddedStore
 
         print_message(f"starting an S3 server on {directory}")
-        with EmbeddedStore.start(directory, port) as server:
+        with EmbeddedStore.start(directory, port, durable=True) as server:
             for name in bucket or ():
                 server.create_bucket(name)
             if as_json:
