@@ -52,7 +52,7 @@ def test_growing_test_set_keeps_the_best_model_at_a_bounded_cost():
         return 0.5 if number == 1 else valley_loss(number)
 
     restarts = []
-    for age in (60, 180):
+    for age in (70, 180):  # both have reached the limit on runners-up
         with MemoryStore() as store:
             old = OldSeries(store, age, loss, lambda number: 20 * (number + 1), evaluation={})
             old.settle()
