@@ -48,6 +48,7 @@ START_ORDER = (
     "test_members",
     "test_rounds",
     "test_secure",
+    "test_outages",
     "test_methods",
     "test_site_chart",
     "test_lambda",
