@@ -63,6 +63,7 @@ def test_working_store_is_probed_rarely_and_moves_no_deadline(bucket, awaits_sto
     round_, clock = waiting_round(bucket, awaits_store=awaits_store)
     parts = Parts(bucket)
     while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
+        assert step.delay > 0
         clock.now += step.delay
     assert clock.now == round_.started + 60
     assert parts.sizes == [bucket.stat(f"{PREFIX}a.safetensors").size] * probes
