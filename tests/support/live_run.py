@@ -26,7 +26,8 @@ _QUICK = Timing(shortest=0.05, quickest=0.02, longest=0.05, ask_again=0.001)
 class LiveRun:
     """A context manager that stops the run. ``messages`` has its notes and warnings."""
 
-    def __init__(self, bucket, folder):
+    def __init__(self, bucket, folder, awaits_store=True):
+        self._awaits_store = awaits_store
         self.bucket = bucket
         self.path = folder / "series.yaml"
         self.messages = []
@@ -90,6 +91,7 @@ class LiveRun:
             open_platform=lambda *_: InlinePlatform(bucket.origin),
             tuning=SMALL,
             timing=_QUICK,
+            awaits_store=self._awaits_store,
         )
         callbacks = SeriesCallbacks(
             lambda number: nullcontext(ProgressReporter(lambda _progress: None, number)),

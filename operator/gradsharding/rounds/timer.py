@@ -1,6 +1,6 @@
 """Move a round's collection deadline, so that trouble which passes takes no time from its sites.
 
-- While the store fails or hangs, the deadline stands still.
+- While the store fails, the deadline stands still. In a series, it also does during a hang.
 - A runner that was absent renews a deadline that has passed without a quorum. It was absent if it
   has just started, if its clock has jumped, or if it was frozen until after the deadline.
 - After a step back of the clock, no more than the round's full time is left.
@@ -30,7 +30,7 @@ class CollectionTimer:
         context: The round.
         exchange: Its phases, if it is secure.
         started: The start of the collection, in Unix seconds.
-        is_stored: Whether an earlier process may have stored a deadline.
+        is_stored: Whether the round is of a series, and so may have a stored deadline.
         monotonic: A clock that never jumps. Without one, jumps and freezes go unnoticed.
     """
 
@@ -52,6 +52,8 @@ class CollectionTimer:
         self.was_absent = is_stored
         """Whether the round may have been without a runner, so that ``take_over`` is due."""
         self._must_load = is_stored
+        # A single round may share its prefix with so many objects that every listing is slow.
+        self._hang_seconds = HANG_SECONDS if is_stored else inf
         self._started = started
         self._outage_since: float | None = None
         self._follows_outage = False
@@ -157,7 +159,7 @@ class CollectionTimer:
         took = now - self._busy_since
         # Or a store that is always slow would never let the deadline pass.
         began_in_time = self._busy_since < self._wait_ends
-        if took > HANG_SECONDS and began_in_time and self._outage_since is None:
+        if took > self._hang_seconds and began_in_time and self._outage_since is None:
             self._hung_seconds += took
         self._busy_since = now
         return now

@@ -267,6 +267,7 @@ def test_init_writes_members(init_with, names, majority):
     updates = series.round(1, None).updates
     assert [one.name for one in series.members] == names.replace(" ", "").split(",")
     assert (series.on_round_failure, updates.min_count) == ("Skip", majority)
+    assert series.awaits_silent
     assert "maxCount" not in Path("series.yaml").read_text()
 
 

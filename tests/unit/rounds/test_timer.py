@@ -61,7 +61,7 @@ def delay_listings(bucket, clock, *delays):
     bucket.store.before = delay
 
 
-@pytest.mark.parametrize(("seconds", "extension"), [(100, 100), (3, 0)])
+@pytest.mark.parametrize(("seconds", "extension"), [(100, 100), (20, 20), (3, 0)])
 @pytest.mark.parametrize("during", ["first listing", "reconciliation", "peek"])
 def test_hang_extends_the_deadline(bucket, clock, round_, during, seconds, extension):
     deadline = clock.now + SECONDS
@@ -140,11 +140,15 @@ def test_frozen_runner_renews_the_deadline_once(clock, round_):
 def test_secure_phase_keeps_its_time(bucket, clock, fault):
     roster = make_roster("abc")
     sites = Sites(bucket, roster)
-    coordinator = Coordinator(bucket, secure_spec(roster), clock, monotonic=clock.monotonic)
+    coordinator = Coordinator(
+        bucket, secure_spec(roster), clock, keeps_deadline=True, monotonic=clock.monotonic
+    )
     coordinator.run(sites, until=Phase.CONFIRM)
     if fault == "hang":
-        delay_listings(bucket, clock, 100)
+        delay_listings(bucket, clock, 20)
+        coordinator.poll()
     else:
         clock.jump(HOUR if fault == "sleep" else -HOUR)
+    assert coordinator.round.peek()
     assert coordinator.poll().until == clock.now + WINDOW
     assert coordinator.run(sites).finished.succeeded

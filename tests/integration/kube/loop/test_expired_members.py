@@ -12,7 +12,11 @@ from gradsharding.series.access import MemberServices
 def test_series_creates_no_round_until_enough_members_are_invited_again(world, eager):
     training = Training(world)
     document = training.apply(
-        members=members("123"), template={"updates": UPDATES}, rounds=1, onRoundFailure="Skip"
+        members=members("123"),
+        template={"updates": UPDATES},
+        rounds=1,
+        onRoundFailure="Skip",
+        onSilentMembers="Wait",
     )
     buckets = (world.bucket,) * 3
     yesterday = MemberServices(parse_series(document), *buckets, lambda: time.time() - 24 * 3600)

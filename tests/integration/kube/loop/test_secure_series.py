@@ -41,7 +41,11 @@ def test_round_below_threshold_is_never_run_again(world, eager):
         world.bucket.put(message_key(PREFIX, Phase.SHARES, name), shares)
     until_awaited(training, ["b", "d"], "(Shares)")
 
-    world.ahead += 61
+    def pass_time(operation, key):
+        if (operation, key) == ("list", PREFIX):
+            world.ahead += 4  # a jump would give the phase its time again
+
+    operator.store.after = pass_time
     assert "absent: b, d" in world.wait_for_end("False", "QuorumNotMet", "digits-1")["message"]
     until_awaited(training, list(NAMES), "(Keys)")
     operator.stop()

@@ -31,6 +31,16 @@ def test_round_waits_until_its_members_deliver_or_the_policy_changes(world, eage
     assert training.created() == ["digits-1", "digits-2"]
 
 
+def test_jump_of_the_clock_renews_the_deadline_under_any_policy(world, eager):
+    training = Training(world)
+    training.apply(template={"updates": UPDATES | {"deadlineSeconds": 600}}, members=members("12"))
+    world.operator()
+    training.until_round(1, "Collecting")
+    world.ahead += 3600
+    world.cluster.wait(lambda: training.pointer().deadline > world.now(), "a new deadline")
+    assert training.created() == ["digits-1"]
+
+
 def test_lowering_rounds_ends_the_wait(world, eager):
     training = start(world, members=members("12"), rounds=2)
     training.send(1)
