@@ -121,9 +121,11 @@ STATUS = {
     },
     "memberCoverage": {"loss": {"count": 10, "members": 13}},
     "shards": {"total": 8, "active": 3, "succeeded": 5, "retried": 1, "progress": "5/8"},
+    "function": {"memoryMiB": 128, "peakMemoryMiB": 106},
     "plan": {"revision": 1, "sha256": "0" * 64},
     "output": {
         "bytes": 5_370_000_000,
+        "size": "5.4 GB",
         "etag": "abc-32",
         "manifest": "digits/7/model.safetensors.manifest.json",
     },

@@ -1570,6 +1570,24 @@ spec:
                       type: string
                       description: progress is succeeded/total, such as 5/8, for kubectl get.
                       maxLength: 32
+                function:
+                  type: object
+                  description: function reports the memory of the functions, once the round has succeeded.
+                  properties:
+                    memoryMiB:
+                      type: integer
+                      format: int32
+                      description: >-
+                        memoryMiB is the memory cap of each function in MiB. On Lambda it is the deployed function's
+                        size, which can exceed spec.function.memoryMiB.
+                      minimum: 0
+                    peakMemoryMiB:
+                      type: integer
+                      format: int32
+                      description: >-
+                        peakMemoryMiB is the highest resident memory of any invocation in the manifest, in MiB and
+                        rounded up. An invocation that was killed reports none.
+                      minimum: 0
                 plan:
                   type: object
                   description: plan identifies the current plan.
@@ -1594,6 +1612,10 @@ spec:
                       format: int64
                       description: bytes is the output's size.
                       minimum: 0
+                    size:
+                      type: string
+                      description: size is the output's size in decimal units, such as 13.5 GB, for kubectl describe.
+                      maxLength: 32
                     etag:
                       type: string
                       description: etag is the output's ETag, without quotes.

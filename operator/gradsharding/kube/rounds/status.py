@@ -1,10 +1,12 @@
 """Compute a round's status as a projection of the store, which is the source of truth. No I/O."""
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import AnyReason, Group, Reason
@@ -117,6 +119,7 @@ _FIELDS = {
     "observedGeneration",
     "updates",
     "shards",
+    "function",
     "plan",
     "output",
     "metrics",
@@ -152,9 +155,21 @@ def set_warnings(status: Json, warnings: Iterable[ModelWarning]) -> None:
         ]
 
 
-def _set_output(status: Json, spec: Mapping[str, Any], size: int, etag: str) -> None:
+def _set_output(status: Json, spec: Mapping[str, Any], size: int | None, etag: str) -> None:
     manifest = f"{spec['output']['key']}.manifest.json"
     status["output"] = {"bytes": size, "etag": etag, "manifest": manifest}
+    if size is not None:
+        status["output"]["size"] = format_bytes(size)
+
+
+def _set_memory(status: Json, finished: Finished, spec: Mapping[str, Any], peak_bytes: int) -> None:
+    """Set the functions' peak memory beside their cap."""
+    requested = spec.get("function", {}).get("memoryMiB")
+    # A Lambda function may have more memory than the round asks for. Its bill has the real size.
+    cap = finished.document.get("cost", {}).get("memory_mb", requested)
+    # There is no peak if an earlier operator process received all results.
+    figures = {"memoryMiB": cap, "peakMemoryMiB": math.ceil(peak_bytes / 2**20)}
+    status["function"] = {name: mib for name, mib in figures.items() if mib}
 
 
 def _finish(status: Json, finished: Finished, spec: Mapping[str, Any], moment: str) -> None:
@@ -186,6 +201,7 @@ def _finish(status: Json, finished: Finished, spec: Mapping[str, Any], moment: s
     status.pop("output", None)  # a committed round still fails if its output is replaced
     if finished.succeeded:
         _set_output(status, spec, summary["output"]["bytes"], summary["output"]["etag"])
+        _set_memory(status, finished, spec, summary["max_reducer_rss_bytes"])
         if "metrics" in summary:
             status["metrics"] = summary["metrics"]
         if "member_coverage" in summary:

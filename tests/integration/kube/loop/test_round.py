@@ -1,5 +1,6 @@
 """The lifecycle of a round, as reported in its status."""
 
+import math
 import re
 import time
 from dataclasses import replace
@@ -9,7 +10,7 @@ import numpy as np
 import pytest
 from support.kubernetes_mock import LIMIT
 from support.operators import FAST, noise
-from support.round_kit import OUTPUT, tensors, upload
+from support.round_kit import OUTPUT, document, tensors, upload
 
 from gradsharding.errors import StoreUnreachable
 from gradsharding.kube.wiring import choose_platform
@@ -68,9 +69,12 @@ def test_every_transition(world, caplog):
     }
     assert status["output"] == {
         "bytes": stored.size,
+        "size": f"{stored.size / 1000:.1f} kB",
         "etag": stored.etag,
         "manifest": OUTPUT + ".manifest.json",
     }
+    peak_mib = math.ceil(document(world.bucket)["max_reducer_rss_bytes"] / 2**20)
+    assert status["function"] == {"memoryMiB": 128, "peakMemoryMiB": peak_mib}
     assert status["plan"]["revision"] == 1
     assert datetime.fromisoformat(status["startTime"]) <= datetime.fromisoformat(
         status["completionTime"]

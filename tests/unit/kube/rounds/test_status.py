@@ -126,7 +126,11 @@ def test_success():
     )
     assert is_terminal(status)
     assert status["completionTime"] == at(1)
-    assert status["output"] == {**output, "manifest": "round/model.safetensors.manifest.json"}
+    assert status["output"] == {
+        **output,
+        "size": "12 B",
+        "manifest": "round/model.safetensors.manifest.json",
+    }
     assert status["updates"] == {
         "found": 2,
         "accepted": 2,
@@ -135,6 +139,14 @@ def test_success():
         "excluded": 0,
     }
     assert [state for state, *_ in conditions(status).values()] == ["True"] * 4
+
+
+@pytest.mark.parametrize(
+    ("bill", "cap"), [({}, 128), ({"cost": {"memory_mb": 512}}, 512)], ids=["Knative", "Lambda"]
+)
+def test_success_without_attempts_has_the_real_cap_and_no_peak(bill, cap):
+    status = run(ended(True, "Succeeded", output={"bytes": 12, "etag": "e-1"}, **bill))
+    assert status["function"] == {"memoryMiB": cap}
 
 
 def test_failure_before_a_plan():
