@@ -1,7 +1,8 @@
 """Tell the coordinator that a site sits out a round, so that nobody waits for it.
 
-Without the notice, the round only waits for its deadline. So a failure is merely logged, and the
-requests run in a thread: the caller may be an event loop, or a process that is about to exit.
+The requests run in a thread, and a failure is merely logged: the caller may be an event loop, or a
+process that is about to exit. A notice that an outage has lost is sent again, because a series that
+waits for silent members would otherwise wait for this site forever.
 """
 
 import logging
@@ -12,7 +13,7 @@ from contextlib import suppress
 from gradsharding.api.pointer import MAX_BYTES, Pointer
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.operations import put_bytes, read_if_exists
-from gradsharding.errors import GradsShardingError
+from gradsharding.errors import GradsShardingError, StoreNotWritable, StoreUnreachable
 from gradsharding.secure.phases import notice_key
 
 log = logging.getLogger(__name__)
@@ -37,19 +38,33 @@ class DropoutNotice:
         self._store = store
         self._pointer_key = pointer_key
         self._pointer = pointer
-        self._thread = threading.Thread(target=self._run, name="secure-notice", daemon=True)
+        self._thread = self._new_thread()
+        self._is_lost = False
         self._first_call = threading.Lock()
 
     def send(self) -> None:
         """Start sending, from any thread. It neither blocks nor raises."""
         if self._first_call.acquire(blocking=False):
-            with suppress(RuntimeError):  # no thread can start while the interpreter exits
-                self._thread.start()
+            self._start()
+
+    def resend_if_lost(self) -> None:
+        """Start sending again if the store was unreachable, full or read-only."""
+        if self._is_lost:
+            self._is_lost = False
+            self._thread = self._new_thread()
+            self._start()
 
     def join(self) -> None:
         """Wait briefly for a notice that is being sent."""
         if self._thread.is_alive():
             self._thread.join(_SECONDS)
+
+    def _new_thread(self) -> threading.Thread:
+        return threading.Thread(target=self._run, name="secure-notice", daemon=True)
+
+    def _start(self) -> None:
+        with suppress(RuntimeError):  # no thread can start while the interpreter exits
+            self._thread.start()
 
     def _run(self) -> None:
         pointer = self._pointer
@@ -61,6 +76,7 @@ class DropoutNotice:
                 log.info("round %d: sent the notice that this site sits it out", pointer.round)
         except GradsShardingError as error:  # the runner of an earlier release signs no URL for it
             log.info("round %d: cannot send the dropout notice: %s", pointer.round, error)
+            self._is_lost = isinstance(error, StoreUnreachable | StoreNotWritable)
 
 
 def is_collecting(store: Access, pointer_key: str, number: int, until: float) -> bool:

@@ -108,6 +108,8 @@ class PinnedSite:
         if self.entered is not None and not self.entered.is_closed:
             return self.entered.pointer
         if self._seen is not None and self._seen[0] == number:
+            if self._notice is not None:
+                self._notice.resend_if_lost()
             return self._seen[1]
         try:
             site = SiteRound(self._identity, roster, number, member)
