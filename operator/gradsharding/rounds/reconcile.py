@@ -369,7 +369,8 @@ class Round:
             self._deadline.discard(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
-        self._check_writes()
+        if self._write_probe.is_due and not self._has_all_updates(early):
+            self._check_writes()
         self._timer.update(listing, self.started)
         if self._timer.was_absent:
             early = None  # its time may be from before a jump of the clock
@@ -384,6 +385,19 @@ class Round:
         if self._options.awaits_store:
             step = self._write_probe.follow(step)
         return replace(step, deadline=self._deadline.until)
+
+    def _has_all_updates(self, early: _ListedUpdates | None) -> bool:
+        """Return whether no site needs to write. The updates may have used up their bucket's quota."""
+        if self._exchange is not None:
+            return False
+        listed = early or self._list_early()
+        if listed is None:
+            return False
+        collected = listed.collected
+        needed = closing_count(self.context.spec, collected)
+        if needed is None or self._replacements.awaited(collected):
+            return False
+        return len(collected.accepted) >= needed
 
     def _check_writes(self) -> None:
         """Raise StoreError, and stop the deadline, if the store is found to take no updates."""

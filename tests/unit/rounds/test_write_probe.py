@@ -1,5 +1,6 @@
 """A collecting round tells a store that takes no updates from sites that send none."""
 
+import numpy as np
 import pytest
 from support.round_kit import OUTPUT, PREFIX, Clock, make_round, spec, tensors, upload
 from support.secure_kit import make_roster
@@ -10,6 +11,7 @@ from gradsharding.rounds.state.step import Calls, RoundPhase
 from gradsharding.secure.phases import Phase
 from gradsharding.store.wire.error_mapping import WriteFailed
 
+MIB = 1 << 20
 FULL = StoreNotWritable("the store is full", "XMinioStorageFull")
 
 
@@ -94,3 +96,34 @@ def test_secure_phase_outlasts_a_full_store(bucket, phase):
     parts.error = None
     assert coordinator.run(sites).finished.succeeded
     sites.assert_mean_of("abcd")
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_round_with_all_its_updates_needs_no_room_for_another(bucket, has_failed):
+    round_, clock = waiting_round(bucket)
+    Parts(bucket).error = FULL
+    clock.now += 15
+    if has_failed:
+        with pytest.raises(StoreNotWritable):
+            round_.reconcile(Calls())
+    upload(bucket, "b.safetensors", tensors(1))
+    assert round_.reconcile(Calls()).phase is RoundPhase.REDUCING
+
+
+@pytest.mark.parametrize(("mib_per_second", "last_mib"), [(64, 8), (0.5, 2)])
+def test_only_the_last_probe_is_large_and_it_fits_the_uplink(bucket, mib_per_second, last_mib):
+    upload(bucket, "a.safetensors", {"weight": np.zeros(2 * MIB, np.float32)})
+    clock = Clock()
+    limits = spec(updates_minCount=1, updates_maxCount=2)
+    round_ = make_round(bucket, clock=clock, spec=limits, awaits_store=True, keeps_deadline=True)
+    sent_mib = []
+
+    def put_part(_key, _upload, _number, body):
+        sent_mib.append(len(body) // MIB)
+        clock.now += len(body) / MIB / mib_per_second
+
+    bucket.put_part = put_part
+    while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
+        assert step.deadline == round_.started + 60
+        clock.now += step.delay
+    assert sent_mib == [1, 1, 1, 1, last_mib]

@@ -1,8 +1,10 @@
 """Find out whether a round's updates are missing because the store takes none.
 
-A waiting round only reads, and a nearly full store still takes small writes. So a round that has
-waited for long writes as much as a site sends at once. It writes a part of an upload that it
-then aborts, which leaves no object or version behind.
+A waiting round only reads, and a nearly full store still takes small writes. So the round writes
+a part of an upload that it then aborts, which leaves no object or version behind.
+
+Healthy rounds wait too, so the periodic probes are small. Only before the round gives up on a site
+does it write as much as a site sends at once.
 """
 
 from contextlib import suppress
@@ -17,8 +19,12 @@ from gradsharding.store.wire.error_mapping import WriteFailed
 
 _PROBES_PER_DEADLINE = 4
 _MIN_INTERVAL_SECONDS = 10.0
+_SMALL_BYTES = 1 << 20
 _MAX_BYTES = 64 << 20
-"""A site's usual four parts in flight. Those that a store has taken stay there."""
+"""A site's usual four parts in flight."""
+
+_MAX_SECONDS = 4.0
+"""Limits the large probe on a slow uplink, where it would delay the round and look like a hang."""
 
 _LEAD_SECONDS = 1.0
 """A reconciliation that starts this close to the end of a wait may turn out to close it."""
@@ -37,6 +43,12 @@ class WriteProbe:
         self._created = context.clock()
         self._passed_at = self._created
         self._due = inf
+        self._closing = inf
+
+    @property
+    def is_due(self) -> bool:
+        """Whether to call ``check``. It stays true until a probe passes."""
+        return self._context.clock() >= self._due
 
     @property
     def unnoticed_seconds(self) -> float:
@@ -51,15 +63,13 @@ class WriteProbe:
         # A round can outlast many deadlines, and then probes less often.
         age = self._passed_at - self._created
         periodic = self._passed_at + max(self._interval, age / _PROBES_PER_DEADLINE)
-        closing = step.until - _LEAD_SECONDS
-        self._due = min(periodic, closing) if self._passed_at < closing else periodic
+        self._closing = step.until - _LEAD_SECONDS
+        self._due = min(periodic, self._closing) if self._passed_at < self._closing else periodic
         left = max(0.0, periodic - now)
         return replace(step, delay=min(step.delay, left))
 
     def check(self, collected: Collected | None) -> None:
-        """Probe if that is due. Raises StoreNotWritable or StoreUnreachable until one passes."""
-        if self._context.clock() < self._due:
-            return
+        """Probe the store. Raises StoreNotWritable or StoreUnreachable."""
         try:
             self._probe(self._update_bytes(collected))
         except StoreNotWritable:
@@ -80,14 +90,19 @@ class WriteProbe:
 
     def _probe(self, update_bytes: int) -> None:
         try:
-            self._write(min(update_bytes, _MAX_BYTES))
+            seconds = self._write(min(update_bytes, _SMALL_BYTES))
+            bytes_in_time = int(_SMALL_BYTES * _MAX_SECONDS / seconds) if seconds else _MAX_BYTES
+            size = min(update_bytes, bytes_in_time, _MAX_BYTES)
+            if size > _SMALL_BYTES and self._context.clock() >= self._closing:
+                self._write(size)
         except WriteFailed:
             raise
         except StoreUnreachable:
             # This process's own link may be too slow for its gateway, which must not hold the round.
             self._write(1)
 
-    def _write(self, size: int) -> None:
+    def _write(self, size: int) -> float:
+        """Write and discard a part, and return the seconds that the part took."""
         context = self._context
         bucket = context.updates
         key = context.keys.output  # the round's cleanup aborts any upload that is left there
@@ -95,7 +110,9 @@ class WriteProbe:
             key = f"{context.spec.updates.prefix}.write-check"
         upload = bucket.create_upload(key)
         try:
+            begun = context.clock()
             bucket.put_part(key, upload, 1, bytes(size))
+            return context.clock() - begun
         finally:
             with suppress(StoreError):
                 bucket.abort_upload(key, upload)
