@@ -576,7 +576,8 @@ class Round:
             return held
         if decided is None:
             return reduce(context, observation, revision)
-        return self._completing.complete(observation, revision)
+        may_wait = self._options.awaits_store and self._terminal_failure(observation.intent) is None
+        return self._completing.complete(observation, revision, may_wait=may_wait)
 
     def _collect(self, observation: Observation) -> Step:
         context = self.context

@@ -13,6 +13,8 @@ from gradsharding.errors import StoreNotWritable
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.platforms.base import FunctionFailed, StoreFailed, TimedOut
 from gradsharding.reason import Reason
+from gradsharding.rounds.state.step import RoundPhase
+from gradsharding.store import Completion
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding_reducer.task import Outcome, ReduceResult, Refusal, UrlKind
 
@@ -28,8 +30,8 @@ def updates(bucket):
 class Trouble:
     """Runs a round whose invocations end as ``fail`` says for some seconds of a virtual clock."""
 
-    def __init__(self, bucket, fail, seconds, awaits_store=True, **changes):
-        self.clock = Clock(now=0.0)
+    def __init__(self, bucket, fail, seconds, awaits_store=True, clock=None, **changes):
+        self.clock = clock or Clock(now=0.0)
         self.failed_at = []
         self.blockers = set()
 
@@ -53,6 +55,8 @@ class Trouble:
             if step.blocker and not step.missing:
                 self.blockers.add(step.blocker)
                 self.clock.now += step.delay
+            elif step.phase is RoundPhase.COMPLETING:
+                self.clock.now += 10
             else:
                 await driver.wait(step.delay)
         raise AssertionError("the round does not end")
@@ -155,3 +159,23 @@ def test_failed_writes_are_reported_once(store, bucket, caplog):
         round_, InlinePlatform(bucket.origin), sleep=clock.sleep, outage_seconds=inf
     ).succeeded
     assert caplog.messages == ["waiting for the store: InternalError"]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({}, Reason.SUCCEEDED),
+        ({"activeDeadlineSeconds": 500}, Reason.UPLOAD_LOST),
+        ({"awaits_store": False}, Reason.UPLOAD_LOST),
+    ],
+)
+def test_series_outlasts_a_store_that_cannot_complete_uploads(bucket, options, reason):
+    clock = Clock(now=0.0)
+    complete = bucket.complete_upload
+    bucket.complete_upload = lambda *args: (
+        Completion.UNCLEAR if clock.now < 1000 else complete(*args)
+    )
+    trouble = Trouble(bucket, full, 0, clock=clock, **options)
+    assert trouble.finished.reason is reason
+    causes = [cause for cause, _ in trouble.blockers]
+    assert causes == ([] if "awaits_store" in options else [Reason.STORE_UNREACHABLE])

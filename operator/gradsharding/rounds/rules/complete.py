@@ -45,6 +45,8 @@ class Completing:
         self._ambiguous_since: float | None = None
         self._unclear = 0
         """Number of consecutive Complete requests with an ambiguous response."""
+        self._keeps_upload = False
+        """Whether the round repeats such requests without limit, because it may lose no upload."""
         self._rejected = 0
         """Number of times that the store rejected parts of this revision."""
         self._completed = set[str]()
@@ -61,10 +63,11 @@ class Completing:
         self._expected = None
         return expected
 
-    def complete(self, observation: Observation, revision: Revision) -> Step:
+    def complete(self, observation: Observation, revision: Revision, *, may_wait: bool) -> Step:
         """Complete the next output, only with recorded ETags, and never over another round's.
 
         ETags never come from a part listing. Rules 2 and 3 have just found the model's key free.
+        A round that ``may_wait`` outlasts a store that fails to complete its uploads.
         """
         context = self._context
         plan = revision.plan
@@ -75,11 +78,10 @@ class Completing:
             self._completed = set()
             self._unclear = 0
             self._rejected = 0
+        self._keeps_upload = may_wait and upload_lost(context, plan) is not None
         if self._ambiguous_since is not None:
             if context.clock() < self._ambiguous_since + context.timing.doubt:
-                return Step(
-                    RoundPhase.COMPLETING, context.timing.ask_again, self._waiting_message()
-                )
+                return self._waiting_step(self._waiting_message())
             self._ambiguous_since = None
             following = self._next_output(plan)
             if following is None:
@@ -96,7 +98,7 @@ class Completing:
                     if lost
                     else revise(context, observation, plan, ())
                 )
-            if self._unclear >= MAX_UNCLEAR:
+            if self._unclear >= MAX_UNCLEAR and not self._keeps_upload:
                 return self._abandon(key, upload)
             released = observation.calls.upload_gone  # the upload exists, despite those responses
         if not revision.state.complete:  # records were deleted after a rejected Complete
@@ -272,7 +274,18 @@ class Completing:
 
     def _await_output(self) -> Step:
         self._ambiguous_since = self._context.clock()
-        return Step(RoundPhase.COMPLETING, self._context.timing.ask_again)
+        return self._waiting_step()
+
+    def _waiting_step(self, message: str = "") -> Step:
+        context = self._context
+        if self._unclear < MAX_UNCLEAR or not self._keeps_upload:
+            return Step(RoundPhase.COMPLETING, context.timing.ask_again, message)
+        cause = (
+            f"the store {context.output.origin} keeps failing to complete a multipart upload: check "
+            "whether it is full, and read its log and that of any proxy"
+        )
+        blocker = (Reason.STORE_UNREACHABLE, cause)
+        return Step(RoundPhase.COMPLETING, context.timing.longest, blocker=blocker)
 
     def _discard_records(self, observation: Observation, revision: Revision, key: str) -> Step:
         """Delete the records of shards with mismatched ETags, or else of all, to run them again.
