@@ -21,7 +21,9 @@ from gradsharding.kube.runtime.timing import OperatorTiming, Sleep
 
 log = logging.getLogger(__name__)
 
+# Kopf's task names are not part of its API, so pyproject.toml bounds its version.
 WATCH = "watcher for "
+"""The prefix of the Kopf tasks that each watch one kind, in one namespace or the whole cluster."""
 STOP_FLAG_TASK = "stop-flag checker"
 """The Kopf task that ends first on shutdown, whether by flag or by signal."""
 
