@@ -5,8 +5,8 @@ import os
 import sys
 import threading
 
+from gradsharding.kube.logs import configure
 from gradsharding.kube.main import run
-from gradsharding.kube.runtime.logs import configure
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.wiring import OperatorWiring
 

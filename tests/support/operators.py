@@ -17,8 +17,8 @@ from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, assert_mean, document, keys_under, manifest, tensors, upload
 
 from gradsharding.kube import main
+from gradsharding.kube.handlers import NextPass
 from gradsharding.kube.rounds.status import is_terminal
-from gradsharding.kube.runtime.logs import NextPass
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.wiring import OperatorWiring, wire

@@ -5,7 +5,6 @@ import logging
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import kopf
@@ -14,13 +13,22 @@ from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.handler_state import HandlerState
 from gradsharding.kube.rounds.orphans import has_only_waited
 from gradsharding.kube.rounds.reconciler import Reconciliation, RoundReconciler
-from gradsharding.kube.rounds.status import is_terminal, must_write, project
+from gradsharding.kube.rounds.status import is_terminal
 from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
-from gradsharding.kube.runtime.logs import NextPass
+from gradsharding.kube.status_writer import StatusWriter
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.step import Finished, RoundPhase
 
 log = logging.getLogger(__name__)
+
+
+class NextPass(kopf.TemporaryError):
+    """Make Kopf write the status and call again after ``delay`` seconds. This is not a failure."""
+
+    MARK = "(next reconciliation is scheduled)"
+
+    def __init__(self, delay: float) -> None:
+        super().__init__(self.MARK, delay=delay)
 
 
 async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: Any) -> None:
@@ -33,98 +41,101 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
     state = HandlerState.of(memo)
     if state.is_gone or operator.stopping or body["metadata"]["uid"] in operator.released:
         return
-    timing = operator.timing
     if is_terminal(body.get("status", {})):
-        raise NextPass(timing.write_retry)  # Kopf is about to stop this daemon
-    reconciler = operator.reconciler(body)
-    reconciler.writer = asyncio.current_task() if patch.fns else None
-    if state.has_ended:
-        reconciler.mark_alive()
-        await _write(operator, reconciler, state, state.status, body, patch)
-        raise NextPass(timing.write_retry)
-    wait = state.seconds_to_wait(operator.monotonic(), body["metadata"]["generation"])
-    if wait > 0:
-        await reconciler.wait(min(wait, timing.write_retry) if patch.fns else wait)
-        if operator.monotonic() < state.due and not reconciler.has_finished_calls:
-            raise NextPass(0.0)
-    # Prefer the last written status, because the watched body can lag behind it.
-    old: Mapping[str, Any] = state.status or dict(body.get("status", {}))
-    generation = body["metadata"]["generation"]
-    done = await _step(operator, reconciler, body, old, patch)
-    if is_terminal(body.get("status", {})):
-        raise NextPass(timing.write_retry)  # another operator finished first: keep its status
-    is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.observed.blocker is None
-    state.schedule(
-        due=operator.monotonic() + done.delay,
-        generation=generation,
-        longest_wait=math.inf if is_waiting else timing.wait,
-    )
-    new = project(old, done.observed, body["spec"], generation, operator.clock())
-    finished = done.observed.finished
-    since = operator.monotonic() - state.written_at
-    if finished is not None or must_write(old, new, since, timing.counters):
-        await _write(operator, reconciler, state, new, body, patch)
-        uid = reconciler.identity.uid
-        rejection = done.observed.rejection
-        for kind, reason, message in operator.reporter.events(uid, old, new, rejection):
-            kopf.event(body, type=kind, reason=reason, message=message)
-    elif new != old:
-        state.postpone_write(timing.counters)
-    if finished is not None:
-        state.end()
-        _report_end(operator, reconciler, finished)
-    raise NextPass(0.0 if finished is None else timing.write_retry)
+        delay = operator.timing.write_retry  # Kopf is about to stop this daemon
+    else:
+        delay = await _RoundPass(operator, state, body, patch).run()
+    raise NextPass(delay)
 
 
-async def _step(
-    operator: Operator,
-    reconciler: RoundReconciler,
-    body: kopf.Body,
-    status: Mapping[str, Any],
-    patch: kopf.Patch,
-) -> Reconciliation:
-    """Reconcile, and maintain the annotation that proves that the round has not written."""
-    uid = reconciler.identity.uid
-    guard = operator.guards[uid]
-    try:
-        done = await reconciler.step(body, status)
-    except WriteDeferred:
-        # Kopf applies the patch before it calls the daemon again.
-        patch.metadata.annotations[UNTOUCHED] = None
-        guard.allow_writes()
-        reconciler.writer = asyncio.current_task()
-        raise NextPass(0.0) from None
-    if done.observed.blocker is not None and guard.annotate():
-        patch.metadata.annotations[UNTOUCHED] = uid
-        reconciler.writer = asyncio.current_task()
-    return done
+class _RoundPass:
+    """One call of a round's daemon. Kopf keeps ``body`` current, and applies ``patch`` afterwards."""
 
+    def __init__(
+        self, operator: Operator, state: HandlerState, body: kopf.Body, patch: kopf.Patch
+    ) -> None:
+        self._operator = operator
+        self._timing = operator.timing
+        self._state = state
+        self._body = body
+        self._patch = patch
+        self._reconciler = operator.reconciler(body)
+        self._status = StatusWriter(operator, state, body, patch)
 
-async def _write(
-    operator: Operator,
-    reconciler: RoundReconciler,
-    state: HandlerState,
-    status: Mapping[str, Any],
-    body: kopf.Body,
-    patch: kopf.Patch,
-) -> None:
-    """Put the status into Kopf's patch, replacing any write that hit a conflict.
+    async def run(self) -> float:
+        """Do what the round needs next, and return the seconds until Kopf should call again."""
+        try:
+            if self._state.has_ended:
+                return await self._repeat_final_status()
+            is_due = await self._wait_for_step()
+            return await self._step() if is_due else 0.0
+        finally:
+            # Kopf sends the patch from this task. While it retries, the round is not stuck.
+            self._reconciler.writer = asyncio.current_task() if self._patch else None
 
-    The patch is conditional on the last watched resourceVersion. Wait for the previous write's
-    watch event first, or this write would conflict with it.
-    """
-    reconciler.writer = asyncio.current_task()
-    for _ in range(100):
-        if body["metadata"]["resourceVersion"] != state.written_over:
-            break
-        await asyncio.sleep(0.01)
-    state.record_write(status, body["metadata"]["resourceVersion"], operator.monotonic())
-    patch.fns[:] = [partial(_set_status, status=status)]
+    async def _repeat_final_status(self) -> float:
+        """Write the final status again, because the watch has not reported it yet."""
+        self._reconciler.mark_alive()
+        await self._status.write(self._state.status)
+        return self._timing.write_retry
 
+    async def _wait_for_step(self) -> bool:
+        """Wait for the next step. Return False if Kopf must get its turn before that is due.
 
-def _set_status(body: dict[str, Any], status: Mapping[str, Any]) -> None:
-    if not is_terminal(body.get("status", {})):  # otherwise another operator finished first
-        body.setdefault("status", {}).update(status)
+        The daemon waits here and not in Kopf, so that a finished invocation can wake it.
+        """
+        generation = self._body["metadata"]["generation"]
+        seconds = self._state.seconds_to_wait(self._operator.monotonic(), generation)
+        if seconds <= 0:
+            return True
+        if self._patch.fns:  # Kopf has to retry a write that hit a conflict
+            seconds = min(seconds, self._timing.write_retry)
+        await self._reconciler.wait(seconds)
+        return self._operator.monotonic() >= self._state.due or self._reconciler.has_finished_calls
+
+    async def _step(self) -> float:
+        """Reconcile, schedule the next step and report the result. Return Kopf's delay."""
+        old_status = self._status.latest
+        generation = self._body["metadata"]["generation"]
+        done = await self._reconcile(old_status)
+        if done is None:
+            return 0.0
+        if is_terminal(self._body.get("status", {})):
+            return self._timing.write_retry  # another operator finished first: keep its status
+        self._schedule(done, generation)
+        await self._status.report(old_status, done.observed, generation)
+        if done.observed.finished is None:
+            return 0.0
+        self._state.end()
+        _report_end(self._operator, self._reconciler, done.observed.finished)
+        return self._timing.write_retry
+
+    async def _reconcile(self, status: Mapping[str, Any]) -> Reconciliation | None:
+        """Reconcile, and maintain the annotation that proves that the round has not written.
+
+        Returns None if Kopf must remove the annotation before the round can proceed.
+        """
+        uid = self._reconciler.identity.uid
+        guard = self._operator.guards[uid]
+        try:
+            done = await self._reconciler.step(self._body, status)
+        except WriteDeferred:
+            # Kopf applies the patch before it calls the daemon again.
+            self._patch.metadata.annotations[UNTOUCHED] = None
+            guard.allow_writes()
+            return None
+        if done.observed.blocker is not None and guard.annotate():
+            self._patch.metadata.annotations[UNTOUCHED] = uid
+        return done
+
+    def _schedule(self, done: Reconciliation, generation: int) -> None:
+        observed = done.observed
+        awaits_updates = observed.phase is RoundPhase.COLLECTING and observed.blocker is None
+        self._state.schedule(
+            due=self._operator.monotonic() + done.delay,
+            generation=generation,
+            longest_wait=math.inf if awaits_updates else self._timing.wait,
+        )
 
 
 def _report_end(operator: Operator, reconciler: RoundReconciler, finished: Finished) -> None:

@@ -7,8 +7,8 @@ import asyncio
 import os
 import sys
 
+from gradsharding.kube.logs import configure
 from gradsharding.kube.main import run
-from gradsharding.kube.runtime.logs import configure
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.wiring import OperatorWiring

@@ -7,12 +7,11 @@ import kopf
 import pytest
 from support.passing_time import PassingTime
 
-from gradsharding.kube.handlers import run_round
+from gradsharding.kube.handlers import NextPass, run_round
 from gradsharding.kube.rounds.events import AttemptReporter
 from gradsharding.kube.rounds.reconciler import Reconciliation
 from gradsharding.kube.rounds.status import RoundObservation
-from gradsharding.kube.rounds.write_guard import WriteGuard
-from gradsharding.kube.runtime.logs import NextPass
+from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.rounds.state.step import Counts, RoundPhase
 
@@ -150,6 +149,38 @@ def test_new_generation_triggers_reconciliation():
     asyncio.run(scenario())
     assert len(world.passed) == 2
     assert world.time.slept == []
+
+
+async def call_daemon(world):
+    """Return the patch and the delay of one call."""
+    patch = kopf.Patch()
+    with pytest.raises(NextPass) as again:
+        await run_round(body=world.body, patch=patch, memo=world.memo)
+    return patch, again.value.delay
+
+
+def test_round_counts_as_writing_only_while_kopf_has_a_patch():
+    world = Kopf(lambda now: collecting(3, 1.0), until=20.0)
+
+    async def scenario():
+        await call_daemon(world)
+        assert world.writer is asyncio.current_task()
+        await call_daemon(world)  # the status is unchanged
+        assert world.writer is None
+
+    asyncio.run(scenario())
+
+
+def test_deferred_write_only_removes_the_annotation():
+    def passes(now):
+        raise WriteDeferred
+
+    world = Kopf(passes, until=20.0)
+    patch, delay = asyncio.run(call_daemon(world))
+    assert dict(patch) == {"metadata": {"annotations": {UNTOUCHED: None}}}
+    assert patch.fns == []
+    assert delay == 0.0
+    assert world.writer is not None
 
 
 def test_terminal_status_of_other_operator_is_preserved():

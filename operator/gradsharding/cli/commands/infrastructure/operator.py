@@ -41,8 +41,8 @@ def operator(
     if log_format not in ("json", "plain"):
         raise typer.BadParameter(f"--log-format must be json or plain, not {log_format!r}")
 
+    from gradsharding.kube.logs import configure
     from gradsharding.kube.main import run_until_signal
-    from gradsharding.kube.runtime.logs import configure
     from gradsharding.kube.runtime.settings import read_settings
 
     settings = read_settings(os.environ)

@@ -4,14 +4,7 @@ import logging
 
 import kopf
 
-
-class NextPass(kopf.TemporaryError):
-    """Make Kopf write the status and call again after ``delay`` seconds. This is not a failure."""
-
-    MARK = "(next reconciliation is scheduled)"
-
-    def __init__(self, delay: float) -> None:
-        super().__init__(self.MARK, delay=delay)
+from gradsharding.kube.handlers import NextPass
 
 
 class _KopfNoiseFilter(logging.Filter):

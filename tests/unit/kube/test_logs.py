@@ -5,7 +5,8 @@ import logging
 import pytest
 
 from gradsharding.cli.ui.outages import showing_outages
-from gradsharding.kube.runtime.logs import NextPass, configure
+from gradsharding.kube.handlers import NextPass
+from gradsharding.kube.logs import configure
 
 
 @pytest.fixture
