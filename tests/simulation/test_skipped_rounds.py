@@ -5,7 +5,9 @@ from simulation.features import DEADLINE_SECONDS, MOMENTUM, members
 from simulation.ledger import POINTER
 
 from gradsharding.reason import Reason, WarningCode
+from gradsharding.sdk.inspection.report import execute_report
 from gradsharding.sdk.session.round_choice import current_round
+from gradsharding.sdk.session.runtime import Runtime
 
 
 def is_training(world, number):
@@ -20,6 +22,11 @@ def skip_round_2_and_train_round_3(world, seconds):
         site.training_seconds = seconds
     world.start_sites()
     world.run_until(lambda: is_training(world, 3))
+
+
+def report_of(world):
+    runtime = Runtime(open_buckets=lambda *_: (world.bucket, world.bucket))
+    return execute_report(world.series, runtime)
 
 
 def bases_of(world, number):
@@ -82,3 +89,44 @@ def test_slow_site_trains_again_when_its_round_reopens_on_another_model(start, f
     assert world.ledger.counted == [1, 2]
     assert [one.base for one in world.ledger.trainings if one.site == "b"] == [0, 1]
     assert {(one.site, one.base) for one in world.ledger.participants(2)} == {("a", 1), ("b", 1)}
+
+
+@pytest.mark.parametrize("history", [0, 3])
+def test_stopped_series_resumes_at_its_failed_round(start, history):
+    """The round may have failed only because its sites are slow, and they are still training."""
+    world = start(onRoundFailure="Skip", history=history)
+    skip_round_2_and_train_round_3(world, 4 * DEADLINE_SECONDS)
+    world.edit(onRoundFailure="Stop")
+    world.run_until(lambda: world.is_at_rest)
+    world.start_runner()
+    world.run_until(lambda: world.status)
+    assert world.status.number == 3
+
+
+def test_report_follows_the_failed_round_through_its_retry(start):
+    def states():
+        return [summary.state for summary in report_of(world).rounds]
+
+    world = start(onRoundFailure="Skip")
+    skip_round_2_and_train_round_3(world, 4 * DEADLINE_SECONDS)
+    world.edit(onRoundFailure="Stop")
+    world.run_until(lambda: world.is_at_rest)
+    assert states() == ["Succeeded", "Skipped", "Failed"]
+    world.retry_failed_round()
+    world.reach(3)
+    assert states() == ["Succeeded", "Skipped", "Open"]
+
+
+def test_report_names_a_successful_round_that_the_model_lacks(start):
+    world = start(onRoundFailure="Skip", history=0)
+    skip_round_2_and_train_round_3(world, 1.0)
+    world.settle()
+    assert report_of(world).warnings == ()
+    world.edit(onRoundFailure="Stop", rounds=2)
+    world.reach(2)
+    world.start_sites()
+    world.settle()
+    assert report_of(world).warnings == ()
+    world.edit(rounds=3)
+    (warning,) = report_of(world).warnings
+    assert "(2)" in warning

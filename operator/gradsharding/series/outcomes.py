@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from gradsharding.api.pointer import Pointer
 from gradsharding.api.restarts import Restart
 from gradsharding.api.series import CANNOT_CHANGE, SKIP, SeriesSpec
 from gradsharding.api.spec import RoundSpec
@@ -18,6 +19,7 @@ from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.progress import RoundEnd, SeriesProgress, series_progress
 from gradsharding.series.records import RoundRecord, read_record
 from gradsharding.series.skipped_rounds import (
+    announced_round,
     has_passed,
     lacks_result_of,
     own_record,
@@ -121,17 +123,31 @@ class RoundOutcomes:
             progress = series_progress(self._series, ended, later)
         return progress
 
-    def is_skipped(self, number: int, before: int | None) -> bool:
+    def is_skipped(
+        self,
+        number: int,
+        before: int | None,
+        read_pointer: Callable[[], Pointer | None] = lambda: None,
+    ) -> bool:
         """Return whether the series goes on without a round that follows the success ``before``."""
         series = self._series
         if series.on_round_failure == SKIP:
             return self(series.round(number, before)) is RoundEnd.FAILED
-        return self._at_successor(number, before, None) is not None
+        successors = dict(rounds_that_passed(series, self._output, number, before))
+        if not successors:
+            return False
+        open_round = announced_round(series, read_pointer())
+        if open_round in successors:
+            return True
+        return self._at_successor(number, before, open_round) is not None
 
     def _past_skipped(
         self, progress: SeriesProgress, open_round: int | None
     ) -> SeriesProgress | None:
-        """Return the progress before a round that relies on a skip which ``progress`` would undo."""
+        """Correct a ``progress`` that would repeat or count a round which must stay skipped.
+
+        Returns the progress with which a later round opened, or None if ``progress`` is right.
+        """
         current = progress.current
         last = progress.last_successful_round
         if current is None:
@@ -147,7 +163,10 @@ class RoundOutcomes:
     def _at_successor(
         self, number: int, before: int | None, open_round: int | None
     ) -> SeriesProgress | None:
-        """Return the progress before a round that passed ``number``, and is open or has succeeded."""
+        """Find a later round that opened without ``number``, and is open or has succeeded.
+
+        Returns the progress with which it opened, or None if there is no such round.
+        """
         for later, record in rounds_that_passed(self._series, self._output, number, before):
             end = self(self._series.round(later, before))
             may_be_open = end is None and open_round is None

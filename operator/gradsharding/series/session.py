@@ -37,7 +37,7 @@ from gradsharding.series.read_ahead.prediction import reads_to_open
 from gradsharding.series.read_ahead.snapshot import Snapshot
 from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import read_restarts
-from gradsharding.series.skipped_rounds import unrepeated_warnings
+from gradsharding.series.skipped_rounds import announced_round, unrepeated_warnings
 from gradsharding.series.spec_warnings import spec_warnings
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
@@ -273,10 +273,11 @@ class SeriesSession:
         return self.progress
 
     def _open_round(self, running: Collection[int]) -> int | None:
-        """Return the latest round that is running or announced, unless the series has ended."""
-        stored = self.pointer.stored
-        announced = [] if stored is None or stored.has_ended else [stored.round]
-        return max([*running, *announced], default=None)
+        """Return the latest round that is running or announced, if any."""
+        announced = announced_round(self.series, self.pointer.stored)
+        if announced is None:
+            return max(running, default=None)
+        return max([*running, announced])
 
     def _latest_announced(self) -> int | None:
         stored = self.pointer.stored

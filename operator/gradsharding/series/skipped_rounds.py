@@ -9,6 +9,7 @@ runner can take that back.
 from collections.abc import Iterator
 
 from gradsharding.abbreviation import abbreviate
+from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import WarningCode
@@ -17,6 +18,19 @@ from gradsharding.series.records import RoundRecord, read_record
 from gradsharding.store import Bucket
 
 _MAX_NAMED = 5
+
+
+def announced_round(series: SeriesSpec, pointer: Pointer | None) -> int | None:
+    """Return the pointer's round, unless the series has used up its rounds.
+
+    A round that has stopped the series counts as open, because slow sites may still train for it.
+    """
+    if pointer is None or pointer.state is SeriesState.FINISHED:
+        return None
+    has_success = pointer.model is not None and pointer.model.key != series.initial_model
+    if pointer.has_ended and pointer.round == pointer.rounds and not has_success:
+        return None  # a series that has skipped every round is Failed too
+    return pointer.round
 
 
 def own_record(series: SeriesSpec, output: Bucket, number: int) -> RoundRecord | None:

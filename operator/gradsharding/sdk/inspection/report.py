@@ -380,6 +380,7 @@ class SeriesReader:
                 warnings[problem] = problem
         warnings |= {warning.code: warning.message for warning in self._ranker.warnings()}
         warnings |= self._restart_warnings()
+        warnings |= self._fork_warnings(ancestry)
         self.expired = self._read_expired()
         if self.expired:
             warnings["expired"] = expiry_warning(self.expired).message
@@ -436,6 +437,24 @@ class SeriesReader:
                 warnings["remaining"] = f"the series went back to {key}, which no longer exists"
         return warnings
 
+    def _fork_warnings(self, ancestry: Ancestry) -> dict[str, str]:
+        """Warn about skipped rounds that succeeded after the series had gone on without them."""
+        contained = {ancestor.round for ancestor in ancestry.rounds}
+        unknown_before = min(contained) if ancestry.gap else 0
+        lacking = [
+            number
+            for number, summary in self._rounds.items()
+            if summary.state == "Succeeded" and not summary.discarded
+            if number >= unknown_before and number not in contained
+        ]
+        if not lacking:
+            return {}
+        message = (
+            f"the newest model lacks some successful rounds ({abbreviate(lacking, _MAX_NAMED)}), "
+            "because the series had gone on without them: raise spec.rounds to make up for them"
+        )
+        return {"fork": message}
+
     def _read_expired(self) -> tuple[str, ...]:
         """Return the members that a runner has marked as expired."""
         at = self._series.pointer
@@ -467,7 +486,7 @@ class SeriesReader:
                 self._add_skipped(before=number + 1)
             elif manifest := committed_manifest(self._output, series.output_key(number)):
                 self._add(number, "Succeeded", manifest)
-            elif number < restart_round or outcomes.is_skipped(number, self._newest):
+            elif number < restart_round or outcomes.is_skipped(number, self._newest, self.pointer):
                 self._add_skipped(before=number + 1)
             else:
                 return number

@@ -204,7 +204,7 @@ class Delivery:
         if last is None or last.pointer.prefix != pointer.prefix:
             return []
         if has_other_model(last.pointer, pointer):
-            return []  # a round opens on another model only once its updates are deleted
+            return []  # that update is outdated, and the coordinator has to delete it
         if last.etag == UNREADABLE_ETAG and pointer.unusable:
             return []  # the update from before a restart may be among the unusable ones
         return [last.etag]
