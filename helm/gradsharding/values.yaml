@@ -89,6 +89,9 @@ rbac:
   # Let the operator finalize rounds in a namespace that is being deleted. This creates a ClusterRole that can only
   # patch rounds.
   namespaceDeletion: true
+  # Let the operator look up the API server's own addresses, to reject them as store endpoints. This creates a Role in
+  # the namespace `default`.
+  apiServerEndpoints: true
   # Extend the built-in view, edit and admin roles to rounds and series.
   aggregate: true
 

@@ -159,9 +159,7 @@ def test_every_operator_setting_has_a_chart_value():
         f"{PREFIX}REDUCER_IMAGE"
     }
     (container,) = pod()["containers"]
-    assert {variable["name"] for variable in container["env"]} - {"POD_ID"} == known - {
-        f"{PREFIX}PORT"
-    }
+    assert {variable["name"] for variable in container["env"]} == known - {f"{PREFIX}PORT"}
 
 
 def test_empty_lists_allow_nothing():
@@ -271,6 +269,12 @@ def test_default_scope_is_release_namespace():
     without = render({"rbac": {"namespaceDeletion": False}})
     assert "ClusterRoleBinding" not in kinds(without)
     assert rules(without) == rules(objects)
+
+
+@pytest.mark.parametrize("scope", [{}, {"clusterWide": True}])
+def test_role_in_default_namespace_can_be_left_out(scope):
+    elsewhere = {key: body for key, body in render(scope).items() if key[2] != "default"}
+    assert render({**scope, "rbac": {"apiServerEndpoints": False}}) == elsewhere
 
 
 def test_each_watched_namespace_gets_a_role():

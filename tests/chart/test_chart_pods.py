@@ -20,7 +20,7 @@ ADDED_SINCE_FIRST_RELEASES = {
     "operator": ["omitUserAndGroup", "podSecurityContext", "securityContext"],
     "functions": ["startSeconds", "securityContext", "podSecurityContext"],
     "networkPolicy": ["extraEgress", "extraIngress"],
-    "rbac": ["invitationSecrets"],
+    "rbac": ["invitationSecrets", "apiServerEndpoints"],
     "metrics": ["perSeries"],
     "metrics.prometheusRule": ["stalledSeconds"],
 }

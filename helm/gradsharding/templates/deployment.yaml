@@ -54,8 +54,6 @@ spec:
             {{- end }}
             {{- end }}
           env:
-            # Kopf's identity. Without it, Kopf looks up the user name, which a numeric UID lacks.
-            - {name: POD_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- include "gradsharding.env" . | nindent 12 }}
           ports:
             - {name: http, containerPort: 8080}

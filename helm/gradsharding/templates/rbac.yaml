@@ -63,6 +63,7 @@ subjects:
 ---
 {{- end }}
 {{- end }}
+{{- if dig "apiServerEndpoints" true .Values.rbac }}
 # Lets the operator look up the API server's real addresses, not only its Service, and reject them as store endpoints.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -85,4 +86,5 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-{{ .Release.Namespace }}-api-server}
 subjects:
   - {kind: ServiceAccount, name: {{ include "gradsharding.serviceAccount" . }}, namespace: {{ .Release.Namespace }}}
+{{- end }}
 {{- end }}

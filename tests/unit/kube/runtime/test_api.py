@@ -68,6 +68,18 @@ def test_forbidden_namespace_does_not_block_others(caplog):
         asyncio.run(api.check_kinds(("gone", "team")))
 
 
+def test_service_address_is_known_without_the_role_in_default(monkeypatch):
+    class Forbidden:
+        async def read_namespaced_endpoints(self, *_, **__):
+            raise ApiException(status=403)
+
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "192.0.2.1")
+    monkeypatch.setenv("KUBERNETES_SERVICE_PORT", "443")
+    api = KubeApi(None)
+    api._core = Forbidden()
+    assert asyncio.run(api.api_servers()) == {("192.0.2.1", 443)}
+
+
 def test_rounds_are_paginated():
     class Pages:
         async def list_cluster_custom_object(self, *_, limit, _continue="0", **__):
