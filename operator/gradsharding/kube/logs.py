@@ -29,5 +29,6 @@ def configure(*, as_json: bool) -> None:
     # The command line prints outages as bare text, which would repeat them and break a JSON log.
     logging.getLogger("gradsharding.store.outages").handlers.clear()
     logging.getLogger("gradsharding.store.preflight").handlers.clear()
+    logging.getLogger("gradsharding.botocore").handlers.clear()
     for chatty in ("kopf.activities", "kopf._core", "kopf.objects", "asyncio", "aiohttp"):
         logging.getLogger(chatty).setLevel(logging.WARNING)

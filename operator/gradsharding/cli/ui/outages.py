@@ -26,19 +26,25 @@ class _SiteHandler(_Handler):
 
 @contextmanager
 def showing_outages(enabled: bool = True) -> Iterator[None]:
-    """Print when a store becomes unreachable, responds again, or lacks a guarantee."""
+    """Print when a store becomes unreachable, responds again, or lacks a guarantee.
+
+    Also print when botocore cannot be configured as intended.
+    """
     log = logging.getLogger("gradsharding.store.outages")
     handler = _Handler()
     preflight_log = logging.getLogger("gradsharding.store.preflight")
+    botocore_log = logging.getLogger("gradsharding.botocore")
     warning_handler = _SiteHandler(logging.WARNING)
     if enabled:
         log.addHandler(handler)
         preflight_log.addHandler(warning_handler)
+        botocore_log.addHandler(warning_handler)
     try:
         yield
     finally:
         log.removeHandler(handler)
         preflight_log.removeHandler(warning_handler)
+        botocore_log.removeHandler(warning_handler)
 
 
 @contextmanager

@@ -293,6 +293,7 @@ def connect(
     from botocore.exceptions import BotoCoreError, InvalidConfigError
 
     from gradsharding.platforms.aws_lambda.session import open_session
+    from gradsharding.store.credentials.aws_session import using_internals
 
     session = open_session(region, profile)
     try:
@@ -309,9 +310,10 @@ def connect(
             error_msg="invalid endpoint: set AWS_ENDPOINT_URL_LAMBDA to http(s)://HOST[:PORT]"
         ) from None
     if options.get("tcp_keepalive") and hasattr(socket, "TCP_KEEPIDLE"):
-        probing = (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         # The Linux default is two hours, and botocore has no setting for it.
-        client._endpoint.http_session._socket_options.append(probing)
+        probing = (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        with using_internals("a NAT gateway may drop invocations that last over 350 s"):
+            client._endpoint.http_session._socket_options.append(probing)
     return client
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import botocore.session
@@ -13,6 +15,8 @@ from botocore.config import Config
 from botocore.httpsession import get_cert_path
 
 from gradsharding.store.credentials.aws_config import Profile
+
+_log = logging.getLogger("gradsharding.botocore")  # the command line prints this logger's warnings
 
 
 class ServiceSession(botocore.session.Session):
@@ -36,9 +40,26 @@ class ServiceSession(botocore.session.Session):
             options["endpoint_url"] = self._selected.endpoint(service, shared=False)
         client: Any = super().create_client(service_name, **options)
         if os.environ.get("AWS_CA_BUNDLE"):
-            _trust_public_roots(client._endpoint.http_session)
-        _load_certificates_once(client._endpoint.http_session)
+            with using_internals("AWS_CA_BUNDLE must also contain the public root certificates"):
+                _trust_public_roots(client._endpoint.http_session)
+        with using_internals("connections to AWS open more slowly"):
+            _load_certificates_once(client._endpoint.http_session)
         return client
+
+
+@contextmanager
+def using_internals(consequence: str) -> Iterator[None]:
+    """Warn and continue if a private attribute is missing, which any botocore release may cause."""
+    try:
+        yield
+    except AttributeError as error:
+        _log.warning(
+            "botocore %s lacks %s, so %s. To avoid this, upgrade gradsharding or install an "
+            "earlier botocore",
+            botocore.__version__,
+            error.name,
+            consequence,
+        )
 
 
 def _trust_public_roots(http: Any) -> None:

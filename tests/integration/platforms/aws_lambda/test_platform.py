@@ -13,10 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from botocore.httpsession import URLLib3Session
 from support.lambda_platform import CONFIGURATION, FUNCTION, RESULT, TASK
 from support.round_kit import manifest, spec
 
 from gradsharding.cli import main
+from gradsharding.cli.ui.outages import showing_outages
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.aws_lambda.build import CallableFunctions, build_lambda
 from gradsharding.platforms.aws_lambda.platform import (
@@ -355,6 +357,28 @@ def test_keepalive_starts_before_nat_timeout():
     session = connect("us-east-1", tcp_keepalive=True)._endpoint.http_session
     options = session._manager.connection_pool_kw["socket_options"]
     assert (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60) in options
+
+
+@pytest.mark.parametrize("name", ["_socket_options", "_get_ssl_context", "_setup_ssl_cert"])
+def test_renamed_attribute_of_botocore_only_warns(name, monkeypatch, capsys):
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(Path(__file__).parents[3] / "support/reducer/tls.pem"))
+    initialize = URLLib3Session.__init__
+
+    class Renamed(URLLib3Session):
+        def __getattribute__(self, wanted):
+            if wanted == name:
+                raise AttributeError(name=name)
+            return super().__getattribute__(wanted)
+
+    def without_attribute(session, *arguments, **options):
+        initialize(session, *arguments, **options)
+        session.__class__ = Renamed
+
+    monkeypatch.setattr(URLLib3Session, "__init__", without_attribute)
+    with showing_outages():  # as around every command
+        client = connect("us-east-1", tcp_keepalive=True)
+    assert client.meta.region_name == "us-east-1"
+    assert name in capsys.readouterr().err
 
 
 def test_allowlist_ignores_function_alias():
