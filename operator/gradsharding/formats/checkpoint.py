@@ -15,7 +15,14 @@ from pathlib import PurePath
 from typing import Any
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats.header import AdditionalFile, TensorEntry, UpdateHeader, quoted
+from gradsharding.formats import HEADER_LIMIT
+from gradsharding.formats.header import (
+    AdditionalFile,
+    HeaderTooLarge,
+    TensorEntry,
+    UpdateHeader,
+    quoted,
+)
 from gradsharding.formats.json_text import read_object
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.metrics import METRICS
@@ -129,11 +136,21 @@ def headers_of(
         takes: Whether ``read`` keeps the tensor with this name.
 
     Raises:
-        UpdateError: A header is invalid or contradicts the index.
+        UpdateError: A header is invalid or contradicts the index, or the headers exceed ``limit``.
     """
     headers: list[UpdateHeader] = []
     for file, named in index.tensors.items():
-        header = read(file, limit)
+        try:
+            header = read(file, limit)
+        except HeaderTooLarge as error:
+            if error.length <= limit:
+                raise  # the file's format has a lower limit of its own
+            count = sum(map(len, index.tensors.values()))
+            raise UpdateError(
+                f"the index and the headers of a checkpoint share a limit of {HEADER_LIMIT >> 20} "
+                f"MiB, and this one, with {count:,} tensors, exceeds it at {quoted(file)}: save "
+                "fewer tensors or less metadata, or one file, which needs no index"
+            ) from None
         limit -= header.data_start
         _check_names(file, frozenset(filter(takes, named)), header.tensors)
         headers.append(header)

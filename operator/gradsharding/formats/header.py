@@ -128,6 +128,14 @@ def byte_length(dtype: str, shape: list[Any] | tuple[Any, ...], name: str) -> in
     return 0 if 0 in shape else length
 
 
+class HeaderTooLarge(UpdateError):
+    """A header of ``length`` bytes exceeds its limit."""
+
+    def __init__(self, message: str, length: int = 0) -> None:
+        super().__init__(message)
+        self.length = length
+
+
 def check_header_length(length: int, object_size: int, limit: int) -> int:
     """Return ``length``. Raises UpdateError if it exceeds the object size or the limit."""
     if length > object_size:
@@ -136,7 +144,8 @@ def check_header_length(length: int, object_size: int, limit: int) -> int:
             "the file is truncated, or its format does not match its extension"
         )
     if length > limit:
-        raise UpdateError(f"the header is too large: {length} bytes, but the limit is {limit}")
+        message = f"the header is too large: {length} bytes, but the limit is {limit}"
+        raise HeaderTooLarge(message, length)
     return length
 
 

@@ -199,6 +199,20 @@ def test_header_limit_applies_to_all_files_together(bucket):
     assert "limit" in reasons(collected(bucket, header_limit=300))[f"a/{INDEX_NAME}"]
 
 
+def test_rejection_names_the_shared_limit_and_not_its_remainder(bucket):
+    files = {"v": "model-00001-of-00002.safetensors", "w": "model-00002-of-00002.safetensors"}
+    for tensor, name in files.items():
+        body = safetensors.numpy.save({tensor: np.ones(1, np.float32)}, {"note": "x" * 1000})
+        bucket.put(f"{PREFIX}a/{name}", body)
+    index = json.dumps({"weight_map": files}).encode()
+    room_for_one_header = 1500
+    bucket.put(f"{PREFIX}a/{INDEX_NAME}", index.ljust((16 << 20) - room_for_one_header))
+    reason = reasons(collected(bucket))[f"a/{INDEX_NAME}"]
+    assert "16 MiB" in reason
+    assert "2 tensors" in reason
+    assert files["w"] in reason
+
+
 def test_explicit_weights_use_folder_name(bucket, platform):
     upload_checkpoint(bucket, "site/a", tensors(0))
     upload_checkpoint(bucket, "b", tensors(1))
