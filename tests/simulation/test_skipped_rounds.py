@@ -130,3 +130,22 @@ def test_report_names_a_successful_round_that_the_model_lacks(start):
     world.edit(rounds=3)
     (warning,) = report_of(world).warnings
     assert "(2)" in warning
+
+
+def test_update_from_before_a_repeated_round_does_not_count_late(start):
+    late = {"maxStaleness": 1, "exponent": 1}
+    world = start(
+        onRoundFailure="Skip", rounds=2, members=members("ab"), lateUpdates=late, history=0
+    )
+    world.stop_sites()
+    world.reach(2)
+    slow = world.sites["b"]
+    slow.training_seconds = 3.5 * DEADLINE_SECONDS
+    world.start_site("b")
+    world.run_until(lambda: world.pointer.has_ended)
+    slow.training_seconds = 1.0
+    world.edit(onRoundFailure="Stop", rounds=3)
+    world.start_site("a")
+    assert world.settle() is Reason.FINISHED
+    assert [one.base for one in world.ledger.trainings if one.site == "b"] == [0, 2]
+    assert {(one.site, one.base) for one in world.ledger.participants(3)} == {("a", 2), ("b", 2)}

@@ -290,6 +290,11 @@ class Manifest:
         ]
 
     @property
+    def prefixes(self) -> tuple[str, ...]:
+        """The prefixes that the round read, oldest first. Empty if it takes no late updates."""
+        return tuple(self.document.get("prefixes", ()))
+
+    @property
     def used_members(self) -> set[str]:
         """The members whose update a committed round with late updates used."""
         return {
@@ -300,7 +305,7 @@ class Manifest:
 
     def prefix_of(self, key: str, own: str) -> str:
         """Return the prefix of an update's key: an earlier round's if it is late, else ``own``."""
-        return prefix_of(key, self.document.get("prefixes", ()), own)
+        return prefix_of(key, self.prefixes, own)
 
     def reasons(self, status: str) -> dict[str, str]:
         """Return the reason for each update in one of ``LEFT_OUT``, by key."""

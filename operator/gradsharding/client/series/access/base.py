@@ -13,7 +13,7 @@ from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.errors import TooLate
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.deadline import DeadlineEstimate
-from gradsharding.client.series.same_start import has_other_model
+from gradsharding.client.series.same_start import follows_repeated_round, has_other_model
 from gradsharding.store.wire.gateway_limits import UploadLimits
 
 if TYPE_CHECKING:
@@ -123,7 +123,10 @@ class SeriesAccess:
                 "that model and train again"
             )
         if latest is not None and latest.accepts(pointer.round):
-            return latest if latest.collects(pointer.round) else pointer
+            if latest.collects(pointer.round):
+                return latest
+            if not follows_repeated_round(pointer, latest, self.store, self.manifests):
+                return pointer
         where = "the series was deleted"
         if latest is not None:
             where = f"round {latest.round} is {latest.state}"
