@@ -12,6 +12,11 @@ class Suite(NamedTuple):
 
 
 SUITES = {
+    "full_size": Suite(
+        "suites.full_size.main",
+        "Can Knative pods of 128 MiB aggregate a 7B model?",
+        "Minutes; needs an idle cluster and MinIO; 41 GB of disk, or 3 GB with --layers 1",
+    ),
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's, on its four models?",

@@ -19,27 +19,23 @@ Cases:
 from __future__ import annotations
 
 import os
-import shutil
-import uuid
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive
-from kubernetes import config
+from suites.cluster import add_cluster_options, installed
 from suites.cold_starts.pods import PodLog
 from suites.cold_starts.series import MODEL_BYTES, SHARDS, SITES, TimedSeries, Updates
 from suites.many_series.phases import say
-from suites.many_series.release import KIND_CONTEXT, CommandFailed, Release
-from suites.many_series.store import Store
 from suites.micro.recording import add_output_option, record, save
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser
 
+    from suites.many_series.release import Release
+    from suites.many_series.store import Store
+
 DEFAULT = {"gap": 8, "repeats": 3}
 _MEMORY_MIB = 256
-_VALUES = {"functions.cpuRequest": "25m"}
-"""Lets the pods of all series fit on a small node."""
 
 
 def measure(release: Release, store: Store, pods: PodLog, gap: int, repeats: int) -> dict[str, Any]:
@@ -84,49 +80,22 @@ def main() -> None:
     """Install the operator, measure, clean up and save the result."""
     parser = _parser()
     options = parser.parse_args()
-    name = f"cold-starts-{uuid.uuid4().hex[:6]}"
-    context = options.context or KIND_CONTEXT  # an empty name would select the current context
-    try:
-        release = Release(context, name)
-    except config.ConfigException as error:
-        parser.error(
-            f"cannot load the context {context!r}: run `make kind`, or pass --context ({error})"
-        )
-    keys = (os.environ.get("AWS_ACCESS_KEY_ID", ""), os.environ.get("AWS_SECRET_ACCESS_KEY", ""))
-    if not all(keys):
-        parser.error("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to MinIO's root user")
-    if not (shutil.which("kubectl") and shutil.which("helm")):
-        parser.error("kubectl and helm must be on the PATH")
-    store = Store(options.endpoint.rstrip("/"), keys, name)
     workload = {option: getattr(options, option) for option in DEFAULT}
-    try:
-        with ExitStack() as cleanup:
-            say(f"creating the bucket, namespace and release {name}")
-            store.create()
-            cleanup.callback(store.remove)
-            release.create_namespace()
-            cleanup.callback(release.remove)
-            images = (options.operator_image, options.reducer_image)
-            release.install(*images, store.endpoint, keys, _VALUES)
-            api = config.new_client_from_config(os.environ.get("KUBECONFIG"), context)
-            run = record(measure(release, store, PodLog(api, name), **workload), **workload)
-            run["surroundings"] |= {
-                "command": "python -m benchmarks cold_starts",  # the arguments name private hosts
-                "kubernetes": release.kubernetes_version(),
-            }
-            save("cold_starts", run, options.output, workload == DEFAULT)
-    except CommandFailed as error:
-        raise SystemExit(str(error)) from None
+    with installed("cold-starts", parser, options) as (release, store):
+        pods = PodLog(release.api, release.name)
+        run = record(measure(release, store, pods, **workload), **workload)
+        run["surroundings"] |= {
+            "command": "python -m benchmarks cold_starts",  # the arguments name private hosts
+            "kubernetes": release.kubernetes_version(),
+        }
+        save("cold_starts", run, options.output, workload == DEFAULT)
 
 
 def _parser() -> ArgumentParser:
     parser = parser_for(__doc__)
     add = parser.add_argument
     default = "(default: %(default)s)"
-    add("--endpoint", required=True, metavar="URL", help="MinIO, for this process and for pods")
-    for image in ("operator", "reducer"):
-        add(f"--{image}-image", required=True, metavar="NAME:TAG", help=f"the {image}'s image")
-    add("--context", default=KIND_CONTEXT, help=f"kube context to run in {default}")
+    add_cluster_options(parser)
     add("--gap", type=positive, metavar="SECONDS", help=f"time between two uploads {default}")
     add("--repeats", type=positive, metavar="N", help=f"rounds per case {default}")
     add_output_option(parser)

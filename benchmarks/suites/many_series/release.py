@@ -34,14 +34,14 @@ class Release:
 
     def __init__(self, context: str, name: str) -> None:
         self._context = context
-        self._name = name
-        self._api = config.new_client_from_config(os.environ.get("KUBECONFIG"), context)
-        self._core = client.CoreV1Api(self._api)
-        self._objects = client.CustomObjectsApi(self._api)
+        self.name = name
+        self.api = config.new_client_from_config(os.environ.get("KUBECONFIG"), context)
+        self._core = client.CoreV1Api(self.api)
+        self._objects = client.CustomObjectsApi(self.api)
 
     def create_namespace(self) -> None:
         """Create the namespace. Fails if it exists."""
-        self._kubectl("create", "namespace", self._name)
+        self._kubectl("create", "namespace", self.name)
 
     def install(
         self,
@@ -56,7 +56,7 @@ class Release:
             "metadata": {"name": workload.SECRET_NAME},
             "stringData": {"accessKey": keys[0], "secretKey": keys[1]},
         }
-        self._core.create_namespaced_secret(self._name, secret)
+        self._core.create_namespaced_secret(self.name, secret)
         crd = self._kubectl("get", "crd", f"{_SERIES}.{GROUP}", "--ignore-not-found")
         values = {
             "image": _image(operator),
@@ -66,11 +66,11 @@ class Release:
             **(extra_values or {}),
         }
         flags = [f"--set-json={key}={json.dumps(value)}" for key, value in values.items()]
-        self._helm("install", self._name, str(_CHART), "--wait", *flags)
+        self._helm("install", self.name, str(_CHART), "--wait", *flags)
 
     def remove(self) -> None:
         """Delete the release and the namespace, without letting the operator finalize each round."""
-        self._helm("uninstall", self._name, "--ignore-not-found")
+        self._helm("uninstall", self.name, "--ignore-not-found")
         self._kubectl("delete", "pods", "-l", _OPERATOR, "--grace-period=1", "--ignore-not-found")
         try:
             for plural in (_SERIES, _ROUNDS):
@@ -78,13 +78,23 @@ class Release:
                 held = [entry["name"] for entry in metadata if entry.get("finalizers")]
                 parallel_map(partial(self._drop_finalizers, plural), held, 4, name="remove")
         finally:
-            self._kubectl("delete", "namespace", self._name, "--wait=false")
+            self._kubectl("delete", "namespace", self.name, "--wait=false")
         # Functions would drain for minutes, and keep their CPU requests from the next run.
         self._kubectl("delete", "pods", "--all", "--grace-period=1", "--wait=false")
 
     def create_series(self, resource: dict[str, Any]) -> None:
         """Create a series."""
-        self._objects.create_namespaced_custom_object(GROUP, VERSION, self._name, _SERIES, resource)
+        self._objects.create_namespaced_custom_object(GROUP, VERSION, self.name, _SERIES, resource)
+
+    def create_round(self, resource: dict[str, Any]) -> None:
+        """Create a round."""
+        self._objects.create_namespaced_custom_object(GROUP, VERSION, self.name, _ROUNDS, resource)
+
+    def round_condition(self, name: str) -> dict[str, str]:
+        """Return a round's Succeeded condition, which is empty until the operator has seen it."""
+        item = self._objects.get_namespaced_custom_object(GROUP, VERSION, self.name, _ROUNDS, name)
+        conditions = item.get("status", {}).get("conditions", ())
+        return next((entry for entry in conditions if entry["type"] == "Succeeded"), {})
 
     def kill_operator(self) -> None:
         """Delete the operator's pod without a grace period. Its Deployment starts another."""
@@ -96,12 +106,12 @@ class Release:
 
     def kubernetes_version(self) -> str:
         """Return the API server's version."""
-        return str(client.VersionApi(self._api).get_code().git_version)
+        return str(client.VersionApi(self.api).get_code().git_version)
 
     def usage(self) -> figures.Usage:
         """Return the CPU time, memory and threads of the operator's container."""
         script = f"grep -s . {' '.join(figures.USAGE_FILES)} || true"
-        text = self._kubectl("exec", f"deployment/{self._name}", "--", "sh", "-c", script)
+        text = self._kubectl("exec", f"deployment/{self.name}", "--", "sh", "-c", script)
         return figures.parse_usage(text)
 
     def api_requests(self) -> Counter[str]:
@@ -113,18 +123,18 @@ class Release:
 
     def retries(self) -> Counter[str]:
         """Return the invocations that the current operator has retried, by cause."""
-        path = f"/api/v1/namespaces/{self._name}/services/{self._name}:http/proxy/metrics"
+        path = f"/api/v1/namespaces/{self.name}/services/{self.name}:http/proxy/metrics"
         exposition = self._kubectl("get", "--raw", path)
         return figures.counts(exposition, "gradsharding_retries_total", "cause")
 
     def warnings(self) -> Counter[str]:
         """Return the warnings and errors that the current operator has logged."""
-        return figures.warnings_in(self._kubectl("logs", f"deployment/{self._name}"))
+        return figures.warnings_in(self._kubectl("logs", f"deployment/{self.name}"))
 
     def restarts(self) -> Counter[str]:
         """Return the restarts of the operator's container, under the reason of the latest."""
         found: Counter[str] = Counter()
-        for pod in self._core.list_namespaced_pod(self._name, label_selector=_OPERATOR).items:
+        for pod in self._core.list_namespaced_pod(self.name, label_selector=_OPERATOR).items:
             for status in pod.status.container_statuses or ():
                 if ended := status.last_state.terminated:
                     found[ended.reason] += status.restart_count
@@ -140,14 +150,12 @@ class Release:
         return found
 
     def _list(self, plural: str) -> Any:
-        path = f"/apis/{GROUP}/{VERSION}/namespaces/{self._name}/{plural}"
+        path = f"/apis/{GROUP}/{VERSION}/namespaces/{self.name}/{plural}"
         return json.loads(self._kubectl("get", "--raw", path))["items"]
 
     def _drop_finalizers(self, plural: str, name: str) -> None:
         patch = {"metadata": {"finalizers": None}}
-        self._objects.patch_namespaced_custom_object(
-            GROUP, VERSION, self._name, plural, name, patch
-        )
+        self._objects.patch_namespaced_custom_object(GROUP, VERSION, self.name, plural, name, patch)
 
     def _kubectl(self, *arguments: str) -> str:
         return self._run("kubectl", "--context", *arguments)
@@ -156,7 +164,7 @@ class Release:
         return self._run("helm", "--kube-context", *arguments)
 
     def _run(self, program: str, context_flag: str, *arguments: str) -> str:
-        command = [program, context_flag, self._context, "--namespace", self._name, *arguments]
+        command = [program, context_flag, self._context, "--namespace", self.name, *arguments]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise CommandFailed(f"{program} {arguments[0]} failed: {done.stderr.strip()}")
