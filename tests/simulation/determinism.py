@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from gradsharding import parallel
 from gradsharding.api.spec import parse_round
@@ -62,6 +63,18 @@ def deterministic(scheduler, network, folder):
         patch.setattr(Connections, "send", staticmethod(network.send))
         patch.setattr("gradsharding.api.series.parse_round", parse_once)
         yield
+
+
+def fix_secrets(patch):
+    """Repeat the secrets of secure rounds, which a model's ETag depends on."""
+    entropy = random.Random(0)
+
+    def generate():
+        return X25519PrivateKey.from_private_bytes(entropy.randbytes(32))
+
+    patch.setattr("secrets.token_bytes", entropy.randbytes)
+    patch.setattr("secrets.randbelow", entropy.randrange)
+    patch.setattr(X25519PrivateKey, "generate", generate)
 
 
 def rebind_clocks(patch, *classes):

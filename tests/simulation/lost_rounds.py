@@ -6,7 +6,6 @@ round only once, so waiting could not save it.
 
 import json
 import re
-from math import inf
 
 from simulation.features import init_policy
 from simulation.outages import RUNNERS, SITES
@@ -14,6 +13,9 @@ from simulation.scheduler import require
 
 OUTCOME = re.compile(r"(\d+)/.+/outcome\.json")
 KEYS_MESSAGE = re.compile(r"(\d+)/updates/\.secure/keys/\w+\.json")
+
+RECOVERY_SECONDS = 35
+"""After an outage, a site may still have to end its backoff, and to train."""
 
 
 class LostRounds:
@@ -42,27 +44,29 @@ class LostRounds:
         reason = outcome.get("reason")
         if not reason or number in self.excused or number in self._world.ledger.manifests:
             return
+        if reason == "Deleted":
+            return  # the operator replaces a round to widen its sample, and the updates stay
         is_excused = reason == "QuorumNotMet" and self._has_dropouts(number)
         require(is_excused, f"a fault costs round {number}: {reason}: {outcome['message']}")
         self._world.scheduler.count("secure round lost to dropouts")
         self.excused.add(number)
 
     def _has_dropouts(self, number):
-        """Return whether a site has lost its secrets, or was cut off without the runner's knowledge."""
+        """Return whether a site has lost its secrets, or is cut off without the runner's knowledge."""
         world = self._world
-        entered = self._entered.get(number, inf)
-        if self._site_started > entered or not all(
-            site.process.is_alive for site in world.sites.values()
-        ):
-            return True
-        if f"{number}/updates/.secure/keys.json" not in world.ledger.objects:
+        if number not in self._entered:
             return False
-        return any(
-            outage.end > entered
-            for outage in world.outages.history
-            if not {SITES, *world.sites}.isdisjoint(outage.parties)
-            and RUNNERS not in outage.parties
-        )
+        are_running = all(site.process.is_alive for site in world.sites.values())
+        if not are_running or self._site_started > self._entered[number]:
+            return True
+        has_exchanged = f"{number}/updates/.secure/keys.json" in world.ledger.objects
+        return has_exchanged and any(map(self._keeps_sites_away, world.outages.history))
+
+    def _keeps_sites_away(self, outage):
+        world = self._world
+        hits_sites = not {SITES, *world.sites}.isdisjoint(outage.parties)
+        is_recent = world.scheduler.now < outage.end + RECOVERY_SECONDS
+        return hits_sites and is_recent and RUNNERS not in outage.parties
 
     def check_end(self):
         world = self._world

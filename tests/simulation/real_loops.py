@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from simulation.cluster import Operator
-from simulation.determinism import rebind_clocks
+from simulation.determinism import fix_secrets, rebind_clocks
 from simulation.functions import Functions
 from simulation.runner import Runner
 from simulation.threads import Event, EventLoop, Thread, simulated_threading
@@ -65,6 +65,7 @@ def real_loops(world):
     with pytest.MonkeyPatch.context() as patch:
         for module in THREADED_MODULES:
             patch.setattr(f"gradsharding.{module}.threading", simulated_threading(scheduler))
+        fix_secrets(patch)
         rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
         patch.setattr(Round, "reconcile", attended(Round.reconcile))
         patch.setattr(Round, "peek", attended(Round.peek))
