@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from analysis.planned_rounds import PlannedRound
@@ -16,7 +17,7 @@ from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 CLIENTS = 20
 _HEADER_BYTES = 8_000
@@ -32,6 +33,28 @@ class Prediction(NamedTuple):
     cost_error: float
     coordinator_seconds: float
     """The measured time outside the slowest function."""
+    measured_seconds: float
+
+    def time_error_at(self, request_seconds: float) -> float:
+        """Return the whole round's error if the coordinator's requests have this latency."""
+        seconds = self.planned.function_seconds + self.planned.coordinator_seconds(request_seconds)
+        return seconds / self.measured_seconds - 1
+
+
+def emulation_latency(rounds: Iterable[Prediction]) -> float:
+    """Return the median time that a wave of the coordinator's requests took in measured rounds."""
+    latencies = []
+    for row in rounds:
+        without_requests = row.planned.coordinator_seconds(0.0)
+        waves = row.planned.coordinator_seconds(1.0) - without_requests
+        latencies.append((row.coordinator_seconds - without_requests) / waves)
+    return median(latencies)
+
+
+def is_from_0_8(surroundings: Mapping[str, str]) -> bool:
+    """Check whether a run's release had the second part buffer, and fewer parts on AWS."""
+    major, minor, *_ = surroundings.get("release", "0.0").split(".")
+    return (int(major), int(minor)) >= (0, 8)
 
 
 def predictions(table: Mapping[str, Any]) -> list[Prediction]:
@@ -43,7 +66,12 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             if row.max_concurrency is None:  # Only our rounds record their settings.
                 continue
             planned = PlannedRound(
-                layout, CLIENTS, row.encoding, row.memory_mib, row.max_concurrency
+                layout,
+                CLIENTS,
+                row.encoding,
+                row.memory_mib,
+                row.max_concurrency,
+                assumes_second_buffer=is_from_0_8(model.surroundings),
             )
             prediction = Prediction(
                 planned,
@@ -52,6 +80,7 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
                 time_error=planned.seconds / row.seconds - 1,
                 cost_error=1000 * planned.usd / row.usd - 1,
                 coordinator_seconds=row.seconds - row.function_seconds,
+                measured_seconds=row.seconds,
             )
             found.append(prediction)
     return found
@@ -68,14 +97,15 @@ def egress_per_round(model: str, encoding: str = "F32") -> float:
     return egress_usd(CLIENTS, stored_bytes(encoding, elements))
 
 
-def clients_usd(size: int, clients: int = CLIENTS) -> float:
+def clients_usd(size: int, clients: int = CLIENTS, *, is_on_aws: bool = False) -> float:
     """Return the price of the requests with which clients upload and download a file each."""
-    return of_updates(size, clients).puts * PRICES.put + of_readers(clients, size) * PRICES.get
+    puts = of_updates(size, clients, is_on_aws=is_on_aws).puts
+    return puts * PRICES.put + of_readers(clients, size) * PRICES.get
 
 
-def clients_usd_of(model: str) -> float:
+def clients_usd_of(model: str, *, is_on_aws: bool = False) -> float:
     """Return ``clients_usd`` for a model of the paper's table."""
-    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES)
+    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES, is_on_aws=is_on_aws)
 
 
 def round_seconds(model: str, cpu_slowdown: int = 1) -> float:

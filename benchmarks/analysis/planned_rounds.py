@@ -24,7 +24,7 @@ from gradsharding.planning.outputs.base_model import (
     state_layout,
 )
 from gradsharding.planning.planner import plan_before_updates
-from gradsharding.planning.sizing.tuning import DEFAULT
+from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES
 from gradsharding.sdk.inspection.estimates import estimated
 from gradsharding.sdk.inspection.function_size import size_for
@@ -46,6 +46,7 @@ class PlannedRound:
     encoding: str | None = None
     memory_mib: int = 256
     max_concurrency: int = 16
+    assumes_second_buffer: bool = True
 
     @property
     def seconds(self) -> float:
@@ -55,8 +56,13 @@ class PlannedRound:
     @property
     def function_seconds(self) -> float:
         """Return the estimated time without the coordinator's part."""
-        work = workload(self._plan, self._spec.function.timeout_seconds, DEFAULT)
-        return self.seconds - coordinator_seconds(work, len(self._plan.shards), RATES)
+        return self.seconds - self.coordinator_seconds(RATES.request_seconds)
+
+    def coordinator_seconds(self, request_seconds: float) -> float:
+        """Return the coordinator's estimated time with a store of this latency."""
+        work = workload(self._plan, self._spec.function.timeout_seconds, self._tuning)
+        rates = replace(RATES, request_seconds=request_seconds)
+        return coordinator_seconds(work, len(self._plan.shards), rates)
 
     @property
     def usd(self) -> float:
@@ -64,7 +70,7 @@ class PlannedRound:
         sizes = planned_bytes(self._plan)
         patch_bytes = sizes.download if sizes.is_patch else 0
         gets = of_readers(self.sites, sizes.model, patch_bytes=patch_bytes)
-        puts = of_updates(sizes.upload, self.sites).puts
+        puts = of_updates(sizes.upload, self.sites, is_on_aws=True).puts
         return self._estimate["usd"] - gets * PRICES.get - puts * PRICES.put
 
     def with_recommended_memory(self) -> PlannedRound:
@@ -73,9 +79,13 @@ class PlannedRound:
         assert memory_mib is not None  # `size_for` raises if the round does not fit
         return replace(self, memory_mib=memory_mib)
 
+    @property
+    def _tuning(self) -> Tuning:
+        return Tuning(assumes_second_buffer=self.assumes_second_buffer)
+
     @cached_property
     def _estimate(self) -> dict[str, float]:
-        row = estimated(self._spec, [self._plan])
+        row = estimated(self._spec, [self._plan], self._tuning)
         assert row is not None  # Lambda has prices
         return row
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.estimates import clients_usd_of
+from analysis.estimates import clients_usd_of, is_from_0_8
 from analysis.table_cells import (
     CLIENTS,
     MODELS,
@@ -98,7 +98,7 @@ def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, Mod
     for name in MODELS:
         model = model_of(name, variant)
         run = runs.get(run_name(name, variant), {})
-        rows = _rows(name, run.get("in_turns", {}))
+        rows = _rows(name, run, "in_turns")
         plan = run.get("plan", {})
         possible = cells(model, plan["shards"]) if plan else {}
         found[name] = ModelRows(
@@ -106,7 +106,7 @@ def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, Mod
             surroundings=run.get("surroundings", {}),
             plan=plan,
             rows=rows,
-            concurrent=_rows(name, run.get("concurrent", {})),
+            concurrent=_rows(name, run, "concurrent"),
             sequential_bytes={
                 system: sequential_bytes(model, possible[system], row.functions)
                 for system, row in rows.items()
@@ -116,31 +116,43 @@ def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, Mod
     return found
 
 
-def clients_usd(model: str, system: str, functions: int, encoding: str | None = None) -> float:
+def clients_usd(
+    model: str, system: str, functions: int, encoding: str | None = None, *, is_on_aws: bool = False
+) -> float:
     """Return the price of the requests with which all clients upload and download in one round."""
     if encoding:
         layout = MODELS[model].layout
         encoded_bytes = stored_bytes(encoding, layout.elements)
-        puts = of_updates(encoded_bytes, CLIENTS).puts
+        puts = of_updates(encoded_bytes, CLIENTS, is_on_aws=is_on_aws).puts
         gets = of_readers(CLIENTS, layout.size, patch_bytes=encoded_bytes)
         return puts * PRICES.put + gets * PRICES.get
     if system.startswith("ours"):
-        return clients_usd_of(model)
+        return clients_usd_of(model, is_on_aws=is_on_aws)
     # The paper's clients write and read one object per shard, and a tree's clients a single one.
     objects = functions if system.startswith("paper") else 1
     return CLIENTS * objects * (PRICES.put + PRICES.get)
 
 
-def _rows(model: str, saved: Mapping[str, Any]) -> dict[str, Row]:
-    return {system: _row(model, system, saved[system]) for system in SYSTEMS if system in saved}
+def _rows(model: str, run: Mapping[str, Any], section: str) -> dict[str, Row]:
+    saved = run.get(section, {})
+    surroundings = run.get("surroundings", {})
+    return {
+        system: _row(model, system, saved[system], surroundings)
+        for system in SYSTEMS
+        if system in saved
+    }
 
 
-def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
+def _row(
+    model: str, system: str, rounds: Sequence[Mapping[str, Any]], surroundings: Mapping[str, str]
+) -> Row:
     def middle(field: str) -> float:
         return median(result[field] for result in rounds)
 
     functions = rounds[0]["functions"]
     encoding = rounds[0].get("encoding")
+    # Sites' requests are calculated, so use the parts that the measured release sends to AWS.
+    has_aws_parts = is_from_0_8(rounds[0].get("surroundings", surroundings))
     return Row(
         rounds=len(rounds),
         functions=functions,
@@ -150,7 +162,7 @@ def _row(model: str, system: str, rounds: Sequence[Mapping[str, Any]]) -> Row:
         elapsed_seconds=middle("elapsed_seconds"),
         function_seconds=median(max(result["function_seconds"]) for result in rounds),
         usd=1000 * middle("usd"),
-        clients_usd=1000 * clients_usd(model, system, functions, encoding),
+        clients_usd=1000 * clients_usd(model, system, functions, encoding, is_on_aws=has_aws_parts),
         idle_share=middle("idle_share"),
         surroundings=rounds[0].get("surroundings"),
         sample=rounds[0].get("sample"),

@@ -15,6 +15,8 @@ PORTABLE_PARTS = 1_000
 
 _REQUESTS = 32
 """Enough to keep all connections busy until near the end, and for a break to repeat little."""
+_AWS_PARTS = 8
+"""Two for each connection. AWS bills a part like 12 ranges, and has no gateway that limits it."""
 _MAX_PART_BYTES = 64 * _MIB
 """Gateways often limit a request's body to 100 MB."""
 _MAX_RANGE_BYTES = 256 * _MIB
@@ -32,9 +34,13 @@ PIECE_BYTES = Default(8 * _MIB)
 """The unit in which a download is recorded and verified. A range consists of whole pieces."""
 
 
-def part_size(size: int, requested: int = PART_BYTES) -> int:
-    """Return the size of the parts in which a file of ``size`` bytes is uploaded."""
-    grown = min(_grown(size, _MIB), _MAX_PART_BYTES)
+def part_size(size: int, requested: int = PART_BYTES, *, is_on_aws: bool = False) -> int:
+    """Return the size of the parts in which a file of ``size`` bytes is uploaded.
+
+    ``is_on_aws`` says that the parts go to AWS S3 itself, without a proxy.
+    """
+    requests = _AWS_PARTS if is_on_aws else _REQUESTS
+    grown = min(_grown(size, _MIB, requests), _MAX_PART_BYTES)
     part = max(grown, portable_part(size)) if isinstance(requested, Default) else 0
     return max(part, int(requested), _divide_up(size, MAX_PARTS))
 
@@ -60,8 +66,8 @@ def patch_piece_size(size: int, piece: int = PIECE_BYTES) -> int:
     return small if small < piece else piece
 
 
-def _grown(size: int, unit: int) -> int:
-    wanted = min(_divide_up(size, _REQUESTS), _MAX_RANGE_BYTES)
+def _grown(size: int, unit: int, requests: int = _REQUESTS) -> int:
+    wanted = min(_divide_up(size, requests), _MAX_RANGE_BYTES)
     return max(1, _divide_up(wanted, unit)) * unit
 
 

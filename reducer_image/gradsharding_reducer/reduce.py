@@ -4,8 +4,9 @@ A task covers consecutive parts of each output. For each part, the invocation pa
 every source to the method's fold, which writes its result into the part's buffer. A ring of threads
 reads ahead, and the uploader sends the finished part while the sources of the next block are
 folded. The large buffers are allocated before the first read, so memory does not grow as the shard
-proceeds. Each output has only one part buffer, so ``_settle`` must wait for the pending upload
-before anything is written to it.
+proceeds. Each output usually has one part buffer, so ``_settle`` must wait for the pending upload
+before anything is written to it. With a second buffer, the parts alternate between the two, and
+only the next upload waits.
 
 The record is written last, after every upload that it lists has finished: an invocation that dies
 earlier reports nothing, and the runner invokes the shard again. Once the fold has found a bad
@@ -14,8 +15,8 @@ updates too. It always attempts its first part. If the time budget does not cove
 reports Partial with the parts that it has. A measuring task reads in the same way, but records sums
 instead of uploading parts.
 
-Uploads overlap folding because connections would otherwise idle. A second part buffer would take
-memory from prefetching, and chunked signing needs credentials.
+Uploads overlap folding because connections would otherwise idle. A part is not sent while it is
+folded, because that would hold its request open for as long as the slowest read takes.
 """
 
 from __future__ import annotations
@@ -157,6 +158,7 @@ class _Invocation:
         self._method = task.work
         self._kinds = [kind for kind, _ in task.outputs]
         self._outputs = [output for _, output in task.outputs]
+        self._parts_held = min(2, len(task.parts)) if task.tuning.has_second_buffer else 1
         self._patch: PatchWriter | None = None
         self._index = StateIndex(task.runs)
         self._reads_state = any(source.role == STATE for source in task.read)
@@ -231,9 +233,7 @@ class _Invocation:
             slot_bytes=slots.length,
             reserved_bytes=slots.reserved,
             elements=max((block.elements for block in all_blocks), default=0),
-            body_bytes=[
-                max(map(output.body_bytes, range(len(task.parts)))) for output in self._outputs
-            ],
+            body_bytes=self._body_bytes(),
             fold=self._method.memory(len(task.sources)),
         )
         weights = [source.weight for source in task.sources]
@@ -273,6 +273,22 @@ class _Invocation:
                 self._slowest = max(self._slowest, (time.monotonic() - started) / max(size, 1))
         return Outcome.BAD_VALUES if self._findings else Outcome.DONE
 
+    def _body_bytes(self) -> list[int]:
+        """Return the size of every output's first part buffer, and then of any second ones."""
+        sizes: list[int] = []
+        for first in range(self._parts_held):
+            numbers = range(first, len(self._task.parts), self._parts_held)
+            sizes.extend(max(map(output.body_bytes, numbers)) for output in self._outputs)
+        return sizes
+
+    def _bodies(self, number: int) -> list[Bytes]:
+        """Return the buffer of a part for each output."""
+        first = (number % self._parts_held) * len(self._outputs)
+        return [
+            self._buffers.bodies[index][: output.body_bytes(number)]
+            for index, output in enumerate(self._outputs, first)
+        ]
+
     def _size(self, number: int) -> int:
         """Return a part's size over all outputs, or its model bytes in a measurement pass."""
         if self._task.measure:
@@ -291,10 +307,8 @@ class _Invocation:
         Returns False if the previous upload took so long that the budget does not cover this part.
         """
         part = self._task.parts[number]
-        bodies = [
-            body[: output.body_bytes(number)]
-            for output, body in zip(self._outputs, self._buffers.bodies, strict=True)
-        ]
+        bodies = self._bodies(number)
+        shares_buffer = self._parts_held == 1
         for output, body in zip(self._outputs, bodies, strict=True):
             header = output.header_bytes(number)
             if header and output.header is not None:
@@ -308,13 +322,14 @@ class _Invocation:
             else:
                 start, end = self._state_range(block) if self._reads_state else (0, 0)
                 held = feeder.add_sources(block, end - start)
-            if self._settle() and not self._in_time(part.end - block.end, size):
+            if shares_buffer and self._settle() and not self._in_time(part.end - block.end, size):
                 return False
             with self._stage("fold"):
                 self._finish(block, held, self._output_slices(number, block, bodies))
             for slot in held:
                 ring.release(slot)
-        self._settle()  # in case the part has no blocks
+        if self._settle() and not self._in_time(0, size):
+            return False
         if self._task.measure:
             sums = cast("MeasuringFold", self._fold).take()
             self._parts.append(PartResult(0, part.number, 0, None, None, sums))
@@ -391,7 +406,7 @@ class _Invocation:
     def _settle(self) -> bool:
         """Wait for the pending upload, and return False if there was none.
 
-        Must be called before reusing the part's buffer and before returning a result.
+        Must be called before reusing the part's buffer, starting an upload or returning a result.
         """
         with self._stage("write"):
             done = self._uploader.settle()

@@ -40,6 +40,7 @@ from gradsharding.platforms.base import (
     FunctionFailed,
     FunctionSpec,
     InvocationError,
+    OutOfMemory,
     Platform,
     ReportsCapacity,
     StoreFailed,
@@ -63,6 +64,21 @@ Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 
 def _blocks(wait_reason: WaitReason | None) -> bool:
     return wait_reason is not None and wait_reason[0] != Reason.REDUCING
+
+
+def _is_outdated(end: ReduceResult | Exception) -> bool:
+    return isinstance(end, RoundFailed) and end.reason == Reason.FUNCTION_OUTDATED
+
+
+def _may_need_one_buffer(end: ReduceResult | Exception) -> bool:
+    """Check whether a second part buffer can explain how an invocation ended.
+
+    Reducers before 0.8.0 reject a task that asks for one. A crash counts too, because a platform
+    cannot always tell that it was an out-of-memory kill.
+    """
+    if isinstance(end, StoreFailed):
+        return False
+    return isinstance(end, OutOfMemory | FunctionFailed) or _is_outdated(end)
 
 
 class Dispatcher:
@@ -103,6 +119,8 @@ class Dispatcher:
         """The shards that the last reconciliation requested. A suspended round requests none."""
         self._duplicated: set[int] = set()
         self._may_duplicate = True
+        self._may_add_buffer = True
+        self._buffer_lacked_memory = False
         self._last_progress = self._last_requested = clock()
         self._missing = 0
         """Number of shards with missing parts in the last reconciliation."""
@@ -342,6 +360,8 @@ class Dispatcher:
             async with self._slots, self._turn(plan.round):
                 started = self._clock()
                 self._underway.add(asyncio.current_task())
+                if self._may_add_buffer and len(parts) > 1 and not state.step:
+                    sizing = plan.with_second_buffer(sizing, self._limits.memory_mib)
                 task = await asyncio.to_thread(self._sign, plan, shard, parts, sizing)
                 self.store_error = None
                 end = await self._invoke_with_duplicate(plan, task, parts, sizing)
@@ -363,8 +383,12 @@ class Dispatcher:
                 self._ended[shard] = self._ends
             self._notify(end)
         if self._digest == digest:
-            if self._should_record(end):
+            if self._should_record(end, sizing):
                 self._attempts.append(self._attempt(plan, shard, parts, sizing, started, end))
+            if sizing.has_second_buffer and _may_need_one_buffer(end):
+                self._may_add_buffer = False
+                self._buffer_lacked_memory |= isinstance(end, OutOfMemory)
+                return  # The buffer was optional, so the shard keeps its attempts and its ranges.
             if isinstance(end, ReduceResult) and plan.measuring is None:  # sums can take megabytes
                 self._results[shard] = end
             # Jitter only spreads retries, so it need not be cryptographic.
@@ -377,8 +401,10 @@ class Dispatcher:
                 state, end, max_sizing, limits, self._clock(), jitter, plan.lowered, function
             )
 
-    def _should_record(self, end: ReduceResult | Exception) -> bool:
+    def _should_record(self, end: ReduceResult | Exception, sizing: memory.Sizing) -> bool:
         """A round's wait has no limit, but the manifest that lists its attempts does."""
+        if sizing.has_second_buffer and _is_outdated(end):
+            return False  # The reducer has done nothing, and may well support the round.
         if self._awaits_platform and isinstance(end, RoundFailed | Throttled | Unreachable):
             return False
         has_parts = isinstance(end, ReduceResult) and bool(end.parts)
@@ -443,7 +469,7 @@ class Dispatcher:
     def _has_room(self) -> bool:
         """Return whether the round is below its concurrency, and has not run out of memory."""
         lacked_memory = any(state.step for state in self._states.values())
-        return not self._slots.locked() and not lacked_memory
+        return not self._slots.locked() and not (lacked_memory or self._buffer_lacked_memory)
 
     def _notify(self, end: ReduceResult | Exception | None) -> None:
         """Trigger a reconciliation, at once or soon. ``end`` is None after a cancellation."""

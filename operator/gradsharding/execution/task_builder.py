@@ -119,7 +119,9 @@ class TaskBuilder:
                 self.keys.record(plan.revision, shard, parts[0].number), self._lifetime
             ),
             budget_seconds=budget(self.timeout_seconds),
-            tuning=Tuning(sizing.range_bytes, sizing.prefetch, sizing.is_streamed),
+            tuning=Tuning(
+                sizing.range_bytes, sizing.prefetch, sizing.is_streamed, sizing.has_second_buffer
+            ),
             server=self._server_step(plan, parts) if plan.work.needs_base else None,
             measure=measuring.name if measuring else None,
             noise=None if measuring else self._noise(plan),

@@ -395,6 +395,10 @@ class Plan(StoredPlan):
         """
         return self.tasks.footprint(self.task_bytes).fit(self.sizing, memory_mib)
 
+    def with_second_buffer(self, sizing: memory.Sizing, memory_mib: int) -> memory.Sizing:
+        """Add a second part buffer for a task of several parts, if it helps and fits."""
+        return self.tasks.with_second_buffer(sizing, self.task_bytes, memory_mib)
+
     def lowered(self, sizing: memory.Sizing, steps: int) -> memory.Sizing | None:
         """Lower a sizing by ``steps``, or return None below the method's minimum range."""
         return memory.lower(sizing, steps, self.work)

@@ -270,7 +270,8 @@ def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:
     platform = declared(function.platform).capabilities
     if function.shards or not platform.requests_cost:
         return function.shards or function.max_concurrency
-    work = workload(plan, function.timeout_seconds, tuning)
+    # Counting on a second buffer would change the plans of existing rounds.
+    work = workload(plan, function.timeout_seconds, replace(tuning, assumes_second_buffer=False))
     rates = aws_rates(platform, FOR_SHARD_COUNTS)
     return soonest_shards(work, function.memory_mib, function.max_concurrency, rates)
 

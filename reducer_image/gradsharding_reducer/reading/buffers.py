@@ -20,7 +20,7 @@ _ALIGNMENT = 4096
 
 
 class Buffers:
-    """The ring's slots, one part body per output, and the fold's working memory.
+    """The ring's slots, the bodies of the parts, and the fold's working memory.
 
     malloc would retain freed buffers of this size, so a server's next, smaller shard would appear
     as large as the previous one. Pages may be 2 MiB, so request only what will be used.

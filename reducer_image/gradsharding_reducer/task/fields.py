@@ -262,15 +262,17 @@ class Noise(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """Read settings, which affect speed and memory but never the result.
+    """Transfer settings, which affect speed and memory but never the result.
 
     Attributes:
         range_bytes: The maximum size of a block.
         prefetch: The number of reads in flight.
         is_streamed: Request each object once and read the response block by block, instead of
             sending one request per block.
+        has_second_buffer: Hold two parts of each output, to fold one while the other is uploaded.
     """
 
     range_bytes: int
     prefetch: int
     is_streamed: bool = False
+    has_second_buffer: bool = False

@@ -153,8 +153,9 @@ class ReduceTask:
         for name in ("server", "measure", "noise", "unmasking", "treatments", "encodings", "sites"):
             if not document[name]:
                 del document[name]
-        if not self.tuning.is_streamed:
-            del document["tuning"]["is_streamed"]
+        for name in ("is_streamed", "has_second_buffer"):
+            if not document["tuning"][name]:
+                del document["tuning"][name]
         if not self.measure and self._adds_deltas():
             # Older reducers reject this field. They would write a clipped mean without the base.
             document["server"]["adds"] = True
@@ -244,6 +245,7 @@ def _task(reader: Reader) -> ReduceTask:
         tuning_reader.integer("range_bytes", 4096),
         tuning_reader.integer("prefetch", 1, 256),
         tuning_reader.has("is_streamed") and tuning_reader.boolean("is_streamed"),
+        tuning_reader.has("has_second_buffer") and tuning_reader.boolean("has_second_buffer"),
     )
     tuning_reader.end()
     task = ReduceTask(

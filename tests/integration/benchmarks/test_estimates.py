@@ -20,8 +20,27 @@ def test_estimates_are_close_to_the_measured_rounds(table):
     for row in predictions:
         cell = (row.planned.layout.name, row.planned.encoding, row.planned.memory_mib)
         assert abs(row.cost_error) <= 0.3, cell
-        # The rest of the estimated time is S3's latency, which the measured rounds do not have.
         assert abs(row.function_error) <= 0.3, cell
+
+
+def test_whole_rounds_are_close_at_the_latency_of_the_emulation(table):
+    predictions = estimates.predictions(table)
+    for row in predictions:
+        layout = row.planned.layout
+        # The latency comes from the other models, so that no round predicts itself.
+        others = [other for other in predictions if other.planned.layout != layout]
+        latency = estimates.emulation_latency(others)
+        cell = (layout.name, row.planned.encoding, row.planned.memory_mib)
+        assert abs(row.time_error_at(latency)) <= 0.3, cell
+
+
+@pytest.mark.parametrize(("release", "parts"), [("0.7.0", 31), ("0.8.0", 9), ("0.10.0", 9)])
+def test_sites_are_priced_with_the_parts_of_the_measured_release(release, parts):
+    runs = read_json(TABLE_RESULTS)
+    runs["vgg16"]["surroundings"]["release"] = release
+    row = table_rows.models(runs)["vgg16"].rows["ours"]
+    ranges = 22
+    assert row.clients_usd == pytest.approx(20 * ((parts + 3) * 0.005 + ranges * 0.0004))
 
 
 def test_table_measures_the_sizes_that_plan_recommends(table):

@@ -183,6 +183,11 @@ def _plan_rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
     yield "memory per function", f"{format_mib(peak)} predicted, {cap} MiB allowed"
     if "held_bytes" in function:
         yield "held in memory", _held_parts(function["held_bytes"])
+    if function.get("has_second_buffer"):
+        yield (
+            "spare memory",
+            "holds a second part of each, so that reading continues during uploads",
+        )
     if "estimate" in document:
         yield (
             "estimate",

@@ -17,7 +17,7 @@ from gradsharding.store.credentials import (
     resolve_region,
     static,
 )
-from gradsharding.store.endpoint import PATH, STYLES, aws_endpoint
+from gradsharding.store.endpoint import PATH, STYLES, aws_endpoint, is_aws
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
 from gradsharding.store.s3.transport import REQUEST_LIFETIME, Transport
 from gradsharding.store.wire.connections import Connections
@@ -27,6 +27,7 @@ from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding.store.wire.tls import context_from_file, context_from_pem
 from gradsharding.transfer_sizes import part_size
+from gradsharding_reducer.network.proxies import proxy_for
 
 
 class Store(Access):
@@ -214,7 +215,16 @@ class Store(Access):
     def cut(self, key: str, size: int, part_bytes: int) -> tuple[int, str | None]:
         """Return the part size for an upload, and None: this client starts its own uploads."""
         del key
-        return max(part_size(size, part_bytes), MIN_PART_BYTES), None
+        is_on_aws = reaches_aws_directly(self._transport.origin)
+        return max(part_size(size, part_bytes, is_on_aws=is_on_aws), MIN_PART_BYTES), None
+
+
+def reaches_aws_directly(url: str) -> bool:
+    """Check whether a client's requests go to AWS S3 without a proxy, which may limit their size."""
+    try:
+        return is_aws(url) and proxy_for(url, os.environ) is None
+    except ValueError:  # the first request reports an invalid proxy
+        return False
 
 
 def open_sender(retry_policy: RetryPolicy | None, ca_file: str | None) -> Sender:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from gradsharding.client.connection.access import CANNOT_SIGN, Access
-from gradsharding.client.connection.store import open_sender
+from gradsharding.client.connection.store import open_sender, reaches_aws_directly
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
 from gradsharding.store.wire.gateway_limits import UploadLimits
@@ -205,7 +205,8 @@ class UrlAccess(Access):
 def _part_size(size: int, multipart: Multipart) -> int:
     """Fit the parts to the update. Those of the URLs were chosen for the largest possible one."""
     needed = -(-size // max(1, len(multipart.parts)))
-    return min(max(part_size(size), needed), multipart.part_bytes)
+    preferred = part_size(size, is_on_aws=reaches_aws_directly(multipart.complete))
+    return min(max(preferred, needed), multipart.part_bytes)
 
 
 def url_sender(retry_policy: RetryPolicy | None = None, ca_file: str | None = None) -> Sender:

@@ -29,6 +29,7 @@ from gradsharding.store.wire.gateway_limits import (
     PostIntercepted,
     TimeLimitExceeded,
 )
+from gradsharding.transfer_sizes import PART_BYTES, part_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -116,6 +117,8 @@ class MultipartUpload:
         reusable: dict[int, str] = {}
         doubtful = set()  # SeaweedFS lists every version of a part that was sent more than once
         stored = operations.list_parts(self._store, self._key, upload)
+        own_part_bytes = self._to.part_bytes
+        self._cut(self._earlier_part_bytes(stored, journal) or own_part_bytes)
         if upload == self._issued:
             self._cover(stored, journal)
         for number, etag in stored:
@@ -126,10 +129,41 @@ class MultipartUpload:
             elif self._issued is None and (recorded or journal.is_empty):
                 # The upload has other content, and its writer may still be running. An unrecorded
                 # part of a journaled upload was merely in flight at the interruption.
+                self._cut(own_part_bytes)
                 return {}
             else:
                 doubtful.add(number)
         return {number: etag for number, etag in reusable.items() if number not in doubtful}
+
+    def _cut(self, part_bytes: int) -> None:
+        self._to.part_bytes = part_bytes
+        self._spans = self._to.content.parts(part_bytes)
+
+    def _earlier_part_bytes(
+        self, stored: list[tuple[int, str]], journal: PartJournal
+    ) -> int | None:
+        """Return the size of the stored parts, if an upload to AWS began in those of other stores.
+
+        Releases before 0.8.0 sent such parts, and so does a site while it uses a proxy.
+        """
+        if not stored:
+            return None
+        content = self._to.content
+        requested = self._writer.options.part_bytes if self._issued is None else PART_BYTES
+        smallest, _ = self._store.finest_cut(self._key, content.size)
+        part_bytes = max(part_size(content.size, requested), smallest)
+        if part_bytes >= self._to.part_bytes:
+            return None
+        # With SSE-KMS, only a part in the journal can be recognized.
+        number, etag = next((part for part in stored if journal.md5_of(*part)), stored[0])
+        md5 = journal.md5_of(number, etag) or etag
+        while True:
+            span = content.parts(part_bytes).get(number)
+            if span and content.md5(*span).hexdigest() == md5:
+                return part_bytes
+            if part_bytes == smallest:
+                return None
+            part_bytes = max(part_bytes // 2, smallest)  # the site may have adapted to a limit
 
     def _cover(self, stored: list[tuple[int, str]], journal: PartJournal) -> None:
         """Return to smaller parts if an earlier call has stored more parts than this one has.
@@ -146,8 +180,7 @@ class MultipartUpload:
         # Adapting only ever halves or quarters. If the content differs, the smallest parts
         # overwrite all that are stored.
         while self._to.part_bytes > smallest:
-            self._to.part_bytes = max(self._to.part_bytes // 2, smallest)
-            self._spans = content.parts(self._to.part_bytes)
+            self._cut(max(self._to.part_bytes // 2, smallest))
             span = self._spans.get(number)
             if span and content.md5(*span).hexdigest() == md5:
                 break

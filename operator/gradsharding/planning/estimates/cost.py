@@ -7,6 +7,7 @@ The model of one shard follows the reducer (``reduce.py``) and uses a platform's
     read    = max(bytes / rate, CPU seconds / share)     transfers overlap the CPU's work
     upload  = request_seconds + max(part / connection_rate, part * cpu.write / share)     per part
     stall   = max(0, upload - read / blocks)     an upload overlaps the next part's first block
+              with a second buffer: max(0, upload - read / parts)
     billed  = read + (parts - calls) * stall + calls * (start_seconds + upload + request_seconds)
               when streaming, plus calls * (time to connect to each object)
 
@@ -226,6 +227,8 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     """
     sizing = _sizing(work, memory_mib, shards, rates.platform)
     loads = _loads(work, sizing.part_bytes, shards)
+    if any(parts > 1 for parts, _ in loads):
+        sizing = _with_second_buffer(work, sizing, memory_mib, shards)
     kinds = list(zip(loads, _reads(work, loads), strict=True))
     # Most shards of a wide round are alike, and the planner estimates several counts.
     time_of = {
@@ -255,7 +258,13 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (0 if outputs else len(loads), SHARD),
     )
     update_bytes = work.update_bytes or work.size + work.header_bytes
-    updates = of_updates(update_bytes, clients, work.folders, work.tuning.site_part_bytes)
+    updates = of_updates(
+        update_bytes,
+        clients,
+        work.folders,
+        work.tuning.site_part_bytes,
+        is_on_aws=work.tuning.is_on_aws,
+    )
     headers = max(outputs, work.files)
     records = calls
     billed = sum(time.seconds for time in times)
@@ -302,6 +311,16 @@ def _sizing(work: Work, memory_mib: int, shards: int, platform: Capabilities) ->
     return choose(request)
 
 
+def _with_second_buffer(
+    work: Work, sizing: memory.Sizing, memory_mib: int, shards: int
+) -> memory.Sizing:
+    tasks = work.tasks
+    if tasks is None or not (work.tuning.assumes_second_buffer and tasks.wants_second_buffer):
+        return sizing
+    task_bytes = tasks.at_most(shards, work.tuning).memory_bytes
+    return tasks.with_second_buffer(sizing, task_bytes, memory_mib)
+
+
 def shard_time(
     work: Work,
     sizing: memory.Sizing,
@@ -328,6 +347,8 @@ def shard_time(
         rate = sizing.prefetch * request_rate
     rate = min(rates.function_rate, rate)
     ranges = max(1, ceil(output_bytes / parts / length))
+    # The fold goes on for one stretch during an upload: a block, or a part with a second buffer.
+    stretches = parts if sizing.has_second_buffer else parts * ranges
     written = output_bytes * work.writings
     received = read_bytes * work.density
     part_bytes = written / parts
@@ -337,9 +358,9 @@ def shard_time(
         cpu_seconds += coding * read_bytes / (work.readings * work.size)
     hashed_meanwhile = written - part_bytes
     if upload and rates.cpu.hashes_while_sending:
-        # The fold competes with an upload for one block. It then waits, which counts as a stall.
-        first_block = max(received / rate, cpu_seconds / share) / (parts * ranges)
-        hashed_meanwhile *= min(1.0, first_block / upload)
+        # The fold competes with an upload for one stretch. It then waits, which counts as a stall.
+        overlap = max(received / rate, cpu_seconds / share) / stretches
+        hashed_meanwhile *= min(1.0, overlap / upload)
     cpu_seconds += hashed_meanwhile * rates.cpu.write
     read = max(received / rate, cpu_seconds / share)
     # Reading pauses while the ranges of all updates are sorted or compared.
@@ -349,10 +370,10 @@ def shard_time(
         read += pairs * output_bytes * CPU_TO_COMPARE / share
     else:
         read += work.method.calculation(work.sources) * output_bytes / BYTES_PER_SECOND / share
-    block = read / (parts * ranges)
-    busy = read + parts * max(0.0, upload - block)
+    stretch = read / stretches
+    busy = read + parts * max(0.0, upload - stretch)
     # `busy` includes the rest of the last part's upload.
-    overhead = rates.start_seconds + min(upload, block) + rates.request_seconds
+    overhead = rates.start_seconds + min(upload, stretch) + rates.request_seconds
     if sizing.is_streamed:
         overhead += to_open(work.objects, sizing.prefetch, rates.request_seconds, share)
     calls = ceil(busy / max(1.0, work.timeout_seconds - TIMEOUT_MARGIN - overhead))
@@ -459,15 +480,20 @@ def total(*counted: tuple[int, Requests]) -> Requests:
 
 
 def of_updates(
-    size: int, clients: int, folders: Collection[int] = (), max_part: int | None = None
+    size: int,
+    clients: int,
+    folders: Collection[int] = (),
+    max_part: int | None = None,
+    *,
+    is_on_aws: bool = False,
 ) -> Requests:
     """Count the clients' PUTs and the operator's GETs for updates of ``size`` bytes.
 
     ``folders`` gives the file count of each multi-file update. A manifest does not record the
     files' sizes, so they are assumed to be equal. ``max_part`` limits the parts of the others.
     """
-    sent = (clients - len(folders)) * _upload_puts(size, max_part)
-    sent += sum(files * _upload_puts(ceil(size / files)) + 1 for files in folders)
+    sent = (clients - len(folders)) * _upload_puts(size, max_part, is_on_aws)
+    sent += sum(files * _upload_puts(ceil(size / files), None, is_on_aws) + 1 for files in folders)
     read = clients + len(folders) + sum(folders)
     return total((read, CLIENT), (1, Requests(0, sent)))
 
@@ -493,8 +519,15 @@ def of_readers(readers: int, size: int, files: int = 0, patch_bytes: int = 0) ->
     return readers * (files * ranges + 1 if files else ranges)
 
 
-def _upload_puts(size: int, max_part: int | None = None) -> int:
+def _upload_puts(size: int, max_part: int | None, is_on_aws: bool) -> int:
     """Count the requests that upload a file: one PUT, or those of a multipart upload."""
-    part_bytes = part_size(size) if max_part is None else min(part_size(size), max_part)
+    part_bytes = part_size(size, is_on_aws=is_on_aws)
+    if max_part is not None:
+        part_bytes = min(part_bytes, max_part)
     parts = ceil(size / part_bytes)
     return 1 if parts <= 1 else parts + _MULTIPART_PUTS
+
+
+def of_multipart_update(parts: int) -> Requests:
+    """Count the requests of ``of_updates`` for one file whose number of parts is known."""
+    return total((1, CLIENT), (1, Requests(0, parts + _MULTIPART_PUTS)))

@@ -7,6 +7,7 @@ For any model size, number of updates and number of shards, one invocation holds
          + 400 bytes per dtype run in a block, if there are many
          + the response, if updates are compared
          + 320 KiB per update, base and state vector, when streaming
+         + another part body, with a second buffer
 
 Each method declares how many ranges of a block it holds (one, or one per update), and its
 accumulator and scratch sizes. An accumulator takes at most two ranges for any dtype: the mean's
@@ -109,6 +110,9 @@ class Sizing:
     is_streamed: bool = False
     """Whether a function requests each object once and reads the response block by block, instead
     of sending a range request per block."""
+    has_second_buffer: bool = False
+    """Whether a function folds a whole part during the previous one's upload. It is decided for
+    each invocation, and no plan stores it."""
 
 
 def usable(memory_mib: int) -> int:
@@ -161,9 +165,10 @@ class Footprint:
         block = min(sizing.range_bytes, sizing.part_bytes)
         fold = method.memory(sources)
         elements = min(block // width, method.most_elements(block))
+        parts_held = 2 if sizing.has_second_buffer else 1
         return (
             INTERPRETER
-            + self.body_bytes(sizing.part_bytes)
+            + parts_held * self.body_bytes(sizing.part_bytes)
             + (sizing.prefetch + method.ranges(sources)) * elements * width
             + fold.accumulator * elements
             + ALLOCATOR

@@ -35,8 +35,10 @@ from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding_reducer import methods
 from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.custom import Custom
 from gradsharding_reducer.task import (
     DTYPES,
+    QUANTIZATIONS,
     STATE_WIDTH,
     Extent,
     MaskedRange,
@@ -230,6 +232,28 @@ class Tasks:
             method=self.method,
             bodies=self.bodies,
         )
+
+    def with_second_buffer(
+        self, sizing: memory.Sizing, task_bytes: int, memory_mib: int
+    ) -> memory.Sizing:
+        """Add a second part buffer if it shortens a task of several parts, and there is room.
+
+        It takes only the memory that ``sizing`` leaves over, so it never changes a plan.
+        """
+        if not self.wants_second_buffer:
+            return sizing
+        doubled = replace(sizing, has_second_buffer=True)
+        peak = self.footprint(task_bytes).predict_peak(doubled)
+        return doubled if peak <= memory.usable(memory_mib) else sizing
+
+    @cached_property
+    def wants_second_buffer(self) -> bool:
+        """Whether the parts are so long that reading would stop for most of each upload."""
+        # A user's function may need the memory that looks spare.
+        if self.patch is None or self.method.name == Custom.name:
+            return False
+        encodings = {span.encoding for span in self.patch.spans} & QUANTIZATIONS.keys()
+        return any(QUANTIZATIONS[encoding].needs_long_parts for encoding in encodings)
 
     def min_part(self, tuning: Tuning) -> int:
         """Return the smallest model part whose state parts also reach the store's minimum."""

@@ -27,5 +27,11 @@ class Tuning:
     site_part_bytes: int | None = None
     """The largest part that sites upload, if their series limits it. Only estimates use it."""
 
+    is_on_aws: bool = False
+    """Whether sites upload to AWS S3 itself, in fewer parts. Only estimates use it."""
+
+    assumes_second_buffer: bool = True
+    """Whether estimates count on a second part buffer where it fits, as reducers have from 0.8.0."""
+
 
 DEFAULT = Tuning()

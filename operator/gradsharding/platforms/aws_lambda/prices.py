@@ -21,9 +21,11 @@ from gradsharding.planning.estimates.cost import (
     SHARD,
     VECTOR,
     Effort,
+    Requests,
     Work,
     aws_rates,
     effort,
+    of_multipart_update,
     of_readers,
     of_updates,
     repeated_checks,
@@ -72,6 +74,7 @@ RATES = aws_rates(LAMBDA.capabilities)
 MEMORIES = (128, 192, 256, 384, 512, 1024, 2048, 4096, 10_240)
 """Memory sizes in MiB to compare, from Lambda's minimum to its maximum, densest at the low end."""
 
+_PART_COUNT = re.compile(r"-([0-9]{1,5})$")
 _CAP = re.compile(r"Lambda, ([0-9]{1,6}) MB")
 """The format of an attempt's ``memory_cap`` on Lambda."""
 
@@ -137,11 +140,7 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     # A failed round does not record all sizes, so assume the planned size of the output.
     size = done.upload if done else plan["parts"] * plan["part_bytes"]
     companions = len(state) + ("patch" in document)
-    updates = of_updates(
-        size,
-        len(sent),
-        [len(participant["files"]) for participant in sent if "files" in participant],
-    )
+    updates = total(*((1, _update_requests(participant, size)) for participant in sent))
     before = ("base" in document) + len(document.get("state_before", ()))
     shards = {(attempt["revision"], attempt["shard"]) for attempt in document["attempts"]}
     *earlier, _ = sorted({revision for revision, _ in shards})  # these usually only measure
@@ -181,6 +180,15 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
         "usd_egress": round(egress_usd(len(sent), done.download if done else 0), 9),
         "prices": PRICES.date,
     }
+
+
+def _update_requests(participant: Mapping[str, Any], size: int) -> Requests:
+    """Count an update's requests. Its parts depend on the site, and its ETag ends in their number."""
+    if "files" in participant:
+        return of_updates(size, 1, [len(participant["files"])])
+    if parts := _PART_COUNT.search(participant.get("etag", "")):
+        return of_multipart_update(int(parts[1]))
+    return of_updates(size, 1)
 
 
 def _with_assumed_requests(

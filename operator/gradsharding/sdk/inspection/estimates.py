@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.planning.estimates.compare import Estimate, compare, together
+from gradsharding.planning.estimates.cost import Work
 from gradsharding.planning.estimates.traffic import planned_bytes
 from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.plan import Plan
@@ -18,6 +19,7 @@ from gradsharding.sdk.inspection.plan_document import (
     ComparisonSection,
     EstimateRow,
 )
+from gradsharding.store.endpoint import is_aws
 
 HIGHER_LIMITS = (16, 128, 512, 1000)
 """The values of ``maxConcurrency`` that a plan may suggest. The last is the field's maximum."""
@@ -37,8 +39,7 @@ def estimated(
     prices = pricing_of(spec.function.platform)
     if prices is None:
         return None
-    timeout = function.timeout_seconds
-    works = [workload(plan, timeout, tuning, in_series=in_series) for plan in plans]
+    works = _workloads(spec, plans, tuning, in_series)
     estimates = [
         prices.estimate(
             work, function.memory_mib, shard_count(plan, spec, tuning), function.max_concurrency
@@ -77,8 +78,7 @@ def comparison(
     Raises RoundFailed if no size fits.
     """
     function = spec.function
-    timeout = function.timeout_seconds
-    works = [workload(plan, timeout, tuning, in_series=in_series) for plan in plans]
+    works = _workloads(spec, plans, tuning, in_series)
     own = (max(MEMORIES[0], function.memory_mib), shard_count(plans[-1], spec, tuning))
 
     def price(memory_mib: int, shards: int) -> Estimate:
@@ -96,6 +96,16 @@ def comparison(
         ],
         "why": found.why,
     }
+
+
+def _workloads(
+    spec: RoundSpec, plans: Sequence[Plan], tuning: Tuning, in_series: bool
+) -> list[Work]:
+    """Describe each pass. The coordinator cannot see the sites' proxies, so it assumes none."""
+    endpoint = spec.store.public_endpoint or spec.store.endpoint
+    tuning = replace(tuning, is_on_aws=endpoint is None or is_aws(endpoint))
+    timeout = spec.function.timeout_seconds
+    return [workload(plan, timeout, tuning, in_series=in_series) for plan in plans]
 
 
 def _egress(plan: Plan) -> float:

@@ -49,6 +49,7 @@ class FunctionSection(TypedDict):
     predicted_peak_bytes: int
     timeout_seconds: int
     recommended_memory_mib: NotRequired[int]
+    has_second_buffer: NotRequired[bool]
     held_bytes: NotRequired[dict[str, int]]
 
 

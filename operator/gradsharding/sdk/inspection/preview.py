@@ -216,13 +216,15 @@ def _add_work(
     document["shards"] = {"total": len(plan.shards)}
     document["function"] = {
         "memory_mib": spec.function.memory_mib,
-        "predicted_peak_bytes": max(map(_peak, passes)),
+        "predicted_peak_bytes": max(_peak(work, spec.function.memory_mib) for work in passes),
         "timeout_seconds": spec.function.timeout_seconds,
     }
     if advice.memory_mib is not None:
         document["function"]["recommended_memory_mib"] = advice.memory_mib
     if plan.patch and QUANTIZATIONS[plan.patch.encoding].needs_long_parts:
         document["function"]["held_bytes"] = _held_bytes(plan)
+    if _effective_sizing(plan, spec.function.memory_mib).has_second_buffer:
+        document["function"]["has_second_buffer"] = True
     document["plan"] = {
         "parts": len(plan.parts),
         "part_bytes": plan.sizing.part_bytes,
@@ -308,16 +310,17 @@ def _held_bytes(plan: Plan) -> dict[str, int]:
     }
 
 
-def _peak(plan: Plan) -> int:
+def _peak(plan: Plan, memory_mib: int) -> int:
     footprint = plan.tasks.footprint(plan.task_bytes)
-    return footprint.predict_peak(_effective_sizing(plan), plan.tasks.width)
+    return footprint.predict_peak(_effective_sizing(plan, memory_mib), plan.tasks.width)
 
 
-def _effective_sizing(plan: Plan) -> memory.Sizing:
-    """Limit the prefetch depth to the reads of the largest shard: small rounds use less memory."""
+def _effective_sizing(plan: Plan, memory_mib: int) -> memory.Sizing:
+    """Return what the largest shard uses: any second buffer, and no more prefetches than reads."""
     parts = max(last - first + 1 for first, last in plan.shards)
     reads = parts * -(-plan.sizing.part_bytes // plan.sizing.range_bytes) * len(plan.tasks.keys)
-    return replace(plan.sizing, prefetch=min(plan.sizing.prefetch, max(1, reads - 1)))
+    sizing = plan.with_second_buffer(plan.sizing, memory_mib) if parts > 1 else plan.sizing
+    return replace(sizing, prefetch=min(sizing.prefetch, max(1, reads - 1)))
 
 
 def _message(spec: RoundSpec, collected: Collected, in_series: bool, assumed: int | None) -> str:

@@ -214,6 +214,13 @@ def test_whole_part_of_int1_patch_fits_smallest_function(method, dtype, memory_m
     check_encoded_round(method, "Int1", dtype, "int1", rows=38 * 1024, memory_mib=memory_mib)
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(240)
+def test_second_part_buffer_matches_predicted_memory():
+    peak = check_encoded_round("FedAvg", "Int1", "F32", "int1", rows=72 * 1024, memory_mib=512)
+    assert peak > 2 * 142 * MIB
+
+
 def check_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
     values = np.tile(np.linspace(-1, 1, 1024, dtype="f4"), rows)
     base = values.astype(BF16) if dtype == "BF16" else values
@@ -252,11 +259,12 @@ def check_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
         task_bytes=plan.task_bytes,
         method=plan.work,
         bodies=plan.tasks.bodies,
-    ).predict_peak(plan.sizing, width=plan.tasks.width)
+    ).predict_peak(plan.with_second_buffer(plan.sizing, memory_mib), width=plan.tasks.width)
     assert predicted <= memory.usable(memory_mib)
     assert peak == pytest.approx(predicted, rel=0.1), (
         f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {plan.sizing}"
     )
+    return peak
 
 
 TWO_PASSES = {

@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from dataclasses import replace
 
 import pytest
 import safetensors.numpy
@@ -101,6 +102,28 @@ def test_compressed_series_is_given_more_memory(bucket, plan, compression):
     assert 256 < change["memory_mib"] <= 1769
     follow(change, resource)
     assert "recommended" not in plan(resource)
+
+
+def int1_series(memory_mib):
+    return series(ON_LAMBDA | {"memoryMiB": memory_mib, "shards": 2}, compression="Int1")
+
+
+def test_peak_includes_a_second_buffer_only_if_it_fits(bucket, plan, printed):
+    put_model(bucket)
+    small = plan(int1_series(256), "--estimate")["function"]
+    large = plan(int1_series(1024), "--estimate")["function"]
+    two_parts = 2 * sum(large["held_bytes"].values())
+    assert small["predicted_peak_bytes"] < 256 << 20 < two_parts < large["predicted_peak_bytes"]
+    assert "has_second_buffer" not in small
+    assert "spare memory" in printed(int1_series(1024), "--estimate")
+
+
+def test_second_buffer_shortens_the_estimate(bucket, plan, wired):
+    put_model(bucket)
+    with_two = plan(int1_series(1769), "--estimate")["estimate"]
+    wired["tuning"] = replace(DEFAULT, assumes_second_buffer=False)
+    with_one = plan(int1_series(1769), "--estimate")["estimate"]
+    assert with_two["seconds"] < with_one["seconds"]
 
 
 def test_secure_series_gets_the_promised_time(bucket, plan):

@@ -130,6 +130,15 @@ def test_cost_counts_index_and_file_downloads():
     assert gets(3, files=3) - gets(2, files=3) == 1 + 4
 
 
+def test_cost_counts_the_parts_that_each_site_sent():
+    def puts(*counts):
+        participants = [{"etag": f"{'0' * 32}-{count}"} for count in counts]
+        return measured_cost(manifest_of(attempt()) | {"participants": participants})["puts"]
+
+    assert puts(8, 32) - puts(8) == 32 + 3
+    assert puts(8, 8) - puts(8) == 8 + 3
+
+
 def test_estimate_and_cost_agree_on_large_uploads():
     size, parts = 8_000_000_000, 120
     small = manifest_of(attempt()) | {"participants": [{}] * 20}

@@ -210,7 +210,36 @@ def test_cancelling_while_connecting_sends_no_part(server):
     )  # this server stores what came, a real one nothing
 
 
-def test_slow_upload_ends_invocation_as_partial(server, shard):
+def with_buffers(task, count):
+    return replace(task, tuning=replace(task.tuning, has_second_buffer=count == 2))
+
+
+def test_second_buffer_lets_a_whole_part_be_read_during_an_upload(server):
+    blocks = 4
+    shard = make_shard(
+        server, [("F32", 11_000)], [3, 1, 2, 5], part_bytes=blocks * 4096, prefetch=1
+    )
+    tuning = replace(shard.task.tuning, range_bytes=4096, has_second_buffer=True)
+    has_read_two_parts = threading.Event()
+    overlaps = []
+
+    def progress(count):
+        if count >= SOURCES * shard.task.parts[1].end:
+            has_read_two_parts.set()
+
+    class Late(Uploader):
+        def _work(self, bodies):
+            overlaps.append(has_read_two_parts.wait(WAIT))
+            super()._work(bodies)
+
+    result = run(server, replace(shard.task, tuning=tuning), progress=progress, uploader=Late)
+    assert overlaps == [True] * 3
+    assert result.outcome is Outcome.DONE
+    assert b"".join(server.objects[f"part-{n}"] for n in (1, 2, 3)) == shard.header + shard.expected
+
+
+@pytest.mark.parametrize("buffers", [1, 2])
+def test_slow_upload_ends_invocation_as_partial(server, shard, buffers):
     """The upload rate is unknown when part 2 starts. Continuing could delay part 1's record."""
 
     class Slow(Uploader):
@@ -219,7 +248,8 @@ def test_slow_upload_ends_invocation_as_partial(server, shard):
             self.slowest = 1.0
 
     held = Held(server)
-    result = run(server, replace(shard.task, budget_seconds=600.0), uploader=Slow)
+    task = with_buffers(shard.task, buffers)
+    result = run(server, replace(task, budget_seconds=600.0), uploader=Slow)
     assert held.overlapped
     assert result.outcome is Outcome.PARTIAL
     assert [part.number for part in result.parts] == [1]

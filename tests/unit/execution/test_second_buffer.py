@@ -1,0 +1,85 @@
+"""Which invocations get a second part buffer, and how a round goes on without it."""
+
+from dataclasses import replace
+
+import pytest
+from support.custom_rounds import custom_spec, write_method
+from support.inline_platform import InlinePlatform
+from support.patch_kit import BASE, STATE, fill, patch_spec
+from support.round_kit import Clock, make_round, run
+
+from gradsharding.custom_methods.method_file import declare
+from gradsharding.planning.sizing.tuning import Tuning
+from gradsharding.platforms.base import FunctionFailed, OutOfMemory, StoreFailed
+from gradsharding.platforms.outdated import ReleaseCheck
+from gradsharding.sdk.inspection.preview import preview
+
+MIN_PART = 1024
+
+
+@pytest.fixture(autouse=True)
+def updates(bucket):
+    bucket.store.min_part = MIN_PART
+    fill(bucket, rows=301)
+
+
+def finish(bucket, script=None, patch="Int1", **changes):
+    """Return the finished round and the tuning of each task."""
+    wanted = patch_spec(patch=patch, **{"function_shards": 1, **changes})
+    platform = InlinePlatform(bucket.origin, script)
+    finished = run(make_round(bucket, clock=Clock(step=1.0), wait=False, spec=wanted), platform)
+    return finished, [task.tuning for task in platform.tasks]
+
+
+def fail_first(error):
+    def script(_task, number):
+        if number == 1:
+            raise error
+
+    return script
+
+
+@pytest.mark.parametrize(
+    ("patch", "shards", "expected"), [("Int1", 1, True), ("Int1", 16, False), ("Int4", 1, False)]
+)
+def test_only_int1_tasks_of_several_parts_get_it(bucket, patch, shards, expected):
+    finished, tunings = finish(bucket, patch=patch, function_shards=shards)
+    assert finished.succeeded, finished
+    assert {tuning.has_second_buffer for tuning in tunings} == {expected}
+
+
+@pytest.mark.parametrize("error", [OutOfMemory("killed"), FunctionFailed("exited")], ids=repr)
+def test_retry_drops_it_and_keeps_its_attempts_and_ranges(bucket, error):
+    finished, (first, second) = finish(bucket, fail_first(error), function_backoffLimit=1)
+    assert finished.succeeded, finished
+    assert first.has_second_buffer
+    assert second == replace(first, has_second_buffer=False)
+    outcomes = [attempt["outcome"] for attempt in finished.document["attempts"]]
+    assert outcomes == [type(error).__name__, "Done"]
+
+
+def test_retry_after_a_store_failure_keeps_it(bucket):
+    _, tunings = finish(bucket, fail_first(StoreFailed("unreachable")))
+    assert [tuning.has_second_buffer for tuning in tunings] == [True, True]
+
+
+def test_reducer_that_lacks_more_than_the_buffer_is_outdated(bucket):
+    def reject(task, _number):
+        ReleaseCheck("the function", "Update it.").rejected(task, "unknown field")
+
+    finished, tunings = finish(bucket, reject)
+    assert finished.reason == "FunctionOutdated"
+    assert [tuning.has_second_buffer for tuning in tunings] == [True, False]
+
+
+def test_custom_method_keeps_the_spare_memory(bucket, tmp_path):
+    path = write_method(tmp_path, "def method(deltas, shares):\n    return shares @ deltas\n")
+    changes = {"output_statePrefix": STATE, "function_shards": 1}
+    function = declare(path, {}).function
+    custom = custom_spec(function, {"base": {"key": BASE}}, output_patch="Int1", **changes)
+
+    def planned(wanted):
+        return preview(wanted, bucket, bucket, tuning=Tuning(min_part=MIN_PART))["function"]
+
+    assert planned(patch_spec(patch="Int1", **changes))["has_second_buffer"]
+    assert "has_second_buffer" not in planned(custom)
