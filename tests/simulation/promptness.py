@@ -4,8 +4,8 @@ Deadlines and periodic steps repair a lost wake-up sooner or later, so the end o
 show one. Here, each duty has a timer, which starts again after every fault.
 """
 
-from simulation.evaluations import evaluation_seconds
-from simulation.features import member_names, trainer_names
+from simulation.evaluations import POLL_SECONDS, evaluation_seconds
+from simulation.features import member_names, scorer_names, trainer_names
 from simulation.ledger import round_of
 from simulation.samples import within
 from simulation.scheduler import require
@@ -74,11 +74,15 @@ class Promptness:
         world = self._world
         ledger = world.ledger
         seconds = self._poll_seconds()
+        turns = 0.0
         for number in [0, *ledger.counted]:
             if number > world.spec["rounds"] or not ledger.awaits_scores(number):
                 continue
             if world.evaluations.is_complete(number, world.spec):
-                yield f"frozen the complete evaluations of model {number}", seconds
+                yield f"frozen the complete evaluations of model {number}", seconds + turns
+            elif "sampling" in world.spec:
+                # A poll checks one site, and those that this earlier model awaits may come first.
+                turns = POLL_SECONDS * (len(scorer_names(world.spec)) - 1)
             deadline = evaluation_seconds(world.spec)
             yield f"frozen the overdue evaluations of model {number}", deadline + seconds
 
