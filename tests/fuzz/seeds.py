@@ -189,7 +189,7 @@ def tasks_and_results():
             task,
             method=Method(name, {one.name: one.default for one in method.parameters}),
             sources=tuple(replace(source, weight=1) for source in task.sources),
-            tuning=replace(task.tuning, is_streamed=True),
+            tuning=replace(task.tuning, is_streamed=True, has_second_buffer=True),
             treatments=("u" if method.steps else "c").ljust(len(task.runs), "f"),
         ).to_json()
     yield replace(

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import itertools
 from datetime import timedelta
+from functools import partial
 
 import numpy as np
 import pytest
@@ -216,12 +217,26 @@ def test_whole_part_of_int1_patch_fits_smallest_function(method, dtype, memory_m
 
 @pytest.mark.soak
 @pytest.mark.timeout(240)
-def test_second_part_buffer_matches_predicted_memory():
-    peak = check_encoded_round("FedAvg", "Int1", "F32", "int1", rows=72 * 1024, memory_mib=512)
-    assert peak > 2 * 142 * MIB
+def test_second_part_buffer_adds_the_predicted_memory():
+    """Both sizes have the deepest prefetch, which leaves room for the buffer only in the larger."""
+    run_in = partial(run_encoded_round, "FedAvg", "Int1", "F32", "int1", rows=72 * 1024)
+    peak_of_one, predicted_for_one, _ = run_in(memory_mib=512)
+    peak, predicted, sizing = run_in(memory_mib=1024)
+    assert sizing.has_second_buffer
+    assert peak <= predicted
+    assert peak - peak_of_one > 128 * MIB
+    assert peak - peak_of_one == pytest.approx(predicted - predicted_for_one, rel=0.1)
 
 
-def check_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
+def check_encoded_round(method, patch, dtype, sent, **sizes):
+    peak, predicted, sizing = run_encoded_round(method, patch, dtype, sent, **sizes)
+    assert peak == pytest.approx(predicted, rel=0.1), (
+        f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {sizing}"
+    )
+
+
+def run_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
+    """Return the reducer's measured and predicted peaks, and its sizing."""
     values = np.tile(np.linspace(-1, 1, 1024, dtype="f4"), rows)
     base = values.astype(BF16) if dtype == "BF16" else values
     if sent == "F32":
@@ -253,18 +268,16 @@ def check_encoded_round(method, patch, dtype, sent, *, rows, memory_mib):
     assert finished.succeeded, finished
     assert {attempt["outcome"] for attempt in finished.document["attempts"]} == {"Done"}
     plan, peak = next(filter(None, plans)), finished.document["max_reducer_rss_bytes"]
+    sizing = plan.with_second_buffer(plan.sizing, memory_mib)
     predicted = memory.Footprint(
         header_bytes=plan.header_length,
         sources=len(plan.sources),
         task_bytes=plan.task_bytes,
         method=plan.work,
         bodies=plan.tasks.bodies,
-    ).predict_peak(plan.with_second_buffer(plan.sizing, memory_mib), width=plan.tasks.width)
+    ).predict_peak(sizing, width=plan.tasks.width)
     assert predicted <= memory.usable(memory_mib)
-    assert peak == pytest.approx(predicted, rel=0.1), (
-        f"predicted {predicted / MIB:.1f} MiB, was {peak / MIB:.1f}, {plan.sizing}"
-    )
-    return peak
+    return peak, predicted, sizing
 
 
 TWO_PASSES = {

@@ -7,12 +7,14 @@ from dataclasses import replace
 import pytest
 import safetensors.numpy
 from support.large_model import enlarge
+from support.round_kit import PREFIX, spec
 from support.secure_kit import SERIES_ID, identity_of
 from support.series_kit import series as series_resource
 from support.sized_series import tensors_of
 
 from gradsharding.planning.sizing.tuning import DEFAULT
 from gradsharding.platforms.aws_lambda.prices import egress_usd
+from gradsharding.sdk.inspection.preview import preview
 
 MODEL = "digits/0.safetensors"
 ON_LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}
@@ -124,6 +126,19 @@ def test_second_buffer_shortens_the_estimate(bucket, plan, wired):
     wired["tuning"] = replace(DEFAULT, assumes_second_buffer=False)
     with_one = plan(int1_series(1769), "--estimate")["estimate"]
     assert with_two["seconds"] < with_one["seconds"]
+
+
+def test_estimate_counts_fewer_parts_if_sites_upload_to_aws(bucket):
+    put_model(bucket, f"{PREFIX}a.safetensors", size=500 << 20)
+
+    def puts(**store):
+        wanted = spec(function=ON_LAMBDA, aggregation=MEAN, updates_minCount=1)
+        wanted = replace(wanted, store=replace(wanted.store, **store))
+        return preview(wanted, bucket, bucket)["estimate"]["puts"]
+
+    on_aws = puts(endpoint=None)
+    assert puts(endpoint="https://minio.example") == on_aws + 32 - 8
+    assert puts(endpoint=None, public_endpoint="https://gateway.example") == on_aws + 32 - 8
 
 
 def test_secure_series_gets_the_promised_time(bucket, plan):
