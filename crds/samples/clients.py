@@ -1,8 +1,9 @@
-"""Simulate eight clients that each train a small classifier and upload it as a .safetensors file.
+"""Simulate eight clients that each train a classifier and upload it as a .safetensors file.
 
-Each client sees only four of the ten classes, so its own model is poor, but the weighted mean is
-accurate. The data is synthetic: ten clusters of points in 64 dimensions. A real client needs only
-the last step, which is to PUT one object.
+Each client sees only four of the ten classes, so its own model is poor, but the weighted mean knows
+them all. The data is synthetic: noisy copies of ten random images. Their 768 x 768 pixels make a
+model of 22.5 MiB, enough for four shards. A real client needs only the last step, which is to PUT
+one object.
 
 To run without a cluster, start ``gradsharding store`` and export the variables that it prints.
 """
@@ -16,26 +17,33 @@ from urllib.parse import urlsplit
 import numpy as np
 from minio import Minio
 
-CLIENTS, CLASSES, PIXELS, STEPS, RATE = 8, 10, 64, 60, 0.5
-CENTRES = np.random.default_rng(7).normal(size=(CLASSES, PIXELS))
+CLIENTS = 8
+CLASSES = 10
+PIXELS = 768 * 768
+STEPS = 3
+RATE = 10 / PIXELS
+CENTRES = np.random.default_rng(7).standard_normal((CLASSES, PIXELS), "f4")
 
 
 def examples(random, count, classes):
-    labels = random.choice(classes, count)
-    return CENTRES[labels] + random.normal(scale=2.5, size=(count, PIXELS)), labels
+    labels = np.resize(classes, count)
+    points = random.standard_normal((count, PIXELS), "f4")
+    points += CENTRES[labels]
+    return points, labels
 
 
 def train(points, labels):
     """Fit a softmax regression by gradient descent, starting from zeros."""
-    weight, bias = np.zeros((CLASSES, PIXELS)), np.zeros(CLASSES)
-    one_hot = np.eye(CLASSES)[labels]
+    weight = np.zeros((CLASSES, PIXELS), "f4")
+    bias = np.zeros(CLASSES, "f4")
+    one_hot = np.eye(CLASSES, dtype="f4")[labels]
     for _ in range(STEPS):
         scores = points @ weight.T + bias
         exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
         error = (exponentials / exponentials.sum(axis=1, keepdims=True) - one_hot) / len(labels)
         weight -= RATE * error.T @ points
         bias -= RATE * error.sum(axis=0)
-    return {"bias": bias.astype("f4"), "weight": weight.astype("f4")}
+    return {"bias": bias, "weight": weight}
 
 
 def safetensors(tensors, num_examples):
@@ -52,11 +60,6 @@ def safetensors(tensors, num_examples):
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text + data
-
-
-def accuracy(tensors):
-    points, labels = examples(np.random.default_rng(0), 2000, CLASSES)
-    return np.mean((points @ tensors["weight"].T + tensors["bias"]).argmax(axis=1) == labels)
 
 
 def setting(name, aws_name):
@@ -83,19 +86,13 @@ def main():
         store.make_bucket(bucket)
     for client in range(CLIENTS):
         random = np.random.default_rng(client + 1)
-        count = int(random.integers(100, 400))
-        model = train(*examples(random, count, random.choice(CLASSES, 4, replace=False)))
-        body = safetensors(model, count)
-        store.put_object(
-            bucket,
-            f"{prefix}client-{client}.safetensors",
-            io.BytesIO(body),
-            len(body),
-        )
-        print(
-            f"client {client}: {count} examples of 4 classes, accuracy {accuracy(model):.2f} on all 10",
-            flush=True,
-        )
+        count = int(random.integers(4, 13))
+        classes = (client + np.arange(4)) % CLASSES
+        body = safetensors(train(*examples(random, count, classes)), count)
+        key = f"{prefix}client-{client}.safetensors"
+        store.put_object(bucket, key, io.BytesIO(body), len(body))
+        size = f"{len(body) / 2**20:.1f} MiB"
+        print(f"client {client}: {count} examples of classes {classes}, {size}", flush=True)
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ spec:
             - {name: PREFIX, value: from-round.yaml}
             - {name: S3_ACCESS_KEY, valueFrom: {secretKeyRef: {name: store-credentials, key: accessKey}}}
             - {name: S3_SECRET_KEY, valueFrom: {secretKeyRef: {name: store-credentials, key: secretKey}}}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 256Mi}}
+          resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 384Mi}}
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false

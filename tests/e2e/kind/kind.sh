@@ -317,7 +317,7 @@ install_chart() {
 
 # The round and its Job are immutable and outputs are never overwritten, so each run replaces both and uses new keys.
 try_sample() {
-  local image
+  local image shards
   connect
   image=$(installed_image)
   kubectl delete -n "$FEDERATION" agground/digits-7 job/digits-7-clients --ignore-not-found "$TIMEOUT"
@@ -327,6 +327,8 @@ try_sample() {
   kubectl wait -n "$FEDERATION" --for=condition=Succeeded "$TIMEOUT" agground/digits-7
   kubectl logs -n "$FEDERATION" job/digits-7-clients
   kubectl get -n "$FEDERATION" agground
+  shards=$(kubectl get -n "$FEDERATION" agground/digits-7 -o 'jsonpath={.status.shards.succeeded}')
+  [ "$shards" = 4 ] || { log "the sample round should have 4 shards, but had '$shards'"; exit 1; }
 }
 
 # A series would resume from its stored models, so each run replaces the sample and uses a new folder of the bucket.
@@ -375,8 +377,9 @@ e2e() { with_test_settings "$PYTEST" -m cluster "$ROOT"/tests/e2e/test_{kind_dem
 
 e2e_all() {
   local node excluded=(
-    --ignore "$ROOT/tests/e2e/test_lambda.py"      # needs AWS's Lambda emulator, and permission to create cgroups
-    --ignore "$ROOT/tests/e2e/test_site_chart.py"  # mounts this machine's folders into its pods
+    --ignore "$ROOT/tests/e2e/test_lambda.py"         # needs AWS's Lambda emulator, and permission to create cgroups
+    --ignore "$ROOT/tests/e2e/test_site_chart.py"     # mounts this machine's folders into its pods
+    --ignore "$ROOT/tests/e2e/test_large_updates.py"  # needs 14 GB of disk
   )
   connect
   node=$(node_address)

@@ -76,6 +76,10 @@ def test_step_without_kind_cluster_contacts_nothing(machine, run, step):
     assert machine.contexts() == set()
 
 
+def test_sample_round_must_have_four_shards(run):
+    assert "'1'" in run("try_sample", status=1, STUB_SHARDS="1")
+
+
 def test_other_context_is_used_when_named(machine, run):
     run("install_minio", "install_chart", "try_sample", "e2e", "remove", E2E_CONTEXT="scratch")
     assert machine.contexts() == {"scratch"}
