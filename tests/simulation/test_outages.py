@@ -16,6 +16,10 @@ WITHOUT_WAITING = {"onSilentMembers": None}
 only_run = pytest.mark.parametrize("start_real", ["run"], indirect=True)
 
 
+def soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
 def assert_nothing_is_lost(world):
     assert world.settle() is Reason.FINISHED
     assert len(world.ledger.counted) == world.spec["rounds"]
@@ -38,7 +42,7 @@ def await_phase_end(world, phase):
 
 
 @pytest.mark.parametrize(
-    ("fault", "fields"), [(Fault.DOWN, {}), (Fault.READ_ONLY, {}), (Fault.FULL, SECURE)]
+    ("fault", "fields"), [(Fault.DOWN, {}), soak(Fault.READ_ONLY, {}), (Fault.FULL, SECURE)]
 )
 def test_round_waits_for_a_store_that_only_its_functions_cannot_use(start_real, fault, fields):
     world = start_real(rounds=1, **fields)
@@ -47,7 +51,7 @@ def test_round_waits_for_a_store_that_only_its_functions_cannot_use(start_real, 
 
 
 @pytest.mark.parametrize(
-    ("fault", "party"), [(Fault.DOWN, SITES), (Fault.HANG, "b"), (Fault.FULL, SITES)]
+    ("fault", "party"), [soak(Fault.DOWN, SITES), (Fault.HANG, "b"), (Fault.FULL, SITES)]
 )
 def test_round_waits_for_sites_that_are_cut_off(start_real, fault, party):
     world = start_real(rounds=1)
@@ -56,7 +60,9 @@ def test_round_waits_for_sites_that_are_cut_off(start_real, fault, party):
     assert_nothing_is_lost(world)
 
 
-@pytest.mark.parametrize("fault", Fault)
+@pytest.mark.parametrize(
+    "fault", [Fault.DOWN, Fault.HANG, Fault.NEARLY_FULL, soak(Fault.FULL), soak(Fault.READ_ONLY)]
+)
 def test_outage_of_the_store_extends_the_deadline(start_real, fault):
     seconds = 220 if fault is Fault.DOWN else 60  # longer than a round's own retries
     world = start_real(rounds=1, deadline_seconds=seconds + 30, **WITHOUT_WAITING)
@@ -92,6 +98,7 @@ def test_secure_round_is_unmasked_without_a_dropout(start_real):
     assert sorted(training.site for training in world.ledger.participants(1)) == ["a", "b", "c"]
 
 
+@pytest.mark.soak
 def test_secure_round_is_lost_if_too_many_drop_out_after_the_key_exchange(start_real):
     world = start_real(rounds=2, **SECURE)
     await_training(world, 1)
