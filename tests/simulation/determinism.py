@@ -8,13 +8,30 @@ from contextlib import contextmanager
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from simulation.threads import simulated_threading
 
 from gradsharding import parallel
 from gradsharding.api.spec import parse_round
+from gradsharding.client.connection.waiting import PollSchedule
 from gradsharding.client.objects import receiving
 from gradsharding.client.series.access import renewal
+from gradsharding.execution.dispatcher import Dispatcher
+from gradsharding.execution.update_urls import UpdateUrls
+from gradsharding.rounds.reconcile import Round, RoundOptions
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.outages import Watch
+
+THREADED_MODULES = (
+    "threads",
+    "series.stepping.step",
+    "client.secure.entered_round",
+    "client.secure.dropout_notice",
+    "client.series.access.renewal",
+)
+"""These start threads that wait, or hold a lock during a request."""
+
+FILE_POLL_SECONDS = 2.0
+"""Rarer than the product's, to save CPU time."""
 
 REAL_CLOCKS = (time.time, time.monotonic)
 
@@ -65,7 +82,40 @@ def deterministic(scheduler, network, folder):
         yield
 
 
-def fix_secrets(patch):
+@contextmanager
+def scheduled_threads(world):
+    """Put the product's threads and loops under the scheduler, and let the checks follow them."""
+    scheduler = world.scheduler
+
+    def runner():
+        return world.runners[scheduler.process.name]
+
+    def attended(method):
+        def call(round_, *arguments, **options):
+            scheduler.actor.owner = round_
+            world.attendance.record_sample(round_.context.spec.sample)
+            return method(round_, *arguments, **options)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in THREADED_MODULES:
+            patch.setattr(f"gradsharding.{module}.threading", simulated_threading(scheduler))
+        _fix_secrets(patch)
+        _rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
+        patch.setattr(Round, "reconcile", attended(Round.reconcile))
+        patch.setattr(Round, "peek", attended(Round.peek))
+        patch.setattr("gradsharding.sdk.rounds.preflight", _nothing)  # it races real threads
+        patch.setattr("gradsharding.sdk.series.SeriesSession", lambda *_, **__: runner().session)
+        patch.setattr("gradsharding.sdk.series_loop.SeriesStepper", lambda *_, **__: runner())
+        patch.setattr("gradsharding.sdk.series_loop.POLL_SECONDS", FILE_POLL_SECONDS)
+        try:
+            yield
+        finally:
+            scheduler.end_processes()
+
+
+def _fix_secrets(patch):
     """Repeat the secrets of secure rounds, which a model's ETag depends on."""
     entropy = random.Random(0)
 
@@ -77,7 +127,7 @@ def fix_secrets(patch):
     patch.setattr(X25519PrivateKey, "generate", generate)
 
 
-def rebind_clocks(patch, *classes):
+def _rebind_clocks(patch, *classes):
     """Replace the real clocks that constructors have as default arguments."""
 
     def virtual(value):

@@ -4,26 +4,20 @@ They cost more CPU time than ``local_runner`` and ``cluster``, which take the sa
 simple pauses of their own. Only these runners can tell whether an outage costs a round.
 """
 
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
-import pytest
 from simulation.cluster import Operator
-from simulation.determinism import fix_secrets, rebind_clocks
 from simulation.functions import Functions
 from simulation.runner import Runner
-from simulation.threads import Event, EventLoop, Thread, simulated_threading
+from simulation.threads import Event, EventLoop, Thread
 
-from gradsharding.client.connection.waiting import PollSchedule
 from gradsharding.errors import StoreError
-from gradsharding.execution.dispatcher import Dispatcher
-from gradsharding.execution.update_urls import UpdateUrls
 from gradsharding.kube.runtime.driver_factory import DriverFactory, RoundIdentity
 from gradsharding.kube.runtime.secrets import RotatingKeys
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.rounds.reconcile import Round, RoundOptions
 from gradsharding.rounds.state.step import Intent
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
@@ -31,52 +25,7 @@ from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.edits import members_of
 from gradsharding.series.stepping.step import StartRound
 
-THREADED_MODULES = (
-    "threads",
-    "series.stepping.step",
-    "client.secure.entered_round",
-    "client.secure.dropout_notice",
-    "client.series.access.renewal",
-)
-"""These start threads that wait, or hold a lock during a request."""
-
-FILE_POLL_SECONDS = 2.0
-"""Rarer than the product's, to save CPU time."""
-
 STATUS_LAG_SECONDS = 0.2
-
-
-@contextmanager
-def real_loops(world):
-    """Put the product's threads and loops under the scheduler, and let the checks follow them."""
-    scheduler = world.scheduler
-
-    def runner():
-        return world.runners[scheduler.process.name]
-
-    def attended(method):
-        def call(round_, *arguments, **options):
-            scheduler.actor.owner = round_
-            world.attendance.record_sample(round_.context.spec.sample)
-            return method(round_, *arguments, **options)
-
-        return call
-
-    with pytest.MonkeyPatch.context() as patch:
-        for module in THREADED_MODULES:
-            patch.setattr(f"gradsharding.{module}.threading", simulated_threading(scheduler))
-        fix_secrets(patch)
-        rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
-        patch.setattr(Round, "reconcile", attended(Round.reconcile))
-        patch.setattr(Round, "peek", attended(Round.peek))
-        patch.setattr("gradsharding.sdk.rounds.preflight", _ignore)  # it races real threads
-        patch.setattr("gradsharding.sdk.series.SeriesSession", lambda *_, **__: runner().session)
-        patch.setattr("gradsharding.sdk.series_loop.SeriesStepper", lambda *_, **__: runner())
-        patch.setattr("gradsharding.sdk.series_loop.POLL_SECONDS", FILE_POLL_SECONDS)
-        try:
-            yield
-        finally:
-            scheduler.end_processes()
 
 
 class RealRun(Runner):

@@ -21,7 +21,7 @@ import safetensors.numpy
 from simulation import invariants
 from simulation.attendance import Attendance
 from simulation.cluster import Cluster, Operator
-from simulation.determinism import deterministic
+from simulation.determinism import deterministic, scheduled_threads
 from simulation.duplicates import Duplicates
 from simulation.evaluations import Evaluations
 from simulation.features import BUCKET, edited, member_names, parse
@@ -35,7 +35,7 @@ from simulation.network import Network
 from simulation.oracle import MIN_QUANTIZED
 from simulation.outages import Outages
 from simulation.promptness import Promptness
-from simulation.real_loops import RealOperator, RealRun, real_loops
+from simulation.real_loops import RealOperator, RealRun
 from simulation.retention import Retention
 from simulation.samples import Samples
 from simulation.scheduler import Scheduler, Violation, require
@@ -78,7 +78,7 @@ def simulated(mode, spec, seed=0, limits=DEFAULT_LIMITS, has_real_loops=False):
         network = Network(store, scheduler, world.outages)
         stack.enter_context(deterministic(scheduler, network, folder))
         if has_real_loops:
-            stack.enter_context(real_loops(world))
+            stack.enter_context(scheduled_threads(world))
         stack.callback(world.stop_sites)
         world.start()
         yield world
