@@ -322,7 +322,9 @@ class _Invocation:
             else:
                 start, end = self._state_range(block) if self._reads_state else (0, 0)
                 held = feeder.add_sources(block, end - start)
-            if shares_buffer and self._settle() and not self._in_time(part.end - block.end, size):
+            # With a second buffer, the previous upload can end and prove slow during any block.
+            checks_budget = self._settle() if shares_buffer else number > 0
+            if checks_budget and not self._in_time(part.end - block.end, size):
                 return False
             with self._stage("fold"):
                 self._finish(block, held, self._output_slices(number, block, bodies))

@@ -45,6 +45,7 @@ from gradsharding.platforms.base import (
     ReportsCapacity,
     StoreFailed,
     Throttled,
+    TimedOut,
     Unreachable,
     WaitReason,
 )
@@ -74,11 +75,12 @@ def _may_need_one_buffer(end: ReduceResult | Exception) -> bool:
     """Check whether a second part buffer can explain how an invocation ended.
 
     Reducers before 0.8.0 reject a task that asks for one. A crash counts too, because a platform
-    cannot always tell that it was an out-of-memory kill.
+    cannot always tell that it was an out-of-memory kill. So does a timeout, because folding during
+    the first upload slows that upload down.
     """
     if isinstance(end, StoreFailed):
         return False
-    return isinstance(end, OutOfMemory | FunctionFailed) or _is_outdated(end)
+    return isinstance(end, OutOfMemory | FunctionFailed | TimedOut) or _is_outdated(end)
 
 
 class Dispatcher:

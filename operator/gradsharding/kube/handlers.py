@@ -70,7 +70,8 @@ class _RoundPass:
             is_due = await self._wait_for_step()
             return await self._step() if is_due else 0.0
         finally:
-            # Kopf sends the patch from this task. While it retries, the round is not stuck.
+            # Kopf sends the patch from this task, and may retry for long. The liveness check must
+            # not take that delay for a stuck round.
             self._reconciler.writer = asyncio.current_task() if self._patch else None
 
     async def _repeat_final_status(self) -> float:

@@ -10,7 +10,7 @@ from support.round_kit import Clock, make_round, run
 
 from gradsharding.custom_methods.method_file import declare
 from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import FunctionFailed, OutOfMemory, StoreFailed
+from gradsharding.platforms.base import FunctionFailed, OutOfMemory, StoreFailed, TimedOut
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.sdk.inspection.preview import preview
 
@@ -48,7 +48,9 @@ def test_only_int1_tasks_of_several_parts_get_it(bucket, patch, shards, expected
     assert {tuning.has_second_buffer for tuning in tunings} == {expected}
 
 
-@pytest.mark.parametrize("error", [OutOfMemory("killed"), FunctionFailed("exited")], ids=repr)
+@pytest.mark.parametrize(
+    "error", [OutOfMemory("killed"), FunctionFailed("exited"), TimedOut("stopped")], ids=repr
+)
 def test_retry_drops_it_and_keeps_its_attempts_and_ranges(bucket, error):
     finished, (first, second) = finish(bucket, fail_first(error), function_backoffLimit=1)
     assert finished.succeeded, finished

@@ -142,9 +142,10 @@ class MultipartUpload:
     def _earlier_part_bytes(
         self, stored: list[tuple[int, str]], journal: PartJournal
     ) -> int | None:
-        """Return the size of the stored parts, if an upload to AWS began in those of other stores.
+        """Return the part size of an interrupted upload to AWS, if it is below this call's.
 
-        Releases before 0.8.0 sent such parts, and so does a site while it uses a proxy.
+        Releases before 0.8.0 sent smaller parts, and so does a site while it uses a proxy. The
+        size is the one at which this content has the MD5 of a stored part.
         """
         if not stored:
             return None

@@ -260,6 +260,34 @@ def test_slow_upload_ends_invocation_as_partial(server, shard, buffers):
     assert server.objects["part-2"] == shard.part_body(2)
 
 
+@pytest.mark.parametrize("buffers", [1, 2])
+def test_part_is_abandoned_as_soon_as_the_upload_proves_slow(server, buffers):
+    """Folding the rest of it could reach the timeout, and lose the uploaded part's record."""
+    shard = make_shard(server, [("F32", 11_000)], [3, 1, 2, 5], part_bytes=4 * 4096, prefetch=1)
+    task = with_buffers(shard.task, buffers)
+    task = replace(task, budget_seconds=600.0, tuning=replace(task.tuning, range_bytes=4096))
+    first_part_bytes = SOURCES * task.parts[0].end
+    is_in_second_part = threading.Event()
+    is_uploaded = threading.Event()
+
+    def progress(count):
+        if count > first_part_bytes:
+            is_in_second_part.set()
+            assert is_uploaded.wait(WAIT)
+
+    class Slow(Uploader):
+        def _work(self, bodies):
+            is_in_second_part.wait(WAIT)
+            super()._work(bodies)
+            self.slowest = 1.0
+            is_uploaded.set()
+
+    result = run(server, task, progress=progress, uploader=Slow)
+    assert result.outcome is Outcome.PARTIAL
+    assert [part.number for part in result.parts] == [1]
+    assert first_part_bytes < result.bytes_read <= first_part_bytes + SOURCES * 4096
+
+
 def test_upload_thread_start_failure_is_memory_error(server, shard, monkeypatch):
     start = threading.Thread.start
 
