@@ -59,6 +59,7 @@ def upload(bucket, key, header, blocks):
         body=chain([header], (tensor.tobytes() for tensor in tensors)),
         headers={"Content-Length": str(size)},
         retries=False,
+        timeout=300,
     )
     assert response.status == 200, response.data
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 LAYERS = 32
 _MEMORY_MIB = 128
-_SHARDS = 4
+_CONCURRENCY = 4
 _POLL_SECONDS = 0.5
 _TIMEOUT_SECONDS = 3600
 
@@ -60,7 +60,7 @@ def round_resource(endpoint: str, bucket: str) -> dict[str, Any]:
             "store": {"endpoint": endpoint, "region": REGION, "credentialsSecretName": SECRET_NAME},
             "updates": {"bucket": bucket, "prefix": UPDATES, "minCount": count, "maxCount": count},
             "output": {"bucket": bucket, "key": OUTPUT + INDEX, "split": "AsUpdates"},
-            "function": {"memoryMiB": _MEMORY_MIB, "shards": _SHARDS},
+            "function": {"memoryMiB": _MEMORY_MIB, "maxConcurrency": _CONCURRENCY},
         },
     }
 
@@ -88,6 +88,7 @@ def measure(release: Release, store: Store, layout: Layout) -> dict[str, Any]:
         "tensors": len(layout.tensors),
         "files": len(checkpoints.files),
         "shards": len({attempt["shard"] for attempt in attempts}),
+        "concurrency": _CONCURRENCY,
         "memory_mib": _MEMORY_MIB,
         "seconds": round(seconds, 1),
         "reducer_peak_bytes": manifest["max_reducer_rss_bytes"],
