@@ -121,6 +121,7 @@ def _set_standing(status: Json, standing: SeriesStanding) -> None:
 
 _TRANSIENT_WITH_EVENT = (
     WarningCode.DISCARD_IGNORED,
+    WarningCode.ROUND_NOT_REPEATED,
     WarningCode.MEMBER_UNUSED,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
