@@ -78,7 +78,7 @@ def fail_with(error):
 
 
 def test_poll_only_reads_and_its_requests_do_not_grow_with_the_series(start, bucket):
-    series, costs = start(rounds=9, **EVALUATED), []
+    series, costs = start(rounds=10, **EVALUATED), []  # the last round needs one request less
     following = watcher(series)
     for numbers in (range(1, 5), range(5, 9)):
         series.play(*numbers)
