@@ -121,7 +121,7 @@ class RoundSpec:
     """Whether the series adds members to the sample if the round misses its quorum, so that the round
     waits instead of failing. It reaches a round in a cluster as the annotation ``RESERVE``."""
     widenings: int = field(default=0, compare=False)
-    """How often the sample has grown after a missed quorum. Its annotation is ``WIDENINGS``."""
+    """The number of times that the sample grew after a missed quorum. Its annotation is ``WIDENINGS``."""
 
     @property
     def prefixes(self) -> tuple[str, ...]:

@@ -90,7 +90,7 @@ class LeftOutUpdate(NamedTuple):
 
 
 class PlanRecord(NamedTuple):
-    """How the last revision of a round divided its work."""
+    """The parts and shards of the last revision of a round."""
 
     revision: int
     shards: int
