@@ -79,6 +79,9 @@ def measure(release: Release, store: Store, layout: Layout) -> dict[str, Any]:
     operator = release.usage()
     manifest = json.loads(store.bucket.get(OUTPUT + INDEX + MANIFEST_SUFFIX) or "{}")
     attempts = manifest["attempts"]
+    outcomes = dict(Counter(attempt["outcome"] for attempt in attempts))
+    if outcomes.keys() & {"OutOfMemory", "FunctionFailed"}:
+        raise SystemExit(f"A reducer was killed or failed, so its peak is unknown: {outcomes}.")
 
     say(f"the round took {seconds:.0f} s; checking every element")
     return {
@@ -93,7 +96,7 @@ def measure(release: Release, store: Store, layout: Layout) -> dict[str, Any]:
         "seconds": round(seconds, 1),
         "reducer_peak_bytes": manifest["max_reducer_rss_bytes"],
         "operator_peak_mib": round(operator.peak_mib, 1),
-        "invocations": dict(Counter(attempt["outcome"] for attempt in attempts)),
+        "invocations": outcomes,
         "retries": release.retries().total(),
         "kernels": manifest["kernels"],
         "load": round(load, 1),
