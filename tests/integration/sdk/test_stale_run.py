@@ -40,7 +40,7 @@ def ignore(_value):
     pass
 
 
-def run(bucket, before_round=ignore):
+def run(bucket, before_round=ignore, spec=SKIPPING, notify=ignore):
     def observe(number):
         before_round(number)
         return nullcontext(ProgressReporter(ignore))
@@ -51,8 +51,23 @@ def run(bucket, before_round=ignore):
         tuning=SMALL,
         timing=SOON,
     )
-    callbacks = SeriesCallbacks(observe, ignore, ignore)
-    return execute_series(SKIPPING, runtime, "local", callbacks, asyncio.run)
+    callbacks = SeriesCallbacks(observe, notify, ignore)
+    return execute_series(spec, runtime, "local", callbacks, asyncio.run)
+
+
+def stop_at_round_3(number):
+    if number == 3:
+        raise InterruptedError
+
+
+def test_restarted_run_says_why_it_does_not_repeat_a_round(bucket):
+    with pytest.raises(InterruptedError):
+        run(bucket, stop_at_round_3)
+    fill(bucket, rounds=(2,))
+    messages = []
+    result = run(bucket, spec=replace(SKIPPING, on_round_failure="Stop"), notify=messages.append)
+    assert sum(message.startswith("warning: RoundNotRepeated") for message in messages) == 1
+    assert (result.completed, result.skipped) == (2, (2,))
 
 
 def test_stale_run_does_not_revive_a_skipped_round(bucket):
@@ -70,11 +85,6 @@ def test_stale_run_does_not_revive_a_skipped_round(bucket):
 
 def test_open_round_keeps_its_model_if_a_skipped_one_succeeds_after_all(bucket):
     """A stale run of an earlier release does revive the round."""
-
-    def stop_at_round_3(number):
-        if number == 3:
-            raise InterruptedError
-
     with pytest.raises(InterruptedError):
         run(bucket, stop_at_round_3)
     assert pointer(bucket).collects(3)
