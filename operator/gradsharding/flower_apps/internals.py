@@ -14,6 +14,7 @@ from gradsharding.flower_apps.instructions import EVALUATE, TRAIN
 from gradsharding.flower_apps.project import Config
 from gradsharding.joining.errors import SetupError
 
+OLDEST_VERSION = "1.29"
 TESTED_VERSION = "1.42"
 
 # Flower and its datasets library read these when they are imported.
@@ -27,8 +28,8 @@ def _requiring_flower() -> Iterator[None]:
         yield
     except (ImportError, AttributeError, KeyError, TypeError) as error:
         raise SetupError(
-            f"Flower is missing, or lacks something that --flower needs ({error}). The tested "
-            f"version is {TESTED_VERSION}: run pip install 'flwr=={TESTED_VERSION}.*'."
+            f"Flower is missing, or lacks something that --flower needs ({error}). It works with "
+            f"{OLDEST_VERSION} to {TESTED_VERSION}: run pip install 'flwr=={TESTED_VERSION}.*'."
         ) from None
 
 
@@ -41,7 +42,11 @@ with _requiring_flower():
     from flwr.server.workflow import DefaultWorkflow
     from flwr.serverapp import ServerApp
     from flwr.serverapp.strategy import Result, Strategy
+
+try:
     from flwr.supercore.task_identity import TaskIdentity
+except ModuleNotFoundError:  # The messages of Flower 1.29 and 1.36 need no identity.
+    TaskIdentity = None
 
 __all__ = ["ClientApp", "History", "Parameters", "Result", "Server", "ServerApp", "records"]
 
@@ -63,9 +68,10 @@ _SECURE_AGGREGATION = (
 def new_context(node: int, node_config: Config, run_config: Config, state: Any) -> Any:
     """Return an app's context, and set the identity that every new message reads."""
     with _requiring_flower():
-        TaskIdentity.run_id = RUN_ID
-        TaskIdentity.task_id = 1
-        TaskIdentity.node_id = node
+        if TaskIdentity is not None:
+            TaskIdentity.run_id = RUN_ID
+            TaskIdentity.task_id = 1
+            TaskIdentity.node_id = node
         return records.Context(RUN_ID, node, node_config, state, run_config)
 
 

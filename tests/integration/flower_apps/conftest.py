@@ -1,4 +1,4 @@
-"""Run programs in Flower's environment, which ``make flower`` creates."""
+"""Run programs in Flower's environment, which ``make flower`` creates or ``TESTS_FLOWER`` names."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-FLOWER = ROOT / ".venv-flower"
+FLOWER = ROOT / os.environ.get("TESTS_FLOWER", ".venv-flower")
 
 
 class FlowerPython:

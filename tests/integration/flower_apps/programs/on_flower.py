@@ -8,11 +8,11 @@ import json
 import runpy
 import sys
 import tomllib
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 from flwr.app import Context, RecordDict
-from flwr.supercore.task_identity import TaskIdentity
 
 
 class Grid:
@@ -39,5 +39,8 @@ folder = Path(sys.argv[1])
 project = tomllib.loads((folder / "pyproject.toml").read_text())
 run_config = project["tool"]["flwr"]["app"]["config"] | json.loads(sys.argv[2])
 app = runpy.run_path(str(folder / f"{folder.name}_app.py"))
-TaskIdentity.run_id = TaskIdentity.task_id = TaskIdentity.node_id = 1
+with suppress(ModuleNotFoundError):  # The oldest supported Flower has none.
+    from flwr.supercore.task_identity import TaskIdentity
+
+    TaskIdentity.run_id = TaskIdentity.task_id = TaskIdentity.node_id = 1
 app["server"](Grid(app["client"], run_config), Context(1, 1, {}, RecordDict(), run_config))
