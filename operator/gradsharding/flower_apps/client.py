@@ -1,6 +1,8 @@
 """Send one message to a ClientApp, and read its reply."""
 
 import hashlib
+import re
+from collections.abc import Callable
 from contextlib import chdir
 from pathlib import Path
 from typing import Any
@@ -10,27 +12,48 @@ from gradsharding.flower_apps import internals
 from gradsharding.flower_apps.arrays import from_record
 from gradsharding.flower_apps.instructions import Instructions, are_unnamed
 from gradsharding.flower_apps.internals import GET_PARAMETERS, records
-from gradsharding.flower_apps.project import Config, FlowerApp
+from gradsharding.flower_apps.project import PARTITION, PARTITION_PLACEHOLDER, Config, FlowerApp
 from gradsharding.formats import quoted
 from gradsharding.formats.header import listed
-from gradsharding.joining.errors import TrainerCrashed
+from gradsharding.joining.errors import SetupError, TrainerCrashed
 from gradsharding.joining.functions import without_promotion
 from gradsharding.joining.loading import load_instance
 from gradsharding.joining.weights import Weights, as_arrays
 from gradsharding_reducer.task import MAX_WEIGHT
 
+_SITE_NUMBER = re.compile(r"(?i)c?id|(client|node|partition|site)[-_]?(id|idx|index)?")
+
 
 class _NodeConfig(dict[str, Any]):
     """Says how to set a missing value. A default partition would give all sites the same data."""
 
+    warning: str | None = None
+
     def __missing__(self, name: str) -> Any:
-        raise KeyError(f"this site has no {name}: set it with --node-config '{name}=VALUE'")
+        raise KeyError(_missing_value(name))
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        if name not in self and default is not None and _SITE_NUMBER.fullmatch(name):
+            cause = _missing_value(name)
+            self.warning = f"the app's default may give all sites the same data, because {cause}"
+        return super().get(name, default)
+
+
+def _missing_value(name: str) -> str:
+    message = f"this site has no {name}: set it with --node-config '{name}=VALUE'"
+    if name == PARTITION:
+        return message
+    return f"{message}. In a trial, {PARTITION_PLACEHOLDER} in VALUE is each site's number from 0"
 
 
 class Node:
     """The ClientApp of a named site. The constructor imports it, and raises SetupError."""
 
     def __init__(self, app: FlowerApp, site: str) -> None:
+        if any(PARTITION_PLACEHOLDER in str(value) for value in app.node_config.values()):
+            raise SetupError(
+                f"--node-config uses {PARTITION_PLACEHOLDER}, but {_missing_value(PARTITION)}"
+            )
         self._app = app
         self._client = load_instance(app.client, app.folder, internals.ClientApp, "--flower")
         internals.check_client(self._client)
@@ -67,17 +90,13 @@ class Node:
         return from_record(_only(reply.array_records, "ArrayRecord"))
 
 
-def reply_weights(reply: Any, model: Weights) -> Weights:
+def reply_weights(
+    reply: Any, model: Weights, is_aggregated: Callable[[str], bool] = lambda _: True
+) -> Weights:
     """Return a reply's arrays under the model's names. Raises UpdateError."""
     weights = from_record(_only(reply.array_records, "ArrayRecord"))
     if weights.keys() != model.keys():
-        is_list = are_unnamed(weights) or are_unnamed(model)
-        if not is_list or len(weights) != len(model):
-            different = listed(sorted(weights.keys() ^ model.keys()))
-            raise UpdateError(
-                f"it must have the same arrays as the model, but differs in {different}"
-            )
-        weights = dict(zip(model, weights.values(), strict=True))
+        weights = _match_names(weights, model, list(filter(is_aggregated, model)))
     dtypes = {name: array.dtype for name, array in model.items()}
     for name, array in weights.items():
         # Apps for scikit-learn start from float64 zeros, and train in the dtype of their data.
@@ -91,6 +110,21 @@ def reply_weights(reply: Any, model: Weights) -> Weights:
                 )
             weights[name] = array.astype(dtypes[name])
     return without_promotion(as_arrays(weights, "its arrays"), dtypes)
+
+
+def _match_names(weights: Weights, model: Weights, aggregated: list[str]) -> Weights:
+    """Accept a list, and a reply without arrays that the series excludes. Raises UpdateError."""
+    if are_unnamed(weights) or are_unnamed(model):
+        for names in (list(model), aggregated):
+            if len(weights) == len(names):
+                return dict(zip(names, weights.values(), strict=True))
+    elif set(aggregated) <= weights.keys() <= model.keys():
+        return weights
+    different = listed(sorted(weights.keys() ^ model.keys()))
+    message = f"it must have the same arrays as the model, but differs in {different}"
+    if len(weights) < len(model):
+        message += ". To keep arrays at the sites, create the series with --exclude for just those"
+    raise UpdateError(message)
 
 
 def reply_metrics(reply: Any, kind: str, instructions: Instructions) -> tuple[Config, int]:

@@ -14,6 +14,8 @@ from gradsharding.joining.errors import SetupError
 Config = dict[str, Any]
 
 PARTITION = "partition-id"
+PARTITION_PLACEHOLDER = "{partition-id}"
+"""Stands for the site's ``partition-id`` in the other values of its node config."""
 SERVER_SCORES = "GRADSHARDING_FLOWER_SCORES"
 """The variable by which a trial tells its sites where it writes the results of ``evaluate_fn``."""
 
@@ -50,7 +52,7 @@ class FlowerApp:
     def at_partition(self, index: int, count: int) -> Self:
         """Return the app of a simulated site, with the values that Flower's simulator sets."""
         partition = {PARTITION: index, "num-partitions": count}
-        return replace(self, node_config=partition | self.node_config)
+        return replace(self, node_config=_expand(partition | self.node_config))
 
     def arguments(self) -> list[str]:
         """Return the options that give another command this app."""
@@ -85,7 +87,21 @@ def read_app(folder: Path, run_config: Iterable[str], node_config: Iterable[str]
             known = abbreviate(list(defaults), 12) or "none"
             raise SetupError(f"--run-config: {file} has no value {name!r}; it has {known}.")
     node = _parse_option("--node-config", node_config)
+    if PARTITION in node:
+        node = _expand(node)
     return FlowerApp(folder, server, client, defaults, overrides, node)
+
+
+def _expand(node_config: Config) -> Config:
+    """Replace the placeholder. A value that has nothing else becomes the number itself."""
+    partition = node_config[PARTITION]
+    expanded = dict(node_config)
+    for name, value in node_config.items():
+        if value == PARTITION_PLACEHOLDER:
+            expanded[name] = partition
+        elif isinstance(value, str):
+            expanded[name] = value.replace(PARTITION_PLACEHOLDER, str(partition))
+    return expanded
 
 
 def spell_config(config: Mapping[str, Any]) -> str:
@@ -113,6 +129,8 @@ def _parse_argument(option: str, argument: str) -> Config:
     if argument.endswith(".toml"):
         return _read_toml(Path(argument))
     lines = _ASSIGNMENT.sub(lambda assignment: f"{assignment[0]}\n", argument)
+    if option == "--node-config":  # TOML would read the bare placeholder as a table.
+        lines = lines.replace(f"={PARTITION_PLACEHOLDER}\n", f'="{PARTITION_PLACEHOLDER}"\n')
     try:
         return tomllib.loads(lines)
     except tomllib.TOMLDecodeError:

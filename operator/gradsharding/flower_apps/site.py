@@ -4,9 +4,11 @@ import json
 import os
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from gradsharding.api.pointer import Validation
 from gradsharding.client.secure.carried_state import carried_state_warning
 from gradsharding.documents.evaluation import evaluated_model
 from gradsharding.errors import UpdateError
@@ -24,6 +26,7 @@ from gradsharding.flower_apps.project import SERVER_SCORES, Config, FlowerApp, s
 from gradsharding.flower_apps.state import CallState
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.metrics import validated
+from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.errors import SetupError, TrainerFailed
 from gradsharding.joining.events import Notice, Problem
 from gradsharding.joining.finished_update import FinishedUpdate
@@ -41,14 +44,17 @@ _STATE_DISCARDED = (
 
 
 class FlowerSite:
-    """A ``Trainer`` and ``Scorer``. ``before_call`` lets a trial seed the app's generators."""
+    """A ``Trainer`` and ``Scorer``. ``around_call`` lets a trial seed the app's generators."""
 
     def __init__(
-        self, app: FlowerApp, site: str, before_call: Callable[[], None] = lambda: None
+        self,
+        app: FlowerApp,
+        site: str,
+        around_call: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._name = app.client
         self._node = Node(app, site)
-        self._before_call = before_call
+        self._around_call = around_call
         self._warnings: set[str] = set()
 
     def __str__(self) -> str:
@@ -63,15 +69,19 @@ class FlowerSite:
         path = task.workspace.update
         remove_path(path)
         model = _model(task, instructions)
+        rules = task.pointer.validation or Validation()
+        patterns = TensorPatterns(rules.include, rules.exclude)
         reply = self._send(task, TRAIN, number, model, instructions)
         try:
             metrics, weight = reply_metrics(reply, TRAIN, instructions)
             if weight == 0:
                 return NoUpdate.NO_EXAMPLES
-            weights = reply_weights(reply, model)
+            weights = reply_weights(reply, model, patterns.takes)
         except UpdateError as error:
             raise TrainerFailed(f"the ClientApp's reply is invalid: {error}") from None
-        write_weights(path, weights, weight)
+        omitted = {name: array for name, array in model.items() if name not in weights}
+        _omitted_names(task, TRAIN, instructions).save("\n".join(omitted).encode())
+        write_weights(path, weights | omitted, weight)
         return FinishedUpdate(path, self._numbers(task, metrics, "update"))
 
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
@@ -101,14 +111,16 @@ class FlowerSite:
         config = with_settings(instructions.config(kind, number) or {}, task.assignment.settings)
         spelled = spell_config(config) or "empty"
         task.on_event(Notice(f"the coordinator's {kind} config for round {number}: {spelled}"))
-        content = _content(kind, model, config, instructions)
-        # The final model is scored as if a further round began, because one may be added.
-        open_round = task.assignment.round + int(task.pointer.has_ended)
-        directory = task.workspace.folder
-        state = CallState(directory, instructions.run_id, open_round, trains=kind == TRAIN)
+        omitted = set(_omitted_names(task, kind, instructions).load().splitlines())
+        sent = {name: array for name, array in model.items() if name.encode() not in omitted}
+        content = _content(kind, sent, config, instructions)
+        state = _call_state(task, kind, instructions.run_id)
         context = self._node.context(self._restore(task, state))
-        self._before_call()
-        reply = self._node.call(kind, number, content, context, instructions.is_legacy)
+        node_config = context.node_config  # The app may replace it.
+        with self._around_call():
+            reply = self._node.call(kind, number, content, context, instructions.is_legacy)
+        if node_config.warning is not None:
+            self._warn_once(task, node_config.warning)
         state.save(internals.serialize_state(context.state))
         if context.state and task.pointer.roster is not None:
             self._warn_once(task, carried_state_warning("context.state"))
@@ -137,6 +149,20 @@ class FlowerSite:
         if message not in self._warnings:
             self._warnings.add(message)
             task.on_event(Problem(message))
+
+
+def _call_state(task: Task, kind: str, identity: str) -> CallState:
+    # The final model is scored as if a further round began, because one may be added.
+    open_round = task.assignment.round + int(task.pointer.has_ended)
+    return CallState(task.workspace.folder, identity, open_round, trains=kind == TRAIN)
+
+
+def _omitted_names(task: Task, kind: str, instructions: Instructions) -> CallState:
+    """Return the record of the arrays that the site's last reply omitted, one name per line.
+
+    Flower's later messages lack them. Ours must too, or initial values would replace a site's own.
+    """
+    return _call_state(task, kind, f"{instructions.run_id}/omitted")
 
 
 def _model(task: Task, instructions: Instructions) -> Weights:

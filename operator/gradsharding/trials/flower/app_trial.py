@@ -20,6 +20,8 @@ from gradsharding.trials.job import Job
 from gradsharding.trials.results import Results
 from gradsharding.trials.workers.seeding import seed_generators
 
+_SEEDED_NOISE = "from which anyone can recompute the clients' random numbers, even privacy noise"
+
 
 def run_app_trial(
     job: Job,
@@ -54,6 +56,8 @@ def run_app_trial(
 
     def take_over(run: StrategyRun) -> Outcome:
         series, rows = translate(run, request, job.model)
+        if not job.is_secure:  # Secure sites run `join`, which sets no seed.
+            rows.append(("seed", f"{job.series.seed or 0}, {_SEEDED_NOISE}"))
         show(rows)
         complete = replace(
             job,

@@ -13,16 +13,24 @@ import numpy as np
 
 def seed_generators(*identity: int | str) -> None:
     """Seed ``random``, NumPy and PyTorch, even if PyTorch is only imported later."""
-    digest = hashlib.sha256(repr(identity).encode()).digest()
+    digest = _digest(identity)
     # NumPy and PyTorch use the same algorithm, so one seed would correlate their numbers.
     np.random.seed(int.from_bytes(digest[:4]))
-    torch_seed = int.from_bytes(digest[4:8])
     random.seed(digest)
     _remove_torch_seeder()
     if torch := sys.modules.get("torch"):
-        torch.manual_seed(torch_seed)
+        torch.manual_seed(torch_seed(*identity))
     else:
-        sys.meta_path.insert(0, _TorchSeeder(torch_seed))
+        sys.meta_path.insert(0, _TorchSeeder(torch_seed(*identity)))
+
+
+def torch_seed(*identity: int | str) -> int:
+    """Return the seed that ``seed_generators`` gives PyTorch."""
+    return int.from_bytes(_digest(identity)[4:8])
+
+
+def _digest(identity: tuple[int | str, ...]) -> bytes:
+    return hashlib.sha256(repr(identity).encode()).digest()
 
 
 @contextmanager

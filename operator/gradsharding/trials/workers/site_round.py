@@ -3,6 +3,7 @@
 import inspect
 import os
 import shlex
+import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -42,13 +43,20 @@ from gradsharding.joining.trainer import Scorer, Trainer
 from gradsharding.joining.workspace import STATE, Workspace
 from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.generators import CopiedGenerators
+from gradsharding.trials.workers.own_seeds import OwnSeeds
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators
 
 if TYPE_CHECKING:
     from gradsharding.flower_apps.site import FlowerSite
 
+_SEEDED_NOISE = (
+    "Opacus draws its noise from the trial's seed, unless it has its own generator. Anyone who "
+    "knows that seed can recompute the noise, so use this trial only to measure accuracy"
+)
+
 _imported_generators = CopiedGenerators()
+_own_seeds = OwnSeeds()
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +150,9 @@ def run_task(work: Work, task: Task) -> list[str]:
         else:
             details = read_tail(task.site.log, log_start)
         raise TaskFailed(f"{error}\n{details}".rstrip()) from error.__cause__
-    return problems + _imported_generators.new_warnings()
+    if "opacus" in sys.modules:
+        problems.append(_SEEDED_NOISE)
+    return [*problems, *_own_seeds.warnings, *_imported_generators.new_warnings()]
 
 
 def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
@@ -214,8 +224,9 @@ def _flower_site(app: FlowerApp, work: Work, task: Task) -> "FlowerSite":
     from gradsharding.flower_apps.site import FlowerSite  # imports Flower
 
     site = task.site
-    seed = partial(seed_generators, work.seed, site.name, task.round)
-    return FlowerSite(app.at_partition(site.index or 0, work.count), site.name, seed)
+    seeded = partial(_own_seeds.calling, work.seed, site.name, task.round)
+    with _own_seeds.importing(work.seed):
+        return FlowerSite(app.at_partition(site.index or 0, work.count), site.name, seeded)
 
 
 def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[..., Any]:
