@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -115,6 +115,9 @@ jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
 flower: .venv/ready $(KERNELS) .venv-flower/ready .venv-torch/ready  ## Test Flower apps, the example app and the adapter, and compare our methods with Flower's
 	$(BIN)/pytest tests/integration/verification/test_against_flower.py tests/integration/flower tests/integration/flower_apps tests/flower_example $(ARGS)
 
+flower-oldest: .venv/ready $(KERNELS) .venv-flower-oldest/ready  ## Test Flower apps with the oldest supported Flower
+	TESTS_FLOWER=.venv-flower-oldest $(BIN)/pytest tests/integration/flower_apps $(ARGS)
+
 nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready .venv-torch/ready  ## Test gradsharding.nvflare in trials and in NVFlare's simulator
 	$(BIN)/pytest tests/integration/nvflare $(ARGS)
 
@@ -136,7 +139,7 @@ format: .venv/ready  ## Apply ruff's fixes and formatting
 lock: .venv/ready  ## Upgrade the locked dependencies
 	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/dev.lock
 	$(BIN)/uv pip compile pyproject.toml --no-emit-package urllib3 --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/reducer.lock
-	for name in flower nvflare torch torch-oldest jax docs fuzz client demo; do \
+	for name in flower flower-oldest nvflare torch torch-oldest jax docs fuzz client demo; do \
 	  $(BIN)/uv pip compile requirements/$$name.in --universal --generate-hashes --python-version 3.11 --quiet --no-header --upgrade -o requirements/$$name.lock || exit 1; \
 	done
 	for name in kernels tracking; do \
@@ -175,7 +178,7 @@ upgrade-test: .venv/ready  ## Upgrade from earlier releases in the middle of a r
 	$(BIN)/python tests/upgrade/run.py $(ARGS)
 
 clean:  ## Remove environments, caches and generated output
-	rm -rf .venv .venv-demo .venv-flower .venv-nvflare .venv-torch .venv-torch-oldest .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output kind-demo.safetensors
+	rm -rf .venv .venv-demo .venv-flower .venv-flower-oldest .venv-nvflare .venv-torch .venv-torch-oldest .venv-jax .venv-tracking .venv-docs .venv-fuzz .venv-arm64 $(dir $(KERNELS))*.so site .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache demo-output kind-demo.safetensors
 
 # The directory is a prerequisite because removing a file changes it. Without kernels the demo still runs, and their tests fail.
 $(KERNELS): reducer_image/kernels $(wildcard reducer_image/kernels/*.[ch]) reducer_image/kernels/build.py .venv/ready

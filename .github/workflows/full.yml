@@ -60,7 +60,7 @@ jobs:
 
   adapters:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v7
         with:
@@ -68,7 +68,7 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
-      - run: make jax flower nvflare tracking
+      - run: make jax flower flower-oldest nvflare tracking
 
   install:
     runs-on: ubuntu-24.04
