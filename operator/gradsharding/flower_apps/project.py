@@ -21,8 +21,8 @@ SERVER_SCORES = "GRADSHARDING_FLOWER_SCORES"
 
 _ASSIGNMENT = re.compile(r"""[^\s=]+=(?:'[^']*'|"(?:[^"\\]|\\.)*"|\S+)""")
 _NEEDS_APP = (
-    "Give the folder of a Flower app. A script that calls start_client or start_server needs "
-    "Flower's server: wrap it in a ClientApp and a ServerApp, or use --function."
+    "Give the folder of a Flower app. For scripts that call start_server, start_client or "
+    "start_simulation, use the app in examples/flower_scripts of the GradsSharding repository."
 )
 
 
