@@ -4,7 +4,7 @@
 #   kubectl apply -n NAMESPACE -f round.yaml
 #   kubectl get -n NAMESPACE agground -w
 #
-# NAMESPACE must be watched by the operator: the Helm release's namespace, or one in `watchNamespaces`.
+# NAMESPACE must be watched by the operator: one in `watchNamespaces`, by default the Helm release's namespace.
 # To run locally, with store credentials from the environment: gradsharding run round.yaml
 # To list all fields: kubectl explain agground.spec --recursive
 apiVersion: gradsharding.dev/v1alpha1

@@ -5,7 +5,7 @@
 #   kubectl apply -n NAMESPACE -f series.yaml
 #   kubectl get -n NAMESPACE agground -w
 #
-# NAMESPACE must be watched by the operator: the Helm release's namespace, or one in `watchNamespaces`.
+# NAMESPACE must be watched by the operator: one in `watchNamespaces`, by default the Helm release's namespace.
 # To run locally, with store credentials from the environment: gradsharding run series.yaml
 # For the sites, see docs/guides/join.md. To list all fields: kubectl explain aggseries.spec --recursive
 apiVersion: gradsharding.dev/v1alpha1
