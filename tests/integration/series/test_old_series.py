@@ -232,7 +232,6 @@ def count_requests(store, age):
 @pytest.mark.soak
 @pytest.mark.timeout(0)
 def test_requests_of_a_very_old_series_at_most_double(store):
-    """Prints the counts for docs/benchmarks/reliability.md."""
     young_rebuild, young = count_requests(store, 100)
     old_rebuild, old = count_requests(store, SOAK_AGE)
     print(f"requests at round 100: {young}, rebuild: {young_rebuild}")
@@ -244,8 +243,6 @@ def test_requests_of_a_very_old_series_at_most_double(store):
 @pytest.mark.soak
 @pytest.mark.timeout(0)
 def test_very_old_series_with_many_members_finds_a_successor_in_little_memory(store):
-    """Prints the peak for docs/benchmarks/reliability.md."""
-
     def forbid_full_listing(operation, key):
         # The memory store builds a listing at once, which would count as the series' memory.
         assert (operation, key) != ("list", "")

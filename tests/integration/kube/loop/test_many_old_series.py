@@ -1,4 +1,9 @@
-"""Restart an operator process beside hundreds of old series, and print its time and memory."""
+"""Restart an operator process beside hundreds of old series, and print its time and memory.
+
+SOAK_SERIES sets the number of series. The API server is a mock, the store is served from memory, and
+the reducer runs in a thread of the operator. Series without summaries must replay their histories.
+The test does not wait for that, so the peak covers only the beginning of the replay.
+"""
 
 import os
 import re
