@@ -4,6 +4,14 @@
 
 Each call trains one part of the rounds, and the last call publishes the result. After an
 interruption, the same command resumes the part. Requires `make torch`.
+
+The model and the trainer are cnn.py and train.py in examples/fashion_mnist. Their settings follow
+NIID-Bench's scripts and Flower's configuration: pixels from 0 to 1 without augmentation, and SGD
+with batches of 64, learning rate 0.01, momentum 0.9 and weight decay 0.00001, reset in each round.
+Updates are weighted by their numbers of images, and only rounds that produce a model count.
+
+Unlike in those, each site scores an equal part of the test images, which gives the same mean.
+For speed on a CPU, the trainer rounds denormal numbers to zero, and pools before ReLU.
 """
 
 from __future__ import annotations

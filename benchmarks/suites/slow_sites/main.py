@@ -5,6 +5,7 @@
 
 Ten `gradsharding join` processes per policy learn scikit-learn's digits. Two sites are five times slower, and the
 only ones with the digits 8 and 9. Sites sleep to emulate their speed, so the policies run concurrently on one store.
+The times include any wait for a core. Final accuracy is the last minute's mean on 360 held-out digits, with one seed.
 """
 
 from __future__ import annotations
@@ -89,6 +90,6 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="gradsharding-") as scratch:
         folder = tempfile.mkdtemp(prefix="slow-sites-", dir=options.folder or scratch)
         run = compare(names, setting, Path(folder).resolve())
-    save("slow_sites", run, options.output, (setting, names) == (default, list(POLICIES)))
+    save("slow_sites", run, options.output)
     print(render("micro/_slow_sites_table.md", run=run))
     return 0

@@ -57,6 +57,6 @@ def test_run_of_some_variants_is_published_beside_the_others(tmp_path):
         options = old["options"] | {"variants": list(curves)}
         publish(old | {"options": options, "results": {"curves": curves}}, file)
     assert read_json(file)[:-1] == [old]
-    values = pages.context()
-    values["micro"]["compressed_series"] = read_json(file)
-    assert "| Int1 | 0.0 | 0.0 | 25.00" in pages.render("quality.md", **values)
+    text = pages.render("micro/compressed_series.md", micro={"compressed_series": read_json(file)})
+    assert "| Int1 | 0.0 | 0.0 | 25.00" in text
+    assert text.count("| F32 |") == 1
