@@ -42,7 +42,7 @@ def trained_weights(params: object, offer: Offer, *, is_diff: bool) -> dict[str,
         )
     model = _global_model(offer)
     selection = offer.selection
-    # As in NVFlare, a tensor that a difference omits keeps its values.
+    # A round needs the same tensors from all sites, so one that a difference omits is unchanged.
     weights = dict(model) if is_diff else {}
     for name, value in params.items():
         if not selection.takes(name):

@@ -20,6 +20,7 @@ from gradsharding.client.in_process.participant import Participant
 from gradsharding.documents.site_failure import recording_errors
 from gradsharding.errors import SettingsError
 from gradsharding.flower_nvflare import whole_weight
+from gradsharding.formats.header import listed
 from gradsharding.numpy import save_update
 from gradsharding.nvflare.params import NUMPY, PYTORCH, read_params, trained_weights
 
@@ -27,6 +28,16 @@ if TYPE_CHECKING:
     from gradsharding.client.in_process.offer import Offer
 
 _JOB_ID = "gradsharding"
+_BEGINS_LATER = (
+    "this script begins after round 0, so it skips whatever it does only if current_round == 0. If "
+    "it attaches Opacus there, it now trains without privacy: stop it, and do that in its first "
+    "task instead. A restart also loses its optimizer's state and its record of the privacy spent"
+)
+_TRAINS_FINAL_MODEL = (
+    "this script does not ask flare.is_evaluate(), so it will train its last round again when the "
+    "final model needs scores. That update is not sent, but the script's checkpoints and privacy "
+    "accounting include it: if flare.is_evaluate(), send only the metrics"
+)
 
 
 @recording_errors()
@@ -76,6 +87,10 @@ def _site_name(member: str) -> str:
     return name
 
 
+def _needs_training(offer: Offer) -> bool:
+    return not offer.is_final and not offer.is_evaluator
+
+
 class SeriesAPI(InProcessClientAPI):
     """Presents each round as a training task, and a model that only needs scores as a validation.
 
@@ -96,6 +111,11 @@ class SeriesAPI(InProcessClientAPI):
         self._received: FLModel | None = None
         self._has_trained = False
         self._has_ended = False
+        self._has_begun = False
+        """Whether the script has received a training task."""
+        self._asks_for_kind = False
+        """Whether the script has ever asked which kind of task it has."""
+        self._warnings: set[str] = set()
         report(f"joining as {federation.client!r}")
 
     @recording_errors()
@@ -119,8 +139,9 @@ class SeriesAPI(InProcessClientAPI):
         return self._task() is not None
 
     def is_train(self) -> bool:
+        self._asks_for_kind = True
         offer = self._task()
-        return offer is not None and not offer.is_final and not offer.is_evaluator
+        return offer is not None and _needs_training(offer)
 
     def is_evaluate(self) -> bool:
         return self.is_running() and not self.is_train()
@@ -143,6 +164,10 @@ class SeriesAPI(InProcessClientAPI):
                 total_rounds=offer.rounds,
                 meta=offer.settings,
             )
+            if _needs_training(offer) and not self._has_begun:
+                self._has_begun = True
+                if self._received.current_round > 0:
+                    tell(_BEGINS_LATER)
         return self._received
 
     @recording_errors()
@@ -153,7 +178,7 @@ class SeriesAPI(InProcessClientAPI):
         if offer.wants_evaluation:
             # By NVFlare's convention, even a training result's metrics score the received model.
             self._participant.evaluate(model.metrics or {}, None)
-        if self.is_train():
+        if _needs_training(offer):
             self._upload(model, offer)
         if clear_cache:  # as in NVFlare, so that two global models are never in memory
             model.params = None
@@ -169,13 +194,26 @@ class SeriesAPI(InProcessClientAPI):
             self._participant.sit_out()
             return
         self._has_trained = True
+        if offer.wants_evaluation and not self._asks_for_kind:
+            self._warn_once(_TRAINS_FINAL_MODEL)
         steps = model.meta.get(MetaKey.NUM_STEPS_CURRENT_ROUND)
         weight = 1 if steps is None else whole_weight(steps, MetaKey.NUM_STEPS_CURRENT_ROUND)
         is_diff = model.params_type == ParamsType.DIFF
         weights = trained_weights(model.params, offer, is_diff=is_diff)
+        if omitted := sorted(filter(offer.selection.takes, weights.keys() - model.params.keys())):
+            self._warn_once(
+                f"the DIFF omits {listed(omitted)}, which counts as a change of zero. If other "
+                "sites train such a tensor, it moves less than in NVFlare, which averages only "
+                "its senders: --exclude it from the series, and keep its values in the script"
+            )
         save_update(weights, offer.update, num_examples=weight, content="Weights")
         metrics = None if offer.wants_evaluation else model.metrics
         self._participant.upload(weight, metrics)
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            tell(message)
 
     def log(self, key: str, value: Any, data_type: object, **_: Any) -> None:  # noqa: ARG002
         """Log a value from ``SummaryWriter`` and its like locally, since no server collects it."""

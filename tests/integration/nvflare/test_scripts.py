@@ -34,6 +34,30 @@ while flare.is_running():
         os.kill(os.getpid(), signal.SIGKILL)
     flare.send(flare.FLModel(params={"w": model.params["w"] + 10**model.current_round}))
 """
+OWN_HEAD = """
+import numpy as np
+from nvflare.client import FLModel
+
+def result(site):
+    change = {"body": np.full(2, float(site)), f"head{site}": np.ones(2)}
+    meta = {"NUM_STEPS_CURRENT_ROUND": 9 ** (site - 1)}
+    return FLModel(params=change, params_type="DIFF", metrics={"loss": 1.0}, meta=meta)
+
+if __name__ == "__main__":
+    import gradsharding.nvflare.client as flare
+
+    flare.init()
+    while flare.is_running():
+        print("training round", flare.receive().current_round)
+        flare.send(result(int(flare.get_site_name().removeprefix("site-"))))
+"""
+ON_NVFLARE = """
+import numpy as np
+from nvflare.app_common.workflows.base_fedavg import BaseFedAvg
+from train import result
+
+np.savez("nvflare.npz", **BaseFedAvg.aggregate_fn([result(1), result(2)]).params)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -67,18 +91,47 @@ def read(file):
 
 def test_guide_learns_the_labels():
     Path("train.py").write_text(block(GUIDE, "flare.init()"))
-    shell(block(GUIDE, "gradsharding simulate"))
+    assert "warning" not in shell(block(GUIDE, "gradsharding simulate"))
     np.testing.assert_allclose(load("trial/model.safetensors")["numpy_key"], range(8), atol=0.1)
 
 
-def test_killed_script_resumes_without_repeating_a_round():
+def test_killed_script_resumes_without_repeating_a_round_and_warns_of_its_setup():
     Path("train.py").write_text(KILLED_ONCE)
     Path("kill").touch()
     np.savez("initial.npz", w=np.zeros(4))
     command = "gradsharding simulate initial.npz --sites 2 --rounds 3 --script 'python train.py'"
-    shell(command, status=3)
-    shell(command)
+    assert "Opacus" not in shell(command, status=3)
+    assert "Opacus" in shell(command)
     np.testing.assert_array_equal(load("trial/model.safetensors")["w"], [111] * 4)
+
+
+def simulate_own_heads(options):
+    """Return a round's warnings, its model, and the model of NVFlare's aggregation."""
+    Path("train.py").write_text(OWN_HEAD)
+    np.savez("initial.npz", body=np.zeros(2), head1=np.zeros(2), head2=np.zeros(2))
+    shell(shlex.join(["python", "-c", ON_NVFLARE]))
+    command = "gradsharding simulate initial.npz --sites 2 --rounds 1 --script 'python train.py'"
+    warnings = shell(f"{command} {options}")
+    with np.load("nvflare.npz") as theirs:
+        return warnings, load("trial/model.safetensors"), dict(theirs)
+
+
+def test_heads_that_move_less_than_in_nvflare_are_named():
+    warnings, ours, theirs = simulate_own_heads("")
+    np.testing.assert_allclose(ours["body"], theirs["body"])
+    for name, share in (("head1", 0.1), ("head2", 0.9)):
+        np.testing.assert_allclose(ours[name], share * theirs[name])
+        assert name in warnings
+    assert "is_evaluate" not in warnings
+
+
+def test_script_with_excluded_heads_is_only_warned_that_it_trains_the_final_model():
+    warnings, ours, theirs = simulate_own_heads("--exclude 'head*' --evaluation")
+    np.testing.assert_allclose(ours["body"], theirs["body"])
+    assert "DIFF" not in warnings
+    assert "is_evaluate" in warnings
+    (log,) = Path("trial").rglob("site-0.log")
+    assert log.read_text().count("training round 0") == 2
 
 
 def test_compressed_series_averages_weights_and_differences_and_scores_every_model():
