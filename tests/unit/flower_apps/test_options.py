@@ -33,6 +33,14 @@ def test_run_config_overrides_the_project():
     assert read_app(Path(), [spell_config(app.overrides)], []) == app
 
 
+def test_node_config_expands_the_partition_in_a_trial_and_at_a_site():
+    values = "client-id={partition-id} file='site={partition-id}.csv' fast=true"
+    expected = {"client-id": 2, "file": "site=2.csv", "fast": True, "partition-id": 2}
+    simulated = read_app(Path(), [], [values]).at_partition(2, 3)
+    assert simulated.node_config == expected | {"num-partitions": 3}
+    assert read_app(Path(), [], [values, "partition-id=2"]).node_config == expected
+
+
 def test_run_config_may_be_saved_by_windows():
     Path("more.toml").write_text("lr = 0.5\n", encoding="utf-8-sig", newline="\r\n")
     assert read_app(Path(), ["more.toml"], []).overrides == {"lr": 0.5}
