@@ -1,6 +1,5 @@
 """Send one message to a ClientApp, and read its reply."""
 
-import hashlib
 import re
 from collections.abc import Callable
 from contextlib import chdir
@@ -10,7 +9,7 @@ from typing import Any
 from gradsharding.errors import UpdateError
 from gradsharding.flower_apps import internals
 from gradsharding.flower_apps.arrays import from_record
-from gradsharding.flower_apps.instructions import Instructions, are_unnamed
+from gradsharding.flower_apps.instructions import Instructions, are_unnamed, node_id
 from gradsharding.flower_apps.internals import GET_PARAMETERS, records
 from gradsharding.flower_apps.project import PARTITION, PARTITION_PLACEHOLDER, Config, FlowerApp
 from gradsharding.formats import quoted
@@ -57,7 +56,7 @@ class Node:
         self._app = app
         self._client = load_instance(app.client, app.folder, internals.ClientApp, "--flower")
         internals.check_client(self._client)
-        self._id = int.from_bytes(hashlib.sha256(site.encode()).digest()[:7])
+        self._id = node_id(site)
 
     def context(self, state: Any) -> Any:
         """Return the context of one call. Nothing in it comes from the coordinator."""

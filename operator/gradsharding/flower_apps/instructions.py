@@ -4,6 +4,7 @@
 ``modelDigest`` pins this file, so all sites get the same.
 """
 
+import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping
@@ -18,6 +19,10 @@ from gradsharding.joining.errors import SetupError
 CONFIG_FILE = "config.json"
 TRAIN = "train"
 EVALUATE = "evaluate"
+REPLIES = "GRADSHARDING_FLOWER_REPLIES"
+"""The variable by which a trial tells its sites where to leave their replies for the strategy."""
+KEEPS_ARRAYS = "GRADSHARDING_FLOWER_REPLY_ARRAYS"
+"""Set if the strategy needs the arrays of those replies, and not only their metrics."""
 
 _ROUND_NAME = re.compile(r"(?i)(server|current|global)?[-_]?(round|rnd)[-_]?(num|number|id)?")
 _BYTES = "$bytes"
@@ -98,6 +103,11 @@ def with_settings(config: Config, settings: Mapping[str, Any]) -> Config:
         has_lost_type = type(value) is int and isinstance(config.get(name), float)
         merged[name] = float(value) if has_lost_type else value
     return merged
+
+
+def node_id(site: str) -> int:
+    """Return the number by which both the ServerApp and the ClientApp know a site."""
+    return int.from_bytes(hashlib.sha256(site.encode()).digest()[:7])
 
 
 def are_unnamed(names: Iterable[str]) -> bool:

@@ -36,7 +36,7 @@ def _requiring_flower() -> Iterator[None]:
 with _requiring_flower():
     from flwr import app as records
     from flwr.clientapp import ClientApp
-    from flwr.common import Parameters, serde
+    from flwr.common import Code, EvaluateRes, FitRes, Parameters, Status, serde
     from flwr.proto.recorddict_pb2 import RecordDict as StoredRecords
     from flwr.server import History, Server
     from flwr.server.workflow import DefaultWorkflow
@@ -92,6 +92,17 @@ def new_message(content: Config, kind: str, node: int, number: int) -> Any:
         return records.Message(content=records.RecordDict(content), metadata=metadata)
 
 
+def new_reply(content: Any, kind: str, node: int, number: int) -> Any:
+    """Build the message that a strategy would receive from a node."""
+    return records.Message(content, reply_to=new_message({}, kind, node, number))
+
+
+def valid_replies(strategy: Any, replies: Any) -> list[Any]:
+    """Filter training replies as Flower's strategies do first. A subclass may override that step."""
+    valid, _ = strategy._check_and_log_replies(replies, is_train=True)
+    return list(valid)
+
+
 def legacy_keys(kind: str) -> tuple[str, str]:
     """Return the names of the records in which a ``NumPyClient`` gets its arrays and config."""
     prefix = _LEGACY_PREFIXES[kind]
@@ -111,6 +122,18 @@ def legacy_metrics(content: Any, kind: str) -> Config:
     with _requiring_flower():
         loss = content.get(f"{prefix}.loss", {})
         return {**content[f"{prefix}.metrics"], **loss, **content[f"{prefix}.num_examples"]}
+
+
+def legacy_result(content: Any, kind: str) -> Any:
+    """Return a ``NumPyClient``'s reply as a ``FitRes`` or an ``EvaluateRes``."""
+    prefix = f"{_LEGACY_PREFIXES[kind]}res"
+    status = Status(Code.OK, content[f"{prefix}.status"]["message"])
+    weight = content[f"{prefix}.num_examples"][LEGACY_WEIGHT]
+    metrics = dict(content[f"{prefix}.metrics"])
+    if kind == EVALUATE:
+        return EvaluateRes(status, content[f"{prefix}.loss"]["loss"], weight, metrics)
+    tensors = [array.data for array in content.get(f"{prefix}.parameters", {}).values()]
+    return FitRes(status, Parameters(tensors, NUMPY), weight, metrics)
 
 
 def check_client(client: Any) -> None:
@@ -169,6 +192,12 @@ def intercepting(
             stack.enter_context(_replacing(Server, "fit", on_fit))
             stack.enter_context(_replacing(DefaultWorkflow, "__call__", on_workflow))
         yield
+
+
+def has_own_loop(strategy: Any) -> bool:
+    """While ``intercepting``, check whether that has replaced a ``start`` of the app's own."""
+    starts = [vars(base).get("start") for base in type(strategy).__mro__ if base is not Strategy]
+    return any(getattr(start, "__module__", None) == __name__ for start in starts)
 
 
 def _with_own_loop(base: type[object]) -> Iterator[type]:

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from gradsharding.flower_apps import internals
 from gradsharding.flower_apps.project import Config
 from gradsharding.flower_apps.strategies import KEEP_SERVER, StrategyRun, is_flowers
 from gradsharding.joining.errors import SetupError
@@ -22,12 +23,12 @@ _ATTRIBUTES = {
 """The strategy's attribute for each of our parameters. Defaults differ between Flower's APIs."""
 
 
-def choose_method(run: StrategyRun, given: str | None) -> tuple[str, Config]:
+def choose_method(run: StrategyRun, given: str | None, is_trial: bool) -> tuple[str, Config]:
     """Return the method, which is ``given`` if that is set, and its parameters. Raises SetupError."""
     for layer in run.layers:
         _check_replaceable(layer)
     nearest = _nearest_method(run.layers[-1])
-    method = given or _equal_method(run.strategy, nearest)
+    method = given or _equal_method(run, nearest, is_trial)
     if method != nearest:
         return method, {}
     parameters = {}
@@ -40,8 +41,31 @@ def choose_method(run: StrategyRun, given: str | None) -> tuple[str, Config]:
 
 def has_own_code(strategy: Any) -> bool:
     """Check whether the app has subclassed a strategy, or replaced its aggregation."""
-    is_patched = not {"aggregate_train", "aggregate_fit"}.isdisjoint(vars(strategy))
-    return is_patched or not is_flowers(type(strategy))
+    return _is_patched(strategy) or not is_flowers(type(strategy))
+
+
+def flowers_base(strategy: Any) -> type:
+    """Return the class of Flower's that a strategy is or extends, or else ``object``."""
+    return next(filter(is_flowers, type(strategy).__mro__), object)
+
+
+def method_attributes(run: StrategyRun) -> list[object]:
+    """Return the current values of the attributes by which a stateless strategy aggregates."""
+    parameters = METHODS[_nearest_method(run.strategy) or "FedAvg"].parameters
+    names = [name for parameter in parameters for name in _ATTRIBUTES.get(parameter.name, ())]
+    return [run.option(name) for name in (*names, "weighted_by_key")]
+
+
+def needs_method(reason: str, nearest: str | None) -> SetupError:
+    """Return the error for a strategy that runs only if the user accepts a replacement."""
+    return SetupError(
+        f"{reason}. Its aggregation, logging and checkpoints will not run. To go on without them, "
+        f"pass --method {nearest or 'FedAvg'}, or --method FILE.py with your own function."
+    )
+
+
+def _is_patched(strategy: Any) -> bool:
+    return not {"aggregate_train", "aggregate_fit"}.isdisjoint(vars(strategy))
 
 
 def _check_replaceable(strategy: Any) -> None:
@@ -63,8 +87,7 @@ def _check_replaceable(strategy: Any) -> None:
 
 def _nearest_method(strategy: Any) -> str | None:
     """Name our method for the class of Flower's that a strategy is or extends."""
-    flowers = (base.__name__ for base in type(strategy).__mro__ if is_flowers(base))
-    name = next(flowers, "")
+    name = flowers_base(strategy).__name__
     if name in _AS_FEDAVG:
         return "FedAvg"
     if name == "Krum" and getattr(strategy, "num_clients_to_keep", 0) > 0:
@@ -72,12 +95,30 @@ def _nearest_method(strategy: Any) -> str | None:
     return name if name in built_in() else None
 
 
-def _equal_method(strategy: Any, nearest: str | None) -> str:
+def _subclass_obstacle(run: StrategyRun, nearest: str | None, is_trial: bool) -> str | None:
+    """Say why the app's own strategy cannot run around one of our methods."""
+    strategy = run.strategy
+    base = flowers_base(strategy)
+    bases = filter(is_flowers, type(strategy).__mro__)
+    has_one_base = all(issubclass(base, other) for other in bases)
+    if not is_trial:
+        return "which only simulate can run"
+    if nearest is None or not has_one_base or len(run.layers) > 1 or _is_patched(strategy):
+        return "and is not just a subclass of a strategy that has a built-in method"
+    if METHODS[nearest].vectors:
+        return f"and its base class {base.__name__} keeps state between rounds"
+    if internals.has_own_loop(strategy):
+        return "and its start() runs the rounds itself"
+    return None
+
+
+def _equal_method(run: StrategyRun, nearest: str | None, is_trial: bool) -> str:
+    strategy = run.strategy
     name = type(strategy).__name__
     # Bulyan takes the function with which it selects updates.
     rule = getattr(strategy, "selection_rule", None)
-    if has_own_code(strategy):
-        reason = f"the strategy {name} has the app's own code"
+    if has_own_code(strategy) and (obstacle := _subclass_obstacle(run, nearest, is_trial)):
+        reason = f"the strategy {name} has the app's own code, {obstacle}"
     elif nearest is None or (rule is not None and not is_flowers(rule)):
         reason = f"no built-in method computes what this {name} does"
     elif nearest == "FedAdam":
@@ -86,7 +127,4 @@ def _equal_method(strategy: Any, nearest: str | None) -> str:
         reason = "the legacy Bulyan selects updates one by one, and ours selects them all at once"
     else:
         return nearest
-    raise SetupError(
-        f"{reason}. Its aggregation, logging and checkpoints will not run. To go on without them, "
-        f"pass --method {nearest or 'FedAvg'}, or --method FILE.py with your own function."
-    )
+    raise needs_method(reason, nearest)

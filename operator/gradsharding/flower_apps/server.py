@@ -1,6 +1,6 @@
 """Run a ServerApp, and take over when its strategy starts."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import chdir, contextmanager
 from functools import partial
 from pathlib import Path
@@ -39,10 +39,9 @@ def _reject(reason: str) -> NoReturn:
 class _NodeList:
     """Stands in for the Grid, so that a strategy can draw its samples. It delivers no message."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, nodes: Sequence[int]) -> None:
         self.run = SimpleNamespace(run_id=internals.RUN_ID)
-        first = internals.SERVER_NODE + 1
-        self._nodes = range(first, first + count)
+        self._nodes = nodes
 
     def get_node_ids(self) -> list[int]:
         return list(self._nodes)
@@ -54,7 +53,7 @@ class _NodeList:
 
 
 def run_server(
-    app: FlowerApp, sites: int, take_over: Callable[[StrategyRun], Outcome | None]
+    app: FlowerApp, nodes: Sequence[int], take_over: Callable[[StrategyRun], Outcome | None]
 ) -> None:
     """Run the app's ``main()``, with ``take_over`` in place of the strategy's rounds.
 
@@ -87,7 +86,7 @@ def run_server(
     )
     with hooks, chdir(directory):
         try:
-            server(_NodeList(sites), context)
+            server(_NodeList(nodes), context)
         except _Leave as leave:
             if leave.error is not None:
                 raise leave.error from leave.error.__cause__

@@ -23,6 +23,7 @@ from gradsharding.flower_apps.instructions import (
     with_settings,
 )
 from gradsharding.flower_apps.project import SERVER_SCORES, Config, FlowerApp, spell_config
+from gradsharding.flower_apps.replies import keep_reply
 from gradsharding.flower_apps.state import CallState
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.metrics import validated
@@ -53,6 +54,7 @@ class FlowerSite:
         around_call: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._name = app.client
+        self._site = site
         self._node = Node(app, site)
         self._around_call = around_call
         self._warnings: set[str] = set()
@@ -82,6 +84,7 @@ class FlowerSite:
         omitted = {name: array for name, array in model.items() if name not in weights}
         _omitted_names(task, TRAIN, instructions).save("\n".join(omitted).encode())
         write_weights(path, weights | omitted, weight)
+        self._keep(task, reply, TRAIN, number)
         return FinishedUpdate(path, self._numbers(task, metrics, "update"))
 
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
@@ -102,6 +105,7 @@ class FlowerSite:
                 task.on_event(Problem(f"no evaluation: the ClientApp's reply is invalid: {error}"))
         scores = _server_scores(number)
         if weight > 0:
+            self._keep(task, reply, EVALUATE, number)
             scores = metrics | scores  # If there are too many, main() still gets the server's.
         return Scores(self._numbers(task, scores, "evaluation"), weight or None, may_be_empty=True)
 
@@ -125,6 +129,12 @@ class FlowerSite:
         if context.state and task.pointer.roster is not None:
             self._warn_once(task, carried_state_warning("context.state"))
         return reply
+
+    def _keep(self, task: Task, reply: Any, kind: str, number: int) -> None:
+        try:
+            keep_reply(reply, kind, number, self._site)
+        except (OSError, ValueError, SetupError) as error:
+            self._warn_once(task, f"cannot keep the {kind} reply for the strategy: {error}")
 
     def _restore(self, task: Task, state: CallState) -> Any:
         data = state.load()

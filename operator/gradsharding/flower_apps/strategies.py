@@ -4,6 +4,7 @@ import copy
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -18,6 +19,8 @@ from gradsharding.joining.errors import SetupError
 from gradsharding.joining.weights import Weights
 
 KEEP_SERVER = "or keep running this app on Flower's server."
+LEGACY_LOSS = "(loss)"
+"""Names the loss that ``aggregate_evaluate`` returns beside its metrics, which may have a "loss"."""
 _OTHER_ARRAYS = (
     "the strategy sends other arrays than the model, but every site downloads the model as it is. "
     f"Move that step into the ClientApp, {KEEP_SERVER}"
@@ -39,11 +42,13 @@ class StrategyRun(ABC):
     Attributes:
         layers: The strategy, followed by those that it wraps.
         evaluates: Whether the server scores each model.
+        runs_subclass: Whether a trial calls the ``aggregate_`` methods of the app's subclass.
     """
 
     is_legacy: bool
     evaluates: bool
     weight_key: str
+    runs_subclass = False
     has_own_manager = False
     arrays_key = "arrays"
     config_key = "config"
@@ -56,6 +61,52 @@ class StrategyRun(ABC):
         for layer in self.layers:
             wrapped = filter(internals.is_strategy, vars(layer).values())
             self.layers += [inner for inner in wrapped if inner not in self.layers]
+        self._configs: dict[str, Any] = {}
+        self._marked: dict[int, tuple[Any, Any]] = {}
+
+    @property
+    def metric_options(self) -> dict[str, str]:
+        """The strategy's attributes that hold its metric functions, by message type."""
+        if self.is_legacy:
+            return {
+                TRAIN: "fit_metrics_aggregation_fn",
+                EVALUATE: "evaluate_metrics_aggregation_fn",
+            }
+        return {TRAIN: "train_metrics_aggr_fn", EVALUATE: "evaluate_metrics_aggr_fn"}
+
+    @property
+    def own_metric_options(self) -> list[str]:
+        """Those of them for which the app has given a function."""
+        given = filter(self.option, self.metric_options.values())
+        return [name for name in given if not is_flowers(self.option(name))]
+
+    @property
+    def aggregates_metrics(self) -> bool:
+        """Whether a trial passes the sites' metrics to code of the app."""
+        return self.runs_subclass or bool(self.own_metric_options)
+
+    def mark(self) -> None:
+        """Remember the configs and the strategy's attributes, with the plain containers in them.
+
+        A copy of the strategy would not do: it may hold files, and share a dict with ``main()``.
+        """
+        values: list[Any] = [self._configs, *map(vars, self.layers)]
+        for value in values:
+            if id(value) in self._marked:
+                continue
+            if type(value) in (dict, defaultdict, records.ConfigRecord):
+                self._marked[id(value)] = (value, dict(value))
+                values += value.values()
+            elif type(value) in (list, set):
+                self._marked[id(value)] = (value, list(value))
+                values += value
+
+    def rewind(self) -> None:
+        """Undo the changes to those since ``mark``, such as a halved learning rate."""
+        for container, content in self._marked.values():
+            container.clear()
+            fill = container.extend if isinstance(container, list) else container.update
+            fill(content)
 
     def option(self, name: str, default: Any = None) -> Any:
         """Read an attribute of the strategy, or of one that it wraps."""
@@ -68,7 +119,7 @@ class StrategyRun(ABC):
 
     @abstractmethod
     def start_from(self, weights: Weights) -> None:
-        """Replace the initial model."""
+        """Replace the model with which the strategy configures its rounds."""
 
     @abstractmethod
     def configs(self, kind: str, number: int) -> list[Config]:
@@ -101,10 +152,9 @@ class MessageRun(StrategyRun):
         self._evaluate = arguments.get("evaluate_fn")
         self.evaluates = self._evaluate is not None
         # As in Flower, a strategy's changes to these last from round to round.
-        self._configs = {
-            TRAIN: arguments.get("train_config") or records.ConfigRecord(),
-            EVALUATE: arguments.get("evaluate_config") or records.ConfigRecord(),
-        }
+        for kind in (TRAIN, EVALUATE):
+            config = arguments.get(f"{kind}_config")
+            self._configs[kind] = records.ConfigRecord() if config is None else config
 
     def initial_weights(self) -> Weights:
         return from_record(self._arrays)
@@ -176,6 +226,10 @@ class LegacyRun(StrategyRun):
         has_own_method = not is_flowers(self.strategy.evaluate)
         self.evaluates = has_own_method or self.option("evaluate_fn") is not None
 
+    def clients(self) -> dict[int, Any]:
+        """Return each node's ``ClientProxy``, by its ID."""
+        return {client.node_id: client for client in self._server.client_manager().all().values()}
+
     def initial_weights(self) -> Weights:
         parameters = self.strategy.initialize_parameters(self._server.client_manager())
         if parameters is not None:
@@ -210,7 +264,8 @@ class LegacyRun(StrategyRun):
         for number, metrics in outcome.train.items():
             history.add_metrics_distributed_fit(number, metrics)
         for number, metrics in outcome.evaluate.items():
-            history.add_loss_distributed(number, metrics.pop("loss", None))
+            loss = metrics.pop(LEGACY_LOSS if LEGACY_LOSS in metrics else "loss", None)
+            history.add_loss_distributed(number, loss)
             history.add_metrics_distributed(number, metrics)
         for number, metrics in outcome.server.items():
             history.add_loss_centralized(number, metrics.pop("loss"))

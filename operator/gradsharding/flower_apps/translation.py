@@ -1,6 +1,7 @@
 """Turn a strategy into the settings of a series, and tell the user what differs from Flower."""
 
 import math
+import os
 import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -13,9 +14,11 @@ from gradsharding.flower_apps.instructions import (
     TRAIN,
     Instructions,
     are_unnamed,
+    node_id,
     with_settings,
 )
-from gradsharding.flower_apps.methods import choose_method, has_own_code
+from gradsharding.flower_apps.internals import SERVER_NODE
+from gradsharding.flower_apps.methods import choose_method, has_own_code, needs_method
 from gradsharding.flower_apps.project import Config, spell_config
 from gradsharding.flower_apps.strategies import (
     KEEP_SERVER,
@@ -37,12 +40,10 @@ _MINIMUMS = (
     "min_fit_clients",
     "min_evaluate_clients",
 )
-_METRIC_FUNCTIONS = (
-    "train_metrics_aggr_fn",
-    "evaluate_metrics_aggr_fn",
-    "fit_metrics_aggregation_fn",
-    "evaluate_metrics_aggregation_fn",
-)
+_CONFIGURING = ("configure_train", "configure_fit", "configure_evaluate")
+_AGGREGATING = ("aggregate_train", "aggregate_fit", "aggregate_evaluate")
+_MAX_REPLY_BYTES = 2_000_000_000
+"""A reply is kept as one Protobuf message, which must be smaller than 2 GiB."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +69,13 @@ class Request:
         return self.series.clients or len(self.series.members or ())
 
     @property
+    def node_ids(self) -> list[int]:
+        """The result of ``get_node_ids()``. Without members, the sites' IDs are not known."""
+        if self.series.members is None:
+            return [SERVER_NODE + 1 + index for index in range(self.sites)]
+        return [node_id(name) for name in self.series.members]
+
+    @property
     def is_trial(self) -> bool:
         """Whether the command is ``simulate``, in which the ServerApp runs to its end."""
         return self.ask_client is not None
@@ -79,6 +87,7 @@ def translate(run: StrategyRun, request: Request, folder: Path) -> tuple[SeriesT
     Raises SetupError if the app does not fit, and UpdateError if its arrays cannot be stored.
     """
     series = _with_strategy(run, request)
+    run.runs_subclass = has_own_code(run.strategy) and "method" not in request.given
     notes = list(_lower_minimums(run, request.sites))
     weights = _initial_weights(run, request)
     if series.method in METHODS:
@@ -86,12 +95,16 @@ def translate(run: StrategyRun, request: Request, folder: Path) -> tuple[SeriesT
             require_buffers(list(weights), series.buffers, series.method)
     elif ".py" in series.method:
         require_buffers(list(weights), series.buffers, "a custom method")
+    run.mark()
     instructions, counts = _record_rounds(run, series.rounds, list(weights))
     series = _with_sites(series, run, request, counts)
+    if run.runs_subclass:
+        _require_memory(run, series, request, weights)
     write_weights(folder / MODEL_FILE, weights, 1)
     instructions.write(folder)
     notes += _differences(series, request, counts, weights)
     rows = list(_summary(series, run, request, instructions))
+    rows += _own_code(run, request)
     rows += [("does not run", part) for part in _left_out(series, run, request, counts)]
     rows += [("note", note) for note in notes]
     return series, rows
@@ -99,7 +112,8 @@ def translate(run: StrategyRun, request: Request, folder: Path) -> tuple[SeriesT
 
 def _with_strategy(run: StrategyRun, request: Request) -> SeriesTemplate:
     series = request.series
-    method, parameters = choose_method(run, series.method if "method" in request.given else None)
+    given = series.method if "method" in request.given else None
+    method, parameters = choose_method(run, given, request.is_trial)
     series = replace(series, method=method, parameters={**parameters, **series.parameters})
     if "rounds" not in request.given:
         if type(run.rounds) is not int or run.rounds < 1:
@@ -195,6 +209,21 @@ def _with_sites(
     return replace(series, has_evaluation=series.has_evaluation or scores)
 
 
+def _require_memory(
+    run: StrategyRun, series: SeriesTemplate, request: Request, weights: Weights
+) -> None:
+    """Raise SetupError unless a round's replies leave half of the memory to the workers."""
+    size = sum(array.nbytes for array in weights.values())
+    count = series.sample or request.sites
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if size > min(_MAX_REPLY_BYTES, memory / 2 / count):
+        reason = (
+            f"the strategy {type(run.strategy).__name__} would hold {count} replies of "
+            f"{size / 1e6:,.0f} MB, but each may have 2 GB, and all together half of the memory"
+        )
+        raise needs_method(reason, series.method)
+
+
 def _summary(
     series: SeriesTemplate, run: StrategyRun, request: Request, instructions: Instructions
 ) -> Iterator[Row]:
@@ -215,24 +244,46 @@ def _summary(
         yield "evaluate_fn", "scores every model; reports show its metrics as server_NAME"
 
 
+def _overridden(run: StrategyRun, *names: str) -> list[str]:
+    methods = {name: getattr(run.strategy, name, None) for name in names}
+    return [name for name, method in methods.items() if callable(method) and not is_flowers(method)]
+
+
+def _own_code(run: StrategyRun, request: Request) -> Iterator[Row]:
+    """Name the strategy's methods that run, since one may rely on another that does not."""
+    running = _overridden(run, "initialize_parameters", *_CONFIGURING)
+    aggregating = _overridden(run, *_AGGREGATING)
+    if run.runs_subclass:
+        running += aggregating
+    if request.is_trial:
+        running += _overridden(run, "evaluate") if run.is_legacy else []
+        running += run.own_metric_options
+    if running:
+        yield "runs", f"the strategy's {', '.join(running)}"
+    if "evaluate" in running and aggregating and not run.runs_subclass:
+        risk = "a model that it takes from the strategy's attributes is untrained"
+        yield "warning", f"evaluate runs without {' and '.join(aggregating)}, so {risk}"
+
+
 def _left_out(
     series: SeriesTemplate, run: StrategyRun, request: Request, counts: dict[str, set[int]]
 ) -> Iterator[str]:
     name = type(run.strategy).__name__
-    if has_own_code(run.strategy):
+    if run.runs_subclass:
+        if _overridden(run, *_CONFIGURING):
+            yield f"any choice of sites by {name}; the series draws its own samples"
+    elif has_own_code(run.strategy):
         yield f"the aggregation, choice of sites, logging and checkpoints of {name}"
     elif "method" in request.given:
         yield f"the aggregation of Flower's {name}, which --method replaces"
     if run.has_own_manager:
         yield "the choice of sites by the app's ClientManager; any member may train"
-    for option in _METRIC_FUNCTIONS:
-        function = run.option(option)
-        if function is not None and not is_flowers(function):
-            yield f"{option}; each numeric metric gets its weighted mean"
     if counts[EVALUATE] and not (series.has_evaluation or series.evaluators):
         needed = "--evaluation, because scores are not masked" if series.members else "--members"
         yield f"the clients' evaluation, which needs {needed}"
     if not request.is_trial:
+        for option in run.own_metric_options:
+            yield f"{option}; each numeric metric gets its weighted mean"
         if run.evaluates:
             yield "evaluate_fn; to score the models centrally, use --evaluators and join --test"
         yield "whatever the ServerApp does after its strategy, such as saving the model"

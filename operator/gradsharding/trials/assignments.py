@@ -13,6 +13,12 @@ def spell_assignments(values: Mapping[str, object]) -> list[str]:
     return [f"{name}={_spell_value(values[name])}" for name in sorted(values)]
 
 
+def as_in_file(assignment: str) -> str:
+    """Spell an assignment as a series file reads it. A Flower strategy's 1.0 becomes 1 there."""
+    name, _, text = assignment.partition("=")
+    return f"{name}={_spell_value(parse_value(text))}"
+
+
 def names_in(assignments: list[str]) -> set[str]:
     """Return the names that are assigned."""
     return {assignment.partition("=")[0] for assignment in assignments}

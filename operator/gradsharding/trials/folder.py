@@ -68,6 +68,8 @@ class TrialFolder:
         self.sites = path / "sites"
         self.server_scores = self.sites / ".evaluate_fn"
         """The results of a Flower app's ``evaluate_fn``, which the sites report with their own."""
+        self.strategy = self.sites / ".strategy"
+        """The replies that its strategy has yet to see, and the metrics that it made of the others."""
         self._own = path / ".simulate"
         """Marks the folder as a trial, whose files may be replaced."""
         self.completed_series = self._own / "completed.yaml"

@@ -59,7 +59,7 @@ class Follower:
                 # take the majority from a correct one, whose site would get the blame.
                 snapshot = self._poll()
             self._on_event(Polled(_for_display(snapshot)))
-            self._relay_warnings(runner, sites)
+            self.relay_warnings(runner, sites)
             self._explain_quorum(snapshot, since)
             self._warn_of_exclusions(snapshot, since)
             if runner.error is not None:
@@ -89,7 +89,7 @@ class Follower:
         log = self._folder.store_log
         raise StoreUnreachable(f"The trial's store exited unexpectedly. See {log}.")
 
-    def _relay_warnings(self, runner: Runner, sites: Sites) -> None:
+    def relay_warnings(self, runner: Runner, sites: Sites) -> None:
         """Report each warning once, although all sites may log it."""
         of_runner = [("the runner", warning) for warning in runner.log.new_warnings()]
         for name, warning in (*of_runner, *sites.new_warnings()):

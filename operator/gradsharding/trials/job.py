@@ -1,17 +1,20 @@
 """Describe what the user asked a trial to run."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.flower_apps.project import Config, FlowerApp, spell_config
+from gradsharding.flower_apps.project import FlowerApp, spell_config
 from gradsharding.joining.functions import Evaluate, Score, Train
-from gradsharding.joining.weights import Weights
 from gradsharding.parallel import usable_cores
 from gradsharding.trials.assignments import spell_assignments
 from gradsharding_reducer.methods import METHODS
+
+if TYPE_CHECKING:
+    from gradsharding.flower_apps.strategies import StrategyRun
 
 BUCKET = "simulation"
 PREFIX = "trial/"
@@ -41,7 +44,7 @@ class Job:
         evaluator: The command with which the sites themselves score every model.
         flower: The Flower app whose ClientApp trains and scores. ``model`` is then temporary.
         given_model: The user's model that replaces that app's initial one.
-        server_evaluate: That app's ``evaluate_fn``, which takes a round's number and its model.
+        strategy: That app's strategy, with its ``evaluate_fn``.
     """
 
     model: Path
@@ -62,7 +65,7 @@ class Job:
     max_trainers: int | None = None
     flower: FlowerApp | None = None
     given_model: Path | None = None
-    server_evaluate: Callable[[int, Weights], Config | None] | None = None
+    strategy: "StrategyRun | None" = None
 
     @property
     def can_score(self) -> bool:

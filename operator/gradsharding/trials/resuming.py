@@ -20,7 +20,7 @@ from gradsharding.sdk.session.resources import read_series, read_text
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
 from gradsharding.store.embedded.seaweedfs import HOST
-from gradsharding.trials.assignments import names_in, repeats_untrimmed
+from gradsharding.trials.assignments import as_in_file, names_in, repeats_untrimmed
 from gradsharding.trials.custom_method import check_edit
 from gradsharding.trials.events import (
     OnEvent,
@@ -130,7 +130,8 @@ def _check_repeated_options(
         outdated = []
         if option in in_file:
             given = _assignments(value)
-            outdated = [assignment for assignment in given if assignment not in in_file[option]]
+            current = set(map(as_in_file, in_file[option]))
+            outdated = [assignment for assignment in given if as_in_file(assignment) not in current]
             omitted = names_in(_assignments(recorded)) - names_in(given)
             if not outdated and omitted.isdisjoint(names_in(in_file[option])):
                 continue  # The command agrees with the file, whether or not that was edited.

@@ -9,7 +9,10 @@ from functools import partial
 from pathlib import Path
 
 from gradsharding.api.aggregation import momentum_warnings
+from gradsharding.api.series import SeriesSpec
+from gradsharding.client.connection.store import Store
 from gradsharding.errors import ModelWarning
+from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.sdk.session.custom_method import method_slips
 from gradsharding.sdk.session.inviter import Inviter
 from gradsharding.sdk.session.resources import read_series
@@ -33,6 +36,7 @@ from gradsharding.trials.flower.server_scores import with_server_scores
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.following import Follower
 from gradsharding.trials.job import Job
+from gradsharding.trials.logs import Log
 from gradsharding.trials.overwriting import overwriting
 from gradsharding.trials.results import Results, remove_results, write_results
 from gradsharding.trials.resuming import (
@@ -136,15 +140,40 @@ def _finish(
     with (
         _compacting(store, file),
         start_sites(job, folder, series, invite_site) as sites,
-        runner.running(with_server_scores(sites.serve, job, folder, series, client_for(store))),
+        _with_strategy(sites.serve, job, folder, series, client_for(store), runner.log) as serve,
+        runner.running(serve),
     ):
         last = follower.run(runner, sites, first.report.rounds[-1].round, poll_seconds)
+    follower.relay_warnings(runner, sites)  # A Flower strategy sees the last scores only now.
     # An edit during the run may have come too late for the runner.
     if _holds(folder.series, content):
         folder.completed_series.write_bytes(content)
     has_trained = _ended_rounds(last) != _ended_rounds(first)
     # Unlike the file, this spec has no edit that was rejected.
     return write_results(folder, client_for(store), file.series, last, on_event), has_trained
+
+
+@contextmanager
+def _with_strategy(
+    serve: ServeSites | None,
+    job: Job,
+    folder: TrialFolder,
+    series: SeriesSpec,
+    store: Store,
+    log: Log,
+) -> Iterator[ServeSites | None]:
+    """Yield a ``serve`` that first passes each round to a Flower app's strategy, if there is one."""
+    if job.strategy is None:
+        yield serve
+        return
+    from gradsharding.trials.flower.strategy_rounds import StrategyRounds  # imports Flower
+
+    scoring = with_server_scores(serve, job, folder, series, store)
+    rounds = StrategyRounds(
+        scoring, job, folder, series, store, lambda text: log.write(f"warning: {text}")
+    )
+    yield rounds.serve
+    rounds.close_rounds()
 
 
 def _holds(file: Path, content: bytes) -> bool:

@@ -19,6 +19,12 @@ def cases(python, tmp_path_factory):
     ("case", "reason", "way_out"),
     [
         ("subclass", "checkpoints", "--method FedAvgM"),
+        ("subclass in init", "only simulate", "--method FedAvg"),
+        ("stateful base", "keeps state", "--method FedAvgM"),
+        ("two bases", "not just a subclass", "--method"),
+        ("own loop", "start()", "--method FedAvg"),
+        ("wrapper", "not just a subclass", "--method FedMedian"),
+        ("4 TB of replies", "memory", "--method FedAvg"),
         ("adam", "bias", "--method FedAdam"),
         ("legacy adam", "bias", "--method FedAdam"),
         ("legacy bulyan", "one by one", "--method Bulyan"),
@@ -56,6 +62,7 @@ def test_app_that_does_not_fit_is_rejected(cases, case, reason, way_out):
     ("case", "expected"),
     [
         ("replaced subclass", {"lr": [1.0, 0.5, 0.25], "serverMomentum": 0.5}),
+        ("subclass in trial", {"method": "FedAvg"}),
         ("replaced adam", {"method": "FedAdam", "serverLearningRate": 0.3}),
         ("legacy defaults", {"method": "FedAdagrad", "tau": 1e-9, "rounds": 1}),
         ("legacy krum", {"method": "MultiKrum", "keep": 3}),

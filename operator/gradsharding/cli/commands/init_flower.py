@@ -62,5 +62,5 @@ def _translate(
         series, rows = translate(run, request, folder)
         print_translation(rows)
 
-    run_server(app, request.sites, take_over)
+    run_server(app, request.node_ids, take_over)
     return series

@@ -276,7 +276,8 @@ def _run(context: typer.Context, job: "Job", directory: Path) -> int:
                 from gradsharding.trials.flower.app_trial import run_app_trial
 
                 given = flower_options.overriding(context)
-                run_app_trial(job, given, folder, flower_options.print_translation, run_job)
+                show = flower_options.print_translation
+                run_app_trial(job, given, folder, show, print_message, run_job)
     except TrialFailed as failure:
         print_error("error", str(failure))
         print_message(f"fix the cause, then {_resume_hint(job.overwrites)}")

@@ -1,1 +1,1 @@
-"""Run a Flower app as a trial, and score its models with the app's ``evaluate_fn``."""
+"""Run a Flower app as a trial, and pass its rounds to the app's strategy and ``evaluate_fn``."""

@@ -7,6 +7,8 @@ from pathlib import Path
 
 from gradsharding.flower_apps.client import Node
 from gradsharding.flower_apps.initial_model import MODEL_FILE
+from gradsharding.flower_apps.instructions import EVALUATE, TRAIN
+from gradsharding.flower_apps.project import Config, spell_config
 from gradsharding.flower_apps.server import run_server
 from gradsharding.flower_apps.strategies import Outcome, StrategyRun
 from gradsharding.flower_apps.translation import Request, Row, translate
@@ -14,7 +16,7 @@ from gradsharding.joining.errors import SetupError, TrainerFailed
 from gradsharding.joining.weights import Weights
 from gradsharding.trials.checks import check_job
 from gradsharding.trials.custom_method import with_method
-from gradsharding.trials.flower.server_scores import app_weights, read_server_scores
+from gradsharding.trials.flower.server_scores import app_weights, read_metrics
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 from gradsharding.trials.results import Results
@@ -28,11 +30,13 @@ def run_app_trial(
     given: frozenset[str],
     folder: TrialFolder,
     show: Callable[[list[Row]], None],
+    tell: Callable[[str], None],
     run_job: Callable[[Job], Results],
 ) -> None:
     """Complete a job from its Flower app, ``show`` the translation, and have ``run_job`` run it.
 
-    ``given`` is that of ``Request``. Raises SetupError, and the errors of ``run_job``.
+    ``given`` is that of ``Request``, and ``tell`` prints the last results of the app's metric code.
+    Raises SetupError, and the errors of ``run_job``.
     """
     app = job.flower
     assert app is not None
@@ -63,17 +67,23 @@ def run_app_trial(
             job,
             series=series,
             sets_rounds=job.sets_rounds or _has_more_rounds(folder, series.rounds),
-            server_evaluate=run.evaluate if run.evaluates else None,
+            strategy=run,
         )
         results = run_job(with_method(complete, series.method))
-        return _outcome(complete, folder, results)
+        aggregated = read_metrics(folder.strategy)
+        if aggregated and run.aggregates_metrics:
+            last = max(aggregated)
+            for kind, metrics in aggregated[last].items():
+                if metrics:
+                    tell(f"the strategy's {kind} metrics of round {last}: {spell_config(metrics)}")
+        return _outcome(complete, folder, results, aggregated)
 
     with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
         job = replace(job, model=Path(temporary), has_temporary_model=True)
         check_job(job, folder.path)  # before the app takes its time to load
         # As in the workers, so that all agree on what the app's modules draw when imported.
         seed_generators(job.series.seed or 0)
-        run_server(app, len(job.sites), take_over)
+        run_server(app, request.node_ids, take_over)
 
 
 def _has_more_rounds(folder: TrialFolder, rounds: int) -> bool:
@@ -81,9 +91,12 @@ def _has_more_rounds(folder: TrialFolder, rounds: int) -> bool:
     return record is not None and rounds > record.rounds
 
 
-def _outcome(job: Job, folder: TrialFolder, results: Results) -> Outcome:
+def _outcome(
+    job: Job, folder: TrialFolder, results: Results, aggregated: dict[int, Config]
+) -> Outcome:
+    """Prefer the metrics that the strategy has ``aggregated`` to the report's means."""
     report = results.report
-    server = read_server_scores(folder)
+    server = read_metrics(folder.server_scores)
     train = {
         summary.round: dict(summary.metrics)
         for summary in report.rounds
@@ -96,4 +109,11 @@ def _outcome(job: Job, folder: TrialFolder, results: Results) -> Outcome:
             means.pop(f"server_{name}", None)
         if means:
             evaluate[evaluation.round] = means
+    by_kind = {TRAIN: train, EVALUATE: evaluate}
+    for number, kinds in aggregated.items():
+        for kind, metrics in kinds.items():
+            if metrics is None:
+                by_kind[kind].pop(number, None)
+            else:
+                by_kind[kind][number] = metrics
     return Outcome(app_weights(job, results.final_model / MODEL_FILE), train, evaluate, server)

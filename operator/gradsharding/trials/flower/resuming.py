@@ -1,6 +1,6 @@
 """Continue a Flower trial with the initial model and the configs that it has stored."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
@@ -10,6 +10,7 @@ from gradsharding.flower_apps.instructions import (
     EVALUATE,
     TRAIN,
     Instructions,
+    node_id,
     read_instructions,
     with_settings,
 )
@@ -34,12 +35,21 @@ def adopt_stored(job: Job, series: SeriesSpec, store: Store, on_event: OnEvent) 
             )
         on_event(Edited("keeping the trial's initial model, instead of the app's new one"))
     stored = read_instructions(job.model)
-    if warnings := list(compare_configs(stored, wanted, series.trainer_settings)):
+    if warnings := list(compare_configs(stored, wanted, series.trainer_settings, job.sites)):
         on_event(Warned(warnings[0]))
+    if job.strategy is not None and job.strategy.runs_subclass:
+        message = (
+            f"the strategy {type(job.strategy.strategy).__name__} has lost what it remembered of "
+            "earlier rounds, such as its best score, so it may overwrite its checkpoints and logs"
+        )
+        on_event(Warned(message))
 
 
 def compare_configs(
-    stored: Instructions, wanted: Instructions, settings: Mapping[str, Any] | None = None
+    stored: Instructions,
+    wanted: Instructions,
+    settings: Mapping[str, Any] | None = None,
+    sites: Sequence[str] = (),
 ) -> Iterator[str]:
     """Yield a warning for each config that differs. Raises UsageError for an edited number.
 
@@ -58,9 +68,16 @@ def compare_configs(
                 f"but {rule}: {spell_config(kept) or 'empty'}. Set the values that differ in "
                 "spec.trainerSettings of the trial's series.yaml, or start again with --overwrite"
             )
-            if not is_added and _without_text(kept) != _without_text(new):
+            # Earlier releases gave the ServerApp other IDs than the sites have.
+            has_old_ids = _names_nodes(new, sites) and not _names_nodes(kept, sites)
+            if not (is_added or has_old_ids) and _without_text(kept) != _without_text(new):
                 raise UsageError(f"{message}.")
             yield message
+
+
+def _names_nodes(config: Config, sites: Sequence[str]) -> bool:
+    spelled = spell_config(config)
+    return any(str(node_id(site)) in spelled for site in sites)
 
 
 def _without_text(config: Config) -> str:

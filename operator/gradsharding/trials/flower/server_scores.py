@@ -31,9 +31,9 @@ def with_server_scores(
     serve: ServeSites | None, job: Job, folder: TrialFolder, series: SeriesSpec, store: Store
 ) -> ServeSites | None:
     """Return a ``serve`` that first scores the pointer's model, if the job has a function for it."""
-    evaluate = job.server_evaluate
-    if evaluate is None:
+    if job.strategy is None or not job.strategy.evaluates:
         return serve
+    evaluate = job.strategy.evaluate
     folder.server_scores.mkdir(parents=True, exist_ok=True)
 
     def score(model: Model) -> None:
@@ -49,8 +49,7 @@ def with_server_scores(
         except (Exception, SystemExit) as error:
             details = traceback.format_exc().rstrip()
             raise TrialFailed(f"evaluate_fn failed for round {number}:\n{details}") from error
-        with replacing(result) as file:
-            file.write(json.dumps(metrics, default=_plain).encode())
+        write_metrics(result, metrics)
         copy.unlink()
 
     async def score_and_serve(pointer: Pointer, updates: Bucket) -> None:
@@ -62,9 +61,15 @@ def with_server_scores(
     return score_and_serve
 
 
-def read_server_scores(folder: TrialFolder) -> dict[int, Config]:
-    """Return the results by round. A round for which the function returned None has none."""
-    files = folder.server_scores.glob("[0-9]*.json")
+def write_metrics(path: Path, metrics: Config | None) -> None:
+    """Save what the app's code has returned for a round."""
+    with replacing(path) as file:
+        file.write(json.dumps(metrics, default=_plain, skipkeys=True).encode())
+
+
+def read_metrics(folder: Path) -> dict[int, Config]:
+    """Return the saved metrics by round, without the rounds that have None."""
+    files = folder.glob("[0-9]*.json")
     results = {int(file.stem): json.loads(file.read_bytes()) for file in files}
     return {number: results[number] for number in sorted(results) if results[number] is not None}
 

@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 
+from gradsharding.flower_apps.instructions import KEEPS_ARRAYS, REPLIES
 from gradsharding.flower_apps.project import SERVER_SCORES
 from gradsharding.parallel import usable_cores
 from gradsharding.trials import wrapper
@@ -50,7 +51,11 @@ def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:
     """Return the variables that differ between the sites."""
     # A pin in the user's own folder would outlast the trial, and could block a later one.
     variables = job.site_variables(name) | {"XDG_STATE_HOME": str(folder.site(name).state)}
-    if job.server_evaluate is not None:
+    if job.strategy is None:
+        return variables
+    variables[REPLIES] = str(folder.strategy.absolute())
+    variables[KEEPS_ARRAYS] = "1" if job.strategy.runs_subclass else ""
+    if job.strategy.evaluates:
         variables[SERVER_SCORES] = str(folder.server_scores.absolute())
     return variables
 

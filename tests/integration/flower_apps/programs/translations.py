@@ -56,6 +56,18 @@ class Wrapping(new.FedAvg):
         self.inner = inner
 
 
+class Plain(new.FedAvg):
+    pass
+
+
+class Mixed(new.FedProx, new.FedMedian):
+    pass
+
+
+class Looping(new.FedAvg):
+    start = Decaying.start
+
+
 class OwnManager(SimpleClientManager):
     pass
 
@@ -80,12 +92,18 @@ def legacy(strategy, **others):
     return ServerApp(server_fn=lambda context: ServerAppComponents(strategy=strategy, **others))
 
 
-def translated(app, model=None, is_secure=False, **flags):
+def translated(app, model=None, is_secure=False, ask_client=None, **flags):
     global server
     server = app
     defaults = {"bucket": "b", "prefix": "p/", "rounds": 10, "method": "FedAvg"}
     wanted = SeriesTemplate(members=tuple("abcdefgh"), deadline_seconds=1, **defaults | flags)
-    request = Request(series=wanted, given=frozenset(flags), model=model, is_secure=is_secure)
+    request = Request(
+        series=wanted,
+        given=frozenset(flags),
+        model=model,
+        is_secure=is_secure,
+        ask_client=ask_client,
+    )
     found = {}
 
     def take_over(run):
@@ -98,7 +116,7 @@ def translated(app, model=None, is_secure=False, **flags):
         found["sizes"] = [array.size for array in run.initial_weights().values()]
 
     project = FlowerApp(Path(), "__main__:server", "", {}, {}, {})
-    return error_of(run_server, project, request.sites, take_over) or found
+    return error_of(run_server, project, request.node_ids, take_over) or found
 
 
 def error_of(function, *arguments):
@@ -125,6 +143,10 @@ def replaced(strategy):
     return translated(starting(strategy), method="FedAvg")
 
 
+def in_trial(strategy, arrays=NAMED, **flags):
+    return translated(starting(strategy, arrays), ask_client=dict, **flags)
+
+
 np.savez("model.npz", *(np.zeros(size) for size in range(1, 13)))
 private = new.DifferentialPrivacyServerSideFixedClipping(new.FedAvg(), 1.0, 1.0, 8)
 old_private = old.DifferentialPrivacyClientSideFixedClipping(old.FedAvg(), 1.0, 1.0, 8)
@@ -134,6 +156,13 @@ queried.query()(lambda message, context: message)
 cases = {
     "subclass": translated(starting(Decaying())),
     "replaced subclass": translated(starting(Decaying(server_momentum=0.5)), method="FedAvgM"),
+    "subclass in init": translated(starting(Plain())),
+    "subclass in trial": in_trial(Plain()),
+    "stateful base": in_trial(Decaying()),
+    "two bases": in_trial(Mixed()),
+    "own loop": in_trial(Looping()),
+    "wrapper": in_trial(Wrapping(new.FedMedian())),
+    "4 TB of replies": in_trial(Plain(), ArrayRecord([np.zeros(500_000)]), sample=1_000_000),
     "adam": translated(starting(new.FedAdam())),
     "legacy adam": translated(legacy(old.FedAdam(**INITIAL))),
     "replaced adam": translated(starting(new.FedAdam(eta=0.3)), method="FedAdam"),
