@@ -12,6 +12,7 @@ from gradsharding.custom_methods.method_file import declare
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import FunctionFailed, OutOfMemory, StoreFailed, TimedOut
 from gradsharding.platforms.outdated import ReleaseCheck
+from gradsharding.rounds.state.step import Calls
 from gradsharding.sdk.inspection.preview import preview
 
 MIN_PART = 1024
@@ -58,6 +59,20 @@ def test_retry_drops_it_and_keeps_its_attempts_and_ranges(bucket, error):
     assert second == replace(first, has_second_buffer=False)
     outcomes = [attempt["outcome"] for attempt in finished.document["attempts"]]
     assert outcomes == [type(error).__name__, "Done"]
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "is_streamed", "block_mib"), [(1769, True, 2), (1024, True, 8), (1769, False, 8)]
+)
+def test_blocks_are_shortened_only_where_the_link_is_the_limit(
+    bucket, memory_mib, is_streamed, block_mib
+):
+    round_ = make_round(bucket, wait=False, spec=patch_spec(patch="Int1", function_shards=1))
+    steps = (round_.reconcile(Calls()) for _ in range(5))
+    plan = next(step.plan for step in steps if step.plan)
+    planned = replace(plan.sizing, range_bytes=8 << 20, is_streamed=is_streamed)
+    expected = replace(planned, range_bytes=block_mib << 20, has_second_buffer=True)
+    assert plan.with_second_buffer(planned, memory_mib) == expected
 
 
 def test_retry_after_a_store_failure_keeps_it(bucket):

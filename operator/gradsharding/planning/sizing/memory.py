@@ -63,6 +63,10 @@ MIN_PART = 5 * MIB
 MAX_PARTS = 10_000
 """S3's limit for one multipart upload."""
 
+OVERLAPPED_RANGE = 2 * MIB
+"""The longest block beside a second part buffer, where the link is the limit. While a longer one is
+quantized, the read-ahead fills up and the link idles."""
+
 MIN_RANGE = 256 << 10
 MIN_GATHERED_RANGE = 64 << 10
 """Minimum range of a method that holds a range of every update. Many updates leave room for no

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from gradsharding.api.aggregation import MAX_UPDATES
-from gradsharding.api.platforms import DEFAULT_PLATFORM, Capabilities
+from gradsharding.api.platforms import DEFAULT_PLATFORM, LAMBDA, Capabilities
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.inputs.encodings import (
     SpanTables,
@@ -244,7 +244,12 @@ class Tasks:
             return sizing
         doubled = replace(sizing, has_second_buffer=True)
         peak = self.footprint(task_bytes).predict_peak(doubled)
-        return doubled if peak <= memory.usable(memory_mib) else sizing
+        if peak > memory.usable(memory_mib):
+            return sizing
+        # Shorter blocks cost CPU time, and also requests unless the sources are streamed.
+        if sizing.is_streamed and LAMBDA.capabilities.share(memory_mib) == 1:
+            return replace(doubled, range_bytes=min(sizing.range_bytes, memory.OVERLAPPED_RANGE))
+        return doubled
 
     @cached_property
     def wants_second_buffer(self) -> bool:
