@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[2] / "examples/flower_scripts"
@@ -103,3 +104,27 @@ def test_sites_in_one_worker_have_their_own_modules(simulate, project, assert_ag
 def test_wrong_command_is_rejected(simulate, config, advice):
     output = simulate("--sites", "2", "--run-config", config, status=2)
     assert advice in " ".join(output.split())
+
+
+@pytest.mark.xdist_group("seaweedfs")
+def test_invited_sites_agree_with_flower(python, project, seaweedfs):
+    bucket = seaweedfs.create_bucket("flower-scripts")
+    store = {
+        "AWS_ENDPOINT_URL": seaweedfs.endpoint,
+        "AWS_ACCESS_KEY_ID": seaweedfs.access_key,
+        "AWS_SECRET_ACCESS_KEY": seaweedfs.secret_key,
+    }
+    coordinator = partial(python.run, project, "-m", "gradsharding", **store)
+    np.savez(project / "model.npz", np.zeros(4))
+    options = ("--flower", "..", "--members", "a,b,c", "--method", "FedAvg")
+    printed = coordinator("init", "model.npz", f"s3://{bucket.name}/study/", *options)
+    coordinator("invite", "series.yaml", "--all")
+    joins = re.findall(r"(?m)^gradsharding join.*", printed)
+    sites = [python.start(project, "-m", *shlex.split(join)) for join in joins]
+    runner = python.start(project, "-m", "gradsharding", "run", "series.yaml", **store)
+    for process in (*sites, runner):
+        python.finish(process)
+
+    python.run(project, HERE / "programs/scripts_on_flower.py")
+    final = load_file(project / "a/model.safetensors")
+    np.testing.assert_allclose(final["0"], saved_in(project)["round-3"], rtol=1e-9)
