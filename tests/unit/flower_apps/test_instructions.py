@@ -2,7 +2,12 @@
 
 import pytest
 
-from gradsharding.flower_apps.instructions import Instructions, read_instructions, with_settings
+from gradsharding.flower_apps.instructions import (
+    Instructions,
+    node_id,
+    read_instructions,
+    with_settings,
+)
 from gradsharding.joining.errors import SetupError
 from gradsharding.sdk import UsageError
 from gradsharding.trials.flower.resuming import compare_configs
@@ -36,6 +41,15 @@ def test_resuming_rejects_an_edited_number_and_warns_of_other_changes():
     assert "added rounds" in of_added_round
     with pytest.raises(UsageError, match=r"lr=0\.2"):
         list(compare_configs(stored, instructions(first | {"lr": 0.2})))
+
+
+def test_trial_with_the_node_ids_of_an_earlier_release_resumes():
+    config = {"leader": node_id("north"), "lr": 0.1}
+    wanted = instructions(config)
+    (warning,) = compare_configs(instructions(config | {"leader": 2}), wanted, sites=["north"])
+    assert "leader=2 " in warning
+    with pytest.raises(UsageError, match=r"lr=0\.2"):
+        list(compare_configs(instructions(config | {"lr": 0.2}), wanted, sites=["north"]))
 
 
 def test_setting_keeps_a_float():
