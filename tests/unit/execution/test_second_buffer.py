@@ -62,12 +62,19 @@ def test_retry_drops_it_and_keeps_its_attempts_and_ranges(bucket, error):
 
 
 @pytest.mark.parametrize(
-    ("memory_mib", "is_streamed", "block_mib"), [(1769, True, 2), (1024, True, 8), (1769, False, 8)]
+    ("method", "memory_mib", "is_streamed", "block_mib"),
+    [
+        ("FedAvg", 1769, True, 2),
+        ("FedAvg", 1024, True, 8),
+        ("FedAvg", 1769, False, 8),
+        ("FedMedian", 1769, True, 8),
+    ],
 )
 def test_blocks_are_shortened_only_where_the_link_is_the_limit(
-    bucket, memory_mib, is_streamed, block_mib
+    bucket, method, memory_mib, is_streamed, block_mib
 ):
-    round_ = make_round(bucket, wait=False, spec=patch_spec(patch="Int1", function_shards=1))
+    wanted = patch_spec(method, "Int1", function_shards=1, aggregation_weighting="Uniform")
+    round_ = make_round(bucket, wait=False, spec=wanted)
     steps = (round_.reconcile(Calls()) for _ in range(5))
     plan = next(step.plan for step in steps if step.plan)
     planned = replace(plan.sizing, range_bytes=8 << 20, is_streamed=is_streamed)

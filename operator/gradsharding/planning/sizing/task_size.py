@@ -34,7 +34,7 @@ from gradsharding.planning.sizing.sizes import choose
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding_reducer import methods
-from gradsharding_reducer.methods.base import AggregationMethod
+from gradsharding_reducer.methods.base import AggregationMethod, Shape
 from gradsharding_reducer.methods.custom import Custom
 from gradsharding_reducer.task import (
     DTYPES,
@@ -247,7 +247,8 @@ class Tasks:
         if peak > memory.usable(memory_mib):
             return sizing
         # Shorter blocks cost CPU time, and also requests unless the sources are streamed.
-        if sizing.is_streamed and LAMBDA.capabilities.share(memory_mib) == 1:
+        has_whole_core = LAMBDA.capabilities.share(memory_mib) == 1
+        if sizing.is_streamed and has_whole_core and self.method.shape is Shape.STREAMING:
             return replace(doubled, range_bytes=min(sizing.range_bytes, memory.OVERLAPPED_RANGE))
         return doubled
 
