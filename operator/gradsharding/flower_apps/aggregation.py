@@ -36,9 +36,9 @@ class Aggregator:
         self._attributes = method_attributes(run)
         if run.runs_subclass:
             empty = dict if run.is_legacy else internals.records.MetricRecord
-            for option in run.metric_options.values():
-                if (function := run.option(option)) is not None:
-                    setattr(run.strategy, option, partial(self._guarded, option, function, empty))
+            for option in run.own_metric_options:
+                guarded = partial(self._guarded, option, run.option(option), empty)
+                setattr(run.strategy, option, guarded)
 
     def metrics(self, kind: str, replies: Replies, unchosen: Collection[str] = ()) -> Config | None:
         """Return the result of the metric function alone, or None if there is none."""

@@ -13,6 +13,7 @@ import numpy as np
 from gradsharding.errors import GradsShardingError
 from gradsharding.flower_apps.instructions import EVALUATE, TRAIN, Instructions
 from gradsharding.flower_apps.project import Config, spell_config
+from gradsharding.flower_apps.server import Leave
 from gradsharding.flower_apps.strategies import StrategyRun, asking_strategy
 
 _KINDS = (TRAIN, EVALUATE)
@@ -36,7 +37,7 @@ class LiveConfigs:
         self._compares = False
         # A value that differs before there is any result, such as a random seed, is no reaction.
         run.rewind()
-        with suppress(GradsShardingError):
+        with suppress(GradsShardingError, Leave):
             for kind in _KINDS:
                 for config in self._ask(kind, 1)[:1]:
                     self._ignored |= _different_names(config, recorded.config(kind, 1) or {})
@@ -62,8 +63,10 @@ class LiveConfigs:
         recorded = self._recorded.config(kind, number)
         try:
             sent = self._ask(kind, number)
+        except Leave:
+            return "now needs messages that only Flower's server can send"
         except GradsShardingError as error:
-            return f"now fails ({error.__cause__ or error})"
+            return f"now raises {error.__cause__!r}" if error.__cause__ else f"now fails ({error})"
         if recorded is None:
             return "now goes to some sites, instead of none" if sent else None
         for config in sent:

@@ -25,7 +25,7 @@ _SECOND_STRATEGY = (
 )
 
 
-class _Leave(BaseException):
+class Leave(BaseException):
     """Leaves ``main()``, past any ``except Exception`` of the app. It carries our own errors."""
 
     def __init__(self, error: Exception | None = None) -> None:
@@ -33,7 +33,7 @@ class _Leave(BaseException):
 
 
 def _reject(reason: str) -> NoReturn:
-    raise _Leave(SetupError(reason))
+    raise Leave(SetupError(reason))
 
 
 class _NodeList:
@@ -76,7 +76,7 @@ def run_server(
             run = kind(owner, arguments)
             outcome = take_over(run)
             if outcome is None:
-                raise _Leave
+                raise Leave
             return run.result(outcome)
 
     state = internals.records.RecordDict()
@@ -87,7 +87,7 @@ def run_server(
     with hooks, chdir(directory):
         try:
             server(_NodeList(nodes), context)
-        except _Leave as leave:
+        except Leave as leave:
             if leave.error is not None:
                 raise leave.error from leave.error.__cause__
         except (Exception, SystemExit) as error:
@@ -107,4 +107,4 @@ def _bypassing_app() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001 - raised again once main() has ended
-        raise _Leave(error) from None
+        raise Leave(error) from None

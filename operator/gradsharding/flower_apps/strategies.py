@@ -43,12 +43,15 @@ class StrategyRun(ABC):
         layers: The strategy, followed by those that it wraps.
         evaluates: Whether the server scores each model.
         runs_subclass: Whether a trial calls the ``aggregate_`` methods of the app's subclass.
+        has_clients_model: Whether a client had to supply the initial model.
+        aggregated: The metrics that the strategy has returned, by round and message type.
     """
 
     is_legacy: bool
     evaluates: bool
     weight_key: str
     runs_subclass = False
+    has_clients_model = False
     has_own_manager = False
     arrays_key = "arrays"
     config_key = "config"
@@ -61,6 +64,7 @@ class StrategyRun(ABC):
         for layer in self.layers:
             wrapped = filter(internals.is_strategy, vars(layer).values())
             self.layers += [inner for inner in wrapped if inner not in self.layers]
+        self.aggregated: dict[int, Config] = {}
         self._configs: dict[str, Any] = {}
         self._marked: dict[int, tuple[Any, Any]] = {}
 
@@ -288,7 +292,7 @@ def asking_strategy() -> Iterator[None]:
         yield
     except GradsShardingError:
         raise
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise SetupError(
             f"the strategy raised {type(error).__name__} when it was asked for its model and the "
             f"configs of all rounds, before its start() or any round had run: {error}"

@@ -145,6 +145,7 @@ def _initial_weights(run: StrategyRun, request: Request) -> Weights:
         run.start_from(weights)
     elif not weights and run.is_legacy and request.ask_client is not None:
         weights = request.ask_client()
+        run.has_clients_model = True
         run.start_from(weights)
     if not weights:
         raise SetupError(

@@ -85,6 +85,8 @@ def test_legacy_app_agrees_with_flower(simulate, on_flower, tmp_path, strategy):
     simulate(LEGACY, "--run-config", f"strategy='{strategy}'", "--buffers", "none")
     assert_close(result_in(tmp_path), on_flower(LEGACY, strategy=strategy))
     assert scored_metrics(tmp_path) == [[], ["loss"], ["loss"]]
+    model = "MODEL " if strategy == "FedTrimmedAvg" else ""
+    assert f"init {model}s3://" in (tmp_path / "trial/real-bucket.txt").read_text()
 
 
 def test_noise_on_unnamed_arrays_needs_buffers(simulate, tmp_path):

@@ -79,6 +79,12 @@ def test_lowered_lr_and_failing_metric_function_only_warn(simulate, on_flower, t
     assert result["train"]["3"]["epsilon"] == pytest.approx((25 + 105 + 225) / 90)
 
 
+def test_config_that_exits_or_queries_after_a_result_only_warns(simulate, tmp_path):
+    output = simulate("subclass stops-early", "--method", "FedAvg")
+    assert "round 2 now raises SystemExit(0)" in output
+    assert result_in(tmp_path)["models"]["3"] == final_model(tmp_path)
+
+
 def test_change_of_one_bit_stops_the_trial_until_it_gets_a_method(simulate, on_flower, tmp_path):
     for _ in range(2):
         output = simulate("legacy subclass nudges", status=3)
@@ -111,6 +117,14 @@ def test_subclass_gets_no_reply_of_a_diverged_site(simulate, tmp_path):
     result = result_in(tmp_path)
     assert result["sites"] == {"1": [0, 1]}
     assert result["checkpoints"]["1"] == final_model(tmp_path) == [0.875, 0.875, 1.875, 1.875]
+
+
+def test_trial_that_stops_early_leaves_no_replies(simulate, tmp_path):
+    simulate("subclass", "--rounds", "9", "--best", "loss", "--patience", "1")
+    *earlier, last = result_in(tmp_path)["checkpoints"].values()
+    assert len(earlier) < 8
+    assert last == final_model(tmp_path)
+    assert not list(tmp_path.glob("trial/sites/.strategy/**/site-*"))
 
 
 def test_subclass_follows_a_sampled_and_compressed_series_back(simulate, tmp_path):

@@ -51,6 +51,9 @@ def real_bucket_commands(
         yield "# Each site creates its key, and sends you the public KEY that it prints:"
         for site in sites:
             yield _line(["gradsharding", "keygen", "-o", f"{site}.key"])
+    if _lacks_model(job):
+        yield "# The strategy has no initial parameters, so save a client's as MODEL:"
+        yield '# numpy.savez("model.npz", *client.get_parameters({}))'
     yield f"# Set up the series, with the latest values of {printable(folder.series)}:"
     yield _line(["gradsharding", "init", *_init_arguments(job, real, series)])
     yield "# In the new file, repeat any edits that these options lack, except discardedRounds."
@@ -70,6 +73,11 @@ def real_bucket_commands(
         pointer = f"s3://{real.bucket}/{real.pointer_key}"
         yield "# Download the best model:"
         yield _line(["gradsharding", "download", pointer, "--best", "best/"])
+
+
+def _lacks_model(job: Job) -> bool:
+    """Check whether a Flower trial asked a client for its model, which ``init`` cannot do."""
+    return job.strategy is not None and job.strategy.has_clients_model
 
 
 def _method_argument(folder: TrialFolder, series: SeriesSpec) -> str:
@@ -99,6 +107,8 @@ def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[
     target = f"s3://{real.bucket}/{real.prefix}"
     model = job.model if job.flower is None else job.given_model
     paths = [] if model is None else [next_commands.path_argument(model)]
+    if _lacks_model(job):
+        paths = ["MODEL"]
     if job.flower is not None:
         # The app's own values would replace any that are left out.
         options["--flower"] = str(job.flower.folder)

@@ -76,7 +76,8 @@ def run_app_trial(
             for kind, metrics in aggregated[last].items():
                 if metrics:
                     tell(f"the strategy's {kind} metrics of round {last}: {spell_config(metrics)}")
-        return _outcome(complete, folder, results, aggregated)
+        # The files have earlier runs' rounds too, but JSON changes arrays, bytes and numeric keys.
+        return _outcome(complete, folder, results, aggregated | run.aggregated)
 
     with tempfile.TemporaryDirectory(prefix="gradsharding-") as temporary:
         job = replace(job, model=Path(temporary), has_temporary_model=True)

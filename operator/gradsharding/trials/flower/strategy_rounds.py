@@ -153,6 +153,7 @@ class StrategyRounds:
                     results[EVALUATE] = self._aggregator.evaluate(number, replies)
             elif (metrics := self._aggregator.metrics(EVALUATE, replies)) is not None:
                 results[EVALUATE] = metrics
+            self._run.aggregated[number] = results
         write_metrics(self._folder / f"{number}.json", results)
         folder = self._folder / str(number)
         (folder / _STATUSES).unlink()

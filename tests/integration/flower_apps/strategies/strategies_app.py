@@ -6,6 +6,8 @@ run config, they may change when a trial resumes.
 
 import json
 import os
+import pickle
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -82,6 +84,10 @@ class Saving(BASE):
 
 class MessageSaving(Saving):
     def configure_train(self, server_round, arrays, config, grid):
+        if "stops-early" in TRAITS and server_round == 2 and seen["models"]:
+            sys.exit(0)
+        if "stops-early" in TRAITS and server_round == 3 and seen["models"]:
+            grid.send_and_receive([])
         config["lr"] /= 2
         self.lr = config["lr"]
         self.sent = arrays.to_numpy_ndarrays()
@@ -91,6 +97,8 @@ class MessageSaving(Saving):
         arrays, metrics = super().aggregate_train(server_round, replies)
         rows = [reply.content["metrics"] for reply in replies]
         self.remember(server_round, arrays.to_numpy_ndarrays(), rows)
+        if "functions" not in TRAITS:
+            Path("strategy.pickle").write_bytes(pickle.dumps(vars(self)))
         return arrays, metrics
 
 
@@ -144,7 +152,8 @@ def run_messages(grid, rounds, config):
 
 def run_legacy(grid, rounds, config):
     def function(pairs):
-        return largest([metrics for _, metrics in pairs])
+        weights = np.array([weight for weight, _ in pairs])
+        return {**largest([metrics for _, metrics in pairs]), "weights": weights}
 
     strategy = (LegacySaving if "subclass" in TRAITS else BASE)(
         initial_parameters=ndarrays_to_parameters(INITIAL),
@@ -154,6 +163,9 @@ def run_legacy(grid, rounds, config):
         evaluate_metrics_aggregation_fn=function,
     )
     history = start_grid(grid=grid, strategy=strategy, config=ServerConfig(rounds))
+    history.metrics_distributed_fit.pop("weights", None)
+    _, weights = history.metrics_distributed.pop("weights")[-1]
+    assert isinstance(weights, np.ndarray)
     return {
         "train": by_round(history.metrics_distributed_fit),
         "evaluate": by_round(history.metrics_distributed),
