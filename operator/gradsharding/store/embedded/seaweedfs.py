@@ -152,7 +152,8 @@ def choose_ports(s3: int | None, sockets: Path = _SOCKETS) -> Ports:
     def is_usable(port: int) -> bool:
         return port != s3 and str(port) not in blocked and is_free(port)
 
-    shuffled = random.sample(_PORTS, len(_PORTS))
+    # Programs that seed the global generator alike would choose the same ports.
+    shuffled = random.SystemRandom().sample(_PORTS, len(_PORTS))
     usable = (port for port in shuffled if is_usable(port) and is_usable(port + _GRPC))
     chosen = list(islice(usable, 4))
     if len(chosen) < 4:

@@ -1,6 +1,7 @@
 """A killed server leaves its sockets in a shared folder, where other users cannot replace them."""
 
 import os
+import random
 
 import pytest
 from support.ports import reserve_ports
@@ -34,3 +35,10 @@ def test_fixed_port_is_blocked_only_by_a_foreign_socket(tmp_path, monkeypatch):
     with pytest.raises(StoreRefused, match=file.name) as rejected:
         choose_ports(port, tmp_path)
     assert rejected.value.code == "PortTaken"
+
+
+def test_ports_do_not_follow_from_the_global_seed(tmp_path):
+    state = random.getstate()
+    first = choose_ports(None, tmp_path)
+    random.setstate(state)
+    assert choose_ports(None, tmp_path) != first
