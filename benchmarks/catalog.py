@@ -19,8 +19,8 @@ SUITES = {
     ),
     "paper": Suite(
         "suites.paper.main",
-        "How do time and cost compare with the paper's, on its four models?",
-        "5 to 90 minutes a model, resumable; needs MinIO; up to 40 GB of disk, 22 GiB of memory",
+        "How do time and cost compare with the paper's algorithm and with trees?",
+        "5 to 60 minutes a model, resumable; needs MinIO; up to 21 GB of disk, 16 GiB of memory",
     ),
     "side_by_side": Suite(
         "suites.comparison.main",

@@ -7,11 +7,9 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from analysis.planned_rounds import PlannedRound
-from analysis.table_cells import MODELS
-from harness.updates import workload_named
+from analysis.table_cells import DEFAULT_LIMIT, MODELS, OURS
 
 from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
-from gradsharding.planning.estimates.cpu import XEON as XEON
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
@@ -27,7 +25,6 @@ class Prediction(NamedTuple):
     """Today's estimate for a measured round. The errors are shares of the measured figures."""
 
     planned: PlannedRound
-    functions: int
     function_error: float
     time_error: float
     cost_error: float
@@ -45,37 +42,25 @@ def emulation_latency(rounds: Iterable[Prediction]) -> float:
     """Return the median time that a wave of the coordinator's requests took in measured rounds."""
     latencies = []
     for row in rounds:
+        if row.planned.max_concurrency > DEFAULT_LIMIT:
+            continue  # The CPU time for so many tasks would be mistaken for latency.
         without_requests = row.planned.coordinator_seconds(0.0)
         waves = row.planned.coordinator_seconds(1.0) - without_requests
         latencies.append((row.coordinator_seconds - without_requests) / waves)
     return median(latencies)
 
 
-def is_from_0_8(surroundings: Mapping[str, str]) -> bool:
-    """Check whether a run's release had the second part buffer, and fewer parts on AWS."""
-    major, minor, *_ = surroundings.get("release", "0.0").split(".")
-    return (int(major), int(minor)) >= (0, 8)
-
-
 def predictions(table: Mapping[str, Any]) -> list[Prediction]:
-    """Estimate our rounds in the latest run of each model, given ``table_rows.models``."""
+    """Estimate each of our measured rounds, given ``table_rows.models``."""
     found = []
-    for name, model in table.items():
-        layout = MODELS[name].layout
-        for row in model.current.values():
-            if row.max_concurrency is None:  # Only our rounds record their settings.
-                continue
+    for model in table.values():
+        for row in model.of(*OURS):
+            cell = row.cell
             planned = PlannedRound(
-                layout,
-                CLIENTS,
-                row.encoding,
-                row.memory_mib,
-                row.max_concurrency,
-                assumes_second_buffer=is_from_0_8(model.surroundings),
+                model.layout, CLIENTS, cell.encoding, cell.memory_mib, cell.limit
             )
             prediction = Prediction(
                 planned,
-                row.functions,
                 function_error=planned.function_seconds / row.function_seconds - 1,
                 time_error=planned.seconds / row.seconds - 1,
                 cost_error=1000 * planned.usd / row.usd - 1,
@@ -86,26 +71,21 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
     return found
 
 
-def default_round(model: str, encoding: str | None) -> PlannedRound:
-    """Return a round of a model of the paper's table, with the default functions."""
-    return PlannedRound(MODELS[model].layout, CLIENTS, encoding)
-
-
 def egress_per_round(model: str, encoding: str = "F32") -> float:
     """Return the charge if every client downloads a model of the paper's table, or its patch."""
     elements = MODELS[model].layout.elements
     return egress_usd(CLIENTS, stored_bytes(encoding, elements))
 
 
-def clients_usd(size: int, clients: int = CLIENTS, *, is_on_aws: bool = False) -> float:
+def clients_usd(size: int, clients: int = CLIENTS) -> float:
     """Return the price of the requests with which clients upload and download a file each."""
-    puts = of_updates(size, clients, is_on_aws=is_on_aws).puts
+    puts = of_updates(size, clients, is_on_aws=True).puts
     return puts * PRICES.put + of_readers(clients, size) * PRICES.get
 
 
-def clients_usd_of(model: str, *, is_on_aws: bool = False) -> float:
+def clients_usd_of(model: str) -> float:
     """Return ``clients_usd`` for a model of the paper's table."""
-    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES, is_on_aws=is_on_aws)
+    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES)
 
 
 def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
@@ -122,14 +102,13 @@ def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> Waiting
     return waiting_cost(CLIENTS, has_members=has_members, multipart_rounds=multipart_rounds)
 
 
-def break_even_seconds(work: str, round_usd: float, server_usd_per_hour: float) -> int | None:
+def break_even_seconds(round_usd: float, server_usd_per_hour: float) -> int | None:
     """Return the training time from which a round with its polls is cheaper than a rented server.
 
     It is rounded up to 10 s, and None if it exceeds an hour.
     """
-    sites = workload_named(work).clients
     for seconds in range(10, int(HOUR), 10):
-        polls_usd = waiting_cost(sites, has_members=True, seconds=seconds).usd
+        polls_usd = waiting_cost(CLIENTS, has_members=True, seconds=seconds).usd
         if round_usd + polls_usd <= server_usd_per_hour * seconds / HOUR:
             return seconds
     return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
 from baselines.ours import ON_LAMBDA
@@ -24,7 +24,7 @@ from gradsharding.planning.outputs.base_model import (
     state_layout,
 )
 from gradsharding.planning.planner import plan_before_updates
-from gradsharding.planning.sizing.tuning import Tuning
+from gradsharding.planning.sizing.tuning import DEFAULT
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES
 from gradsharding.sdk.inspection.estimates import estimated
 from gradsharding.sdk.inspection.function_size import size_for
@@ -46,7 +46,6 @@ class PlannedRound:
     encoding: str | None = None
     memory_mib: int = 256
     max_concurrency: int = 16
-    assumes_second_buffer: bool = True
 
     @property
     def seconds(self) -> float:
@@ -60,7 +59,7 @@ class PlannedRound:
 
     def coordinator_seconds(self, request_seconds: float) -> float:
         """Return the coordinator's estimated time with a store of this latency."""
-        work = workload(self._plan, self._spec.function.timeout_seconds, self._tuning)
+        work = workload(self._plan, self._spec.function.timeout_seconds, DEFAULT)
         rates = replace(RATES, request_seconds=request_seconds)
         return coordinator_seconds(work, len(self._plan.shards), rates)
 
@@ -79,13 +78,9 @@ class PlannedRound:
         assert memory_mib is not None  # `size_for` raises if the round does not fit
         return replace(self, memory_mib=memory_mib)
 
-    @property
-    def _tuning(self) -> Tuning:
-        return Tuning(assumes_second_buffer=self.assumes_second_buffer)
-
     @cached_property
     def _estimate(self) -> dict[str, float]:
-        row = estimated(self._spec, [self._plan], self._tuning)
+        row = estimated(self._spec, [self._plan], DEFAULT)
         assert row is not None  # Lambda has prices
         return row
 
@@ -107,6 +102,13 @@ class PlannedRound:
         layout = TensorLayout.of((name, dtype, shape) for name, shape in self.layout.tensors)
         base = _compressed_base(layout, self.encoding) if self.encoding else None
         return plan_before_updates(self._spec, layout, base, self.sites)
+
+
+@cache
+def recommended_mib(layout: Layout, sites: int, encoding: str | None, max_concurrency: int) -> int:
+    """Return the memory that ``plan`` recommends for a round with the default functions."""
+    planned = PlannedRound(layout, sites, encoding, max_concurrency=max_concurrency)
+    return planned.with_recommended_memory().memory_mib
 
 
 def _compressed_base(layout: TensorLayout, encoding: str) -> BaseModelPlan:

@@ -1,23 +1,24 @@
-"""Define the paper's table: its models, and each system's shards and memory."""
+"""Define the comparison with the paper's algorithm and the trees: its models and its settings."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
-from baselines.ours import GradsSharding
-from baselines.systems import Paper, Tree
+from baselines.systems import Tree
 from harness import layouts
 from harness.functions import MIB
 from harness.updates import Workload
 
+from gradsharding.planning.estimates.recommendation import memory_candidates
 from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
 
 CLIENTS = 20
 MIN_MIB = 128
 DEFAULT_MIB = 256
 MAX_MIB = 10_240
+DEFAULT_LIMIT = 16
 
 COPIES = 3
 """A baseline's function holds the response body, the decoded array and the sum."""
@@ -25,86 +26,42 @@ COPIES = 3
 RUNTIME_MIB = 96
 """Memory for Python, numpy, boto3 and socket buffers. The paper allows 450 MiB."""
 
-WIDE_FUNCTIONS = 128
+MIN_STEP = 1.1
+"""A smaller step in memory buys too little CPU to change which size is recommended."""
 
-CHECK_FUNCTIONS = 2
-"""One for each core, because a function takes a whole core while it loads its code."""
+OURS = {"ours": None, "ours-int8": "int8", "ours-int1": "int1"}
+"""Our systems, each with the encoding of its updates and its patch."""
 
-CHECK_MIB = 512
+TREES = {"lambda-fl": Tree("tree", "published"), "lifl": Tree("lifl", "published")}
+BASELINES = ("paper", *TREES)
+SYSTEMS = (*OURS, *BASELINES)
 
-LARGER_PAPERS = {"paper-512": 512, "paper-1024": 1024, "paper-1769": 1769}
-"""The paper's algorithm with our shard count, in the sizes that ``plan`` considers for ours."""
-
-PAPER_SIZES = ("paper-our-shards", *LARGER_PAPERS)
-
-SYSTEMS = (
-    "ours",
-    "ours-default",
-    "ours-1-shard",
-    "ours-int8",
-    "ours-int1",
-    "ours-int1-wide",
-    *PAPER_SIZES,
-    "paper-memory",
-    "paper",
-    "lambda-fl",
-    "lifl",
-    "ours-wide",
-    "paper-wide",
-    "ours-half-cpu",
-    "paper-half-cpu",
-    "ours-check",
-    "paper-check",
-)
-COMMON_SYSTEMS = (
-    "ours",
-    "ours-default",
-    "ours-int8",
-    "ours-int1",
-    *PAPER_SIZES,
-    "paper",
-    "lambda-fl",
-    "lifl",
-)
-
-VARIANTS = {
-    "wide": ("ours-wide", "paper-wide"),
-    "half-cpu": ("ours-default", "paper-memory", "ours-half-cpu", "paper-half-cpu"),
-    "check": ("ours-check", "paper-check"),
-}
-"""The systems of the smaller tables. Each is a run of its own, so it can use another machine."""
+SAMPLE = "sample"
+IN_TURNS = "in-turns"
+CONCURRENT = "concurrent"
+MODES = (SAMPLE, IN_TURNS, CONCURRENT)
+"""Run the largest function of each level, all functions one at a time, or all together."""
 
 
 class Model(NamedTuple):
-    """A model, and the shards and function memory with which the paper ran it."""
+    """A model, and the numbers of functions among which the sharded systems divide it."""
 
     layout: layouts.Layout
-    shards: int
-    memory_mib: int
-    systems: tuple[str, ...] = COMMON_SYSTEMS
+    limits: tuple[int, ...]
+
+    @property
+    def title(self) -> str:
+        """Return the name and the size."""
+        return f"{self.layout.name}, {self.layout.mebibytes:,} MiB"
 
 
-# The paper's functions for the large models need a whole core's memory anyway, so the published
-# size would only add cost.
 MODELS = {
-    "resnet18": Model(
-        layouts.resnet18(), 4, 472, (*COMMON_SYSTEMS, "paper-memory", "ours-1-shard")
-    ),
-    "vgg16": Model(layouts.vgg16(), 4, 835, (*COMMON_SYSTEMS, "paper-memory")),
-    "gpt2-large": Model(layouts.gpt2_large(), 4, 2665),
-    "5gb": Model(layouts.five_gigabytes(), 8, 2370, (*COMMON_SYSTEMS, "ours-int1-wide")),
+    "resnet18": Model(layouts.resnet18(), (4, 8)),
+    "resnet18x5": Model(layouts.repeated(layouts.resnet18(), 5), (4, 16)),
+    "vgg16": Model(layouts.vgg16(), (4, 8, 16, 32, 64, 128)),
+    "gpt2-large": Model(layouts.gpt2_large(), (16, 64)),
+    "5gb": Model(layouts.five_gigabytes(), (4, 16, 32, 64, 128)),
 }
-
-
-def model_of(name: str, variant: str | None = None) -> Model:
-    """Return a model with the systems of the main table, or of a variant."""
-    model = MODELS[name]
-    return model._replace(systems=VARIANTS[variant]) if variant else model
-
-
-def run_name(name: str, variant: str | None = None) -> str:
-    """Return the key under which a model's run is stored."""
-    return f"{name}-{variant}" if variant else name
 
 
 @dataclass(frozen=True)
@@ -125,56 +82,29 @@ class RepeatedUpdates(Workload):
 class Cell(NamedTuple):
     """A system, and the memory that each of its functions gets and pays for."""
 
-    system: GradsSharding | Paper | Tree
-    memory_mib: int | None = None
-    """None stands for the size that ``gradsharding plan`` recommends."""
-    cpu_factor: float = 1.0
-    """Multiplies the CPU share that this memory buys."""
+    system: str
+    limit: int
+    """The paper's number of shards, or our ``maxConcurrency``. A tree has one shard."""
+    memory_mib: int
 
     @property
     def encoding(self) -> str | None:
         """Return the quantization of the updates and the patch, or None for a plain round."""
-        return self.system.encoding if isinstance(self.system, GradsSharding) else None
+        return OURS.get(self.system)
 
 
-def needed_mib(model: Model, shards: int = 1) -> int:
+def needed_mib(layout: layouts.Layout, shards: int = 1) -> int:
     """Return the memory that a baseline's function needs for one shard, or for the whole model."""
-    return max(MIN_MIB, ceil(COPIES * model.layout.size / shards / MIB) + RUNTIME_MIB)
+    return max(MIN_MIB, ceil(COPIES * layout.size / shards / MIB) + RUNTIME_MIB)
 
 
-def cells(model: Model, our_shards: int) -> dict[str, Cell]:
-    """Return the model's cells by name, without those whose functions would lack memory."""
-    # These baselines get at least our default memory, and thus its CPU share.
-    resharded_mib = max(DEFAULT_MIB, needed_mib(model, our_shards))
-    wide_mib = max(DEFAULT_MIB, needed_mib(model, WIDE_FUNCTIONS))
-    check_mib = max(CHECK_MIB, needed_mib(model, CHECK_FUNCTIONS))
-    tree_mib = max(DEFAULT_MIB, needed_mib(model))
-    ours = GradsSharding(None)
-    wide = replace(ours, max_concurrency=WIDE_FUNCTIONS)
-    every = {
-        "ours": Cell(ours),
-        "ours-default": Cell(ours, DEFAULT_MIB),
-        "ours-1-shard": Cell(GradsSharding(1), DEFAULT_MIB),
-        "ours-int8": Cell(replace(ours, encoding="int8")),
-        "ours-int1": Cell(replace(ours, encoding="int1")),
-        "ours-int1-wide": Cell(replace(wide, encoding="int1")),
-        "paper": Cell(Paper(model.shards), needed_mib(model, model.shards)),
-        "paper-memory": Cell(Paper(model.shards), model.memory_mib),
-        "paper-our-shards": Cell(Paper(our_shards), resharded_mib),
-        "ours-wide": Cell(wide, DEFAULT_MIB),
-        "paper-wide": Cell(Paper(WIDE_FUNCTIONS), wide_mib),
-        "ours-half-cpu": Cell(ours, DEFAULT_MIB, cpu_factor=0.5),
-        "paper-half-cpu": Cell(Paper(model.shards), model.memory_mib, cpu_factor=0.5),
-        "ours-check": Cell(GradsSharding(CHECK_FUNCTIONS), CHECK_MIB),
-        "paper-check": Cell(Paper(CHECK_FUNCTIONS), check_mib),
-    }
-    for name, memory_mib in LARGER_PAPERS.items():
-        if memory_mib > resharded_mib:
-            every[name] = Cell(Paper(our_shards), memory_mib)
-    if tree_mib <= MAX_MIB:
-        every["lambda-fl"] = Cell(Tree("tree", "published"), tree_mib)
-        every["lifl"] = Cell(Tree("lifl", "published"), tree_mib)
-    return {name: every[name] for name in model.systems if name in every}
+def baseline_sizes(layout: layouts.Layout, shards: int) -> list[int]:
+    """Return a baseline's least memory and the larger sizes of ``plan``, if Lambda has enough."""
+    least_mib = needed_mib(layout, shards)
+    if least_mib > MAX_MIB:
+        return []
+    larger = [size for size in memory_candidates(least_mib) if size > MIN_STEP * least_mib]
+    return [least_mib, *larger]
 
 
 def input_bytes(layout: layouts.Layout, clients: int, encoding: str | None) -> int:
@@ -183,16 +113,3 @@ def input_bytes(layout: layouts.Layout, clients: int, encoding: str | None) -> i
         return clients * layout.size
     whole_models = 2 if QUANTIZATIONS[encoding].keeps_residual else 1
     return clients * stored_bytes(encoding, layout.elements) + whole_models * layout.size
-
-
-def sequential_bytes(model: Model, cell: Cell, functions: int) -> float:
-    """Return the bytes that a round must transfer one after another, however fast its CPUs are."""
-    size = model.layout.size
-    system = cell.system
-    if isinstance(system, GradsSharding):  # Its uploads can overlap its downloads.
-        return input_bytes(model.layout, CLIENTS, system.encoding) / functions
-    if isinstance(system, Paper):
-        return (CLIENTS + 1) * size / functions
-    levels = system.levels(RepeatedUpdates(model.layout, CLIENTS), "")
-    downloads = [max(len(call.sources) for call in level) for level in levels]
-    return (sum(downloads) + len(levels)) * size

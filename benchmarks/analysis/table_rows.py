@@ -1,53 +1,55 @@
-"""Reduce the stored rounds of the paper's table to one row per model and system."""
+"""Reduce the stored rounds of the paper's comparison to one row per cell, and compare the rows."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from itertools import pairwise
+from math import log
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.estimates import clients_usd_of, is_from_0_8
+from analysis.estimates import clients_usd_of
+from analysis.planned_rounds import recommended_mib
 from analysis.table_cells import (
+    BASELINES,
     CLIENTS,
+    DEFAULT_MIB,
     MODELS,
-    PAPER_SIZES,
+    OURS,
+    SAMPLE,
     SYSTEMS,
-    cells,
-    model_of,
-    run_name,
-    sequential_bytes,
+    TREES,
+    Cell,
+    baseline_sizes,
+    needed_mib,
 )
 
 from gradsharding.planning.estimates.cost import of_readers, of_updates
-from gradsharding.planning.estimates.recommendation import fast_memory, memory_candidates
-from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding.planning.estimates.recommendation import TOLERANCE
+from gradsharding.platforms.aws_lambda.prices import PRICES, function_usd
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from harness.layouts import Layout
 
 
 class Row(NamedTuple):
     """Medians over a cell's rounds. Costs are for 1,000 rounds, and ``usd`` is the aggregation's."""
 
-    rounds: int
+    cell: Cell
+    mode: str
     functions: int
-    memory_mib: int
-    at_once: int
-    seconds: float
-    elapsed_seconds: float
+    times: list[float]
     function_seconds: float
-    """The time of the slowest function."""
     usd: float
     clients_usd: float
-    idle_share: float
-    surroundings: Mapping[str, str] | None
-    """Set if the row comes from an earlier run than the model's other rows."""
-    sample: int | None
-    """Set if only this many of the functions ran."""
-    encoding: str | None
-    max_concurrency: int | None
-    estimate: Mapping[str, float] | None
-    """The seconds and dollars that ``plan`` predicted for one round, without the clients' requests."""
+
+    @property
+    def seconds(self) -> float:
+        """Return the median time of a round."""
+        return median(self.times)
 
     @property
     def total_usd(self) -> float:
@@ -56,117 +58,141 @@ class Row(NamedTuple):
 
 
 class ModelRows(NamedTuple):
-    """One model's rows by system."""
+    """One model's sampled rows, and the whole rounds that check them."""
 
     title: str
+    layout: Layout
     surroundings: Mapping[str, str]
-    plan: Mapping[str, float]
-    rows: dict[str, Row]
-    concurrent: dict[str, Row]
-    sequential_bytes: dict[str, float]
+    rows: list[Row]
+    whole: list[Row]
 
     @property
-    def current(self) -> dict[str, Row]:
-        """Return the rows of the latest run, which share a release and a machine."""
-        return {system: row for system, row in self.rows.items() if not row.surroundings}
+    def tree_mib(self) -> int:
+        """Return the memory that a tree's function needs."""
+        return needed_mib(self.layout)
 
-    @property
-    def earlier(self) -> dict[str, Row]:
-        """Return the rows that only an earlier run has measured."""
-        return {system: row for system, row in self.rows.items() if row.surroundings}
+    def of(self, *systems: str, limit: int | None = None) -> list[Row]:
+        """Return the rows of these systems, by their limit on functions and then by memory."""
+        rows = [row for row in self.rows if row.cell.system in systems]
+        return [row for row in rows if limit in (None, row.cell.limit)]
 
-    @property
-    def best_paper(self) -> Row | None:
-        """Choose the paper's size by the rule of ``plan``, or return None if a size was not run."""
-        rows = self.current
-        if "paper-our-shards" not in rows:
+    def at(self, system: str, limit: int, memory_mib: int) -> Row | None:
+        """Return one cell's row, if it was measured."""
+        cell = Cell(system, limit, memory_mib)
+        return next((row for row in self.rows if row.cell == cell), None)
+
+    def cheapest(self, *systems: str) -> Row | None:
+        """Return the row of these systems with the lowest total cost."""
+        return min(self.of(*systems), key=lambda row: row.total_usd, default=None)
+
+    def fastest(self, *systems: str) -> Row | None:
+        """Return the row of these systems with the shortest time."""
+        return min(self.of(*systems), key=lambda row: row.seconds, default=None)
+
+    def limits(self, system: str) -> list[int]:
+        """Return the limits on functions with which a system ran."""
+        return sorted({row.cell.limit for row in self.of(system)})
+
+    def small(self, system: str, limit: int) -> Row | None:
+        """Return our row in the default memory, or a baseline's in the least that it needs."""
+        size = DEFAULT_MIB if system in OURS else needed_mib(self.layout, limit)
+        return self.at(system, limit, size)
+
+    def recommended(self, system: str, limit: int) -> Row | None:
+        """Choose the memory as ``plan`` does. For a baseline, measured times replace estimates."""
+        if system in OURS:
+            size = recommended_mib(self.layout, CLIENTS, OURS[system], limit)
+            return self.at(system, limit, size)
+        sizes = baseline_sizes(self.layout, limit)
+        if not sizes or self.at(system, limit, sizes[-1]) is None:
             return None
-        least_mib = rows["paper-our-shards"].memory_mib
-        by_size = {row.memory_mib: row for system, row in rows.items() if system in PAPER_SIZES}
-        if any(size not in by_size for size in memory_candidates(least_mib)):
-            return None
-        return by_size[fast_memory(lambda size: by_size[size].seconds, least_mib)]
+        rows = self.of(system, limit=limit)
+        shortest = min(row.seconds for row in rows)
+        return next(row for row in rows if row.seconds <= TOLERANCE * shortest)
 
-    def composed_ratio(self, system: str) -> float:
-        """Return a system's composed time divided by the time of its concurrent round."""
-        return self.current[system].seconds / self.concurrent[system].elapsed_seconds
+    def closest(self, baseline: Row) -> Row:
+        """Return our plain row whose worse ratio to a baseline's time and cost is the lowest."""
+        return min(self.of("ours"), key=lambda row: _worse_ratio(row, baseline))
+
+    @property
+    def unmatched(self) -> list[Row]:
+        """Return the baselines' rows that no plain round of ours matches in both time and cost."""
+        return [row for row in self.of(*BASELINES) if _worse_ratio(self.closest(row), row) > 1]
+
+    def tree_ratio(self, system: str) -> float | None:
+        """Return the cheapest tree's cost as a multiple of a system's lowest, if a tree was run."""
+        tree = self.cheapest(*TREES)
+        return tree and tree.total_usd / self.cheapest(system).total_usd
 
 
-def models(runs: Mapping[str, Any], variant: str | None = None) -> dict[str, ModelRows]:
-    """Return every model of the main table or of a variant, whether or not it was measured."""
+def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
+    """Return the measured models, smallest first."""
     found = {}
-    for name in MODELS:
-        model = model_of(name, variant)
-        run = runs.get(run_name(name, variant), {})
-        rows = _rows(name, run, "in_turns")
-        plan = run.get("plan", {})
-        possible = cells(model, plan["shards"]) if plan else {}
+    for name, model in MODELS.items():
+        if name not in runs:
+            continue
+        rows = _rows(name, runs[name]["rounds"])
         found[name] = ModelRows(
-            title=f"{model.layout.name}, {model.layout.mebibytes:,} MiB",
-            surroundings=run.get("surroundings", {}),
-            plan=plan,
-            rows=rows,
-            concurrent=_rows(name, run, "concurrent"),
-            sequential_bytes={
-                system: sequential_bytes(model, possible[system], row.functions)
-                for system, row in rows.items()
-                if system in possible
-            },
+            title=model.title,
+            layout=model.layout,
+            surroundings=runs[name]["surroundings"],
+            rows=[row for row in rows if row.mode == SAMPLE],
+            whole=[row for row in rows if row.mode != SAMPLE],
         )
     return found
 
 
-def clients_usd(
-    model: str, system: str, functions: int, encoding: str | None = None, *, is_on_aws: bool = False
-) -> float:
+def crossover_bytes(table: Iterable[ModelRows], system: str) -> float | None:
+    """Interpolate, on logarithmic scales, the size from which a system costs less than the trees."""
+    with_trees = [model for model in table if model.of(*TREES)]
+    for smaller, larger in pairwise(with_trees):
+        below = smaller.tree_ratio(system)
+        above = larger.tree_ratio(system)
+        if below < 1 <= above:
+            fraction = log(1 / below) / log(above / below)
+            return smaller.layout.size * (larger.layout.size / smaller.layout.size) ** fraction
+    return None
+
+
+def clients_usd(model: str, cell: Cell) -> float:
     """Return the price of the requests with which all clients upload and download in one round."""
-    if encoding:
+    if cell.encoding:
         layout = MODELS[model].layout
-        encoded_bytes = stored_bytes(encoding, layout.elements)
-        puts = of_updates(encoded_bytes, CLIENTS, is_on_aws=is_on_aws).puts
+        encoded_bytes = stored_bytes(cell.encoding, layout.elements)
+        puts = of_updates(encoded_bytes, CLIENTS, is_on_aws=True).puts
         gets = of_readers(CLIENTS, layout.size, patch_bytes=encoded_bytes)
         return puts * PRICES.put + gets * PRICES.get
-    if system.startswith("ours"):
-        return clients_usd_of(model, is_on_aws=is_on_aws)
-    # The paper's clients write and read one object per shard, and a tree's clients a single one.
-    objects = functions if system.startswith("paper") else 1
-    return CLIENTS * objects * (PRICES.put + PRICES.get)
+    if cell.system in OURS:
+        return clients_usd_of(model)
+    # A baseline's clients write and read one object per shard.
+    return CLIENTS * cell.limit * (PRICES.put + PRICES.get)
 
 
-def _rows(model: str, run: Mapping[str, Any], section: str) -> dict[str, Row]:
-    saved = run.get(section, {})
-    surroundings = run.get("surroundings", {})
-    return {
-        system: _row(model, system, saved[system], surroundings)
-        for system in SYSTEMS
-        if system in saved
-    }
+def _worse_ratio(row: Row, baseline: Row) -> float:
+    return max(row.seconds / baseline.seconds, row.total_usd / baseline.total_usd)
 
 
-def _row(
-    model: str, system: str, rounds: Sequence[Mapping[str, Any]], surroundings: Mapping[str, str]
-) -> Row:
-    def middle(field: str) -> float:
-        return median(result[field] for result in rounds)
+def _rows(model: str, rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
+    groups = defaultdict(list)
+    for saved in rounds:
+        cell = Cell(saved["system"], saved["limit"], saved["memory_mib"])
+        groups[cell, saved["mode"]].append(saved)
+    rows = [
+        Row(
+            cell=cell,
+            mode=mode,
+            functions=group[0]["functions"],
+            times=[saved["seconds"] for saved in group],
+            function_seconds=median(saved["function_seconds"] for saved in group),
+            usd=1000 * median(map(_aggregation_usd, group)),
+            clients_usd=1000 * clients_usd(model, cell),
+        )
+        for (cell, mode), group in groups.items()
+    ]
+    return sorted(rows, key=lambda row: (SYSTEMS.index(row.cell.system), row.cell))
 
-    functions = rounds[0]["functions"]
-    encoding = rounds[0].get("encoding")
-    # Sites' requests are calculated, so use the parts that the measured release sends to AWS.
-    has_aws_parts = is_from_0_8(rounds[0].get("surroundings", surroundings))
-    return Row(
-        rounds=len(rounds),
-        functions=functions,
-        memory_mib=rounds[0]["memory_mib"],
-        at_once=min(functions, max(result["at_once"] for result in rounds)),
-        seconds=middle("seconds"),
-        elapsed_seconds=middle("elapsed_seconds"),
-        function_seconds=median(max(result["function_seconds"]) for result in rounds),
-        usd=1000 * middle("usd"),
-        clients_usd=1000 * clients_usd(model, system, functions, encoding, is_on_aws=has_aws_parts),
-        idle_share=middle("idle_share"),
-        surroundings=rounds[0].get("surroundings"),
-        sample=rounds[0].get("sample"),
-        encoding=encoding,
-        max_concurrency=rounds[0].get("max_concurrency"),
-        estimate=rounds[0].get("estimate"),
-    )
+
+def _aggregation_usd(saved: Mapping[str, Any]) -> float:
+    gb_seconds = saved["billed_seconds"] * saved["memory_mib"] / 1024
+    requests_usd = saved["gets"] * PRICES.get + saved["puts"] * PRICES.put
+    return function_usd(gb_seconds, saved["invocations"]) + requests_usd

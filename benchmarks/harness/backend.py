@@ -110,8 +110,6 @@ class LocalBackend:
     """The interpreters of Flower and NVFlare."""
     numbers: Iterator[int] = field(default_factory=itertools.count)
     """Unique numbers for output keys."""
-    cpu_factor: float = 1.0
-    """Multiplies Lambda's CPU share, to stand in for a slower core."""
 
     @property
     def platform(self) -> Declaration:
@@ -132,7 +130,7 @@ class LocalBackend:
     def size(self, memory_mib: int) -> Size:
         """Return the resources of a function with this much memory."""
         if self.lambda_limits:
-            return Size.of_lambda(memory_mib, self.cpu_factor)
+            return Size.of_lambda(memory_mib)
         return Size(memory_mib)
 
     def program(

@@ -80,11 +80,16 @@ class Deltas:
             header = write_packed(stored, {"num_examples": str(work.weights[client]), **marks})
             put(bucket, key, header, _in_parts(self.data(f"update {client}")))
 
-    def wrong_outputs(self, bucket: S3Bucket, output: str) -> list[str]:
-        """Name those of the model, the patch and the residual whose data differ in any bit."""
+    def output_keys(self, output: str) -> dict[str, str]:
+        """Return the keys of the model, the patch and any residual."""
         keys = {"model": output, "patch": output + PATCH_SUFFIX}
         if self._keeps_residual:
             keys["residual"] = state_prefix(output) + RESIDUAL_NAME
+        return keys
+
+    def wrong_outputs(self, bucket: S3Bucket, output: str) -> list[str]:
+        """Name the outputs whose data differ in any bit."""
+        keys = self.output_keys(output)
         return [file for file, key in keys.items() if not _holds(bucket, key, self.data(file))]
 
     def data(self, file: str) -> Iterator[Bytes]:

@@ -40,9 +40,9 @@ class Size(NamedTuple):
     share: float | None = None
 
     @classmethod
-    def of_lambda(cls, memory_mib: int, cpu_factor: float = 1.0) -> Size:
+    def of_lambda(cls, memory_mib: int) -> Size:
         """Return the size with the CPU share that Lambda allocates for this memory."""
-        return cls(memory_mib, cpu_factor * memory_mib / MB_PER_PROCESSOR)
+        return cls(memory_mib, memory_mib / MB_PER_PROCESSOR)
 
 
 class ProcessResult(NamedTuple):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
+from analysis.table_cells import DEFAULT_MIB, MAX_MIB, TREES
 from reporting.formatting import label
 
 if TYPE_CHECKING:
@@ -16,54 +17,68 @@ if TYPE_CHECKING:
 
 _HIGHLIGHT = "#1f6f8b"
 _BASELINE = "#a9b3bc"
-_LOSSY = "#7cc0d6"
+_RIVAL = "#c8641b"
 
 
-def four_models(file: Path, models: Mapping[str, ModelRows]) -> None:
-    """Draw our time and cost beside the paper's, largest model first and each on its own scale."""
-    panels = {model.title: _compared(model) for model in reversed(models.values()) if model.rows}
-    heights = [len(bars) for bars in panels.values()]
-    figure = _figure(0.2 * sum(heights) + 0.5 * len(panels), width=8)
-    grid = figure.subplots(len(panels), 2, sharey="row", squeeze=False, height_ratios=heights)
-    for (time, cost), (title, bars) in zip(grid, panels.items(), strict=True):
-        _model_bars(time, cost, bars)
-        time.set_title(f"{title}: time", loc="left", fontsize=9, weight="bold")
-        cost.set_title("Cost of 1,000 rounds", loc="left", fontsize=9, weight="bold")
+def cost_by_time(file: Path, models: Sequence[ModelRows]) -> None:
+    """Plot the cost of every system's settings against their time, with a panel for each model."""
+    figure = _figure(4.4, width=4.6 * len(models))
+    (panels,) = figure.subplots(1, len(models), squeeze=False)
+    for axes, model in zip(panels, models, strict=True):
+        _settings(axes, model)
+        axes.set_title(model.title, loc="left", weight="bold")
+        axes.set(xscale="log", yscale="log", xlabel="Seconds per round")
+        _plain_ticks(axes)
+        axes.margins(0.1)
+        axes.grid(alpha=0.3)
+    panels[0].set_ylabel("$ per 1,000 rounds")
+    figure.set_layout_engine("constrained")
+    figure.legend(
+        *panels[0].get_legend_handles_labels(),
+        title="Numbers count the functions at each end of a curve. Lower left is better.",
+        loc="outside lower center",
+        ncols=4,
+        fontsize=8,
+        frameon=False,
+    )
     _write(figure, file)
 
 
-def _compared(model: ModelRows) -> list[tuple[str, str, Row]]:
-    """Return the name, color and row of each bar, all from one run."""
-    rows = model.current
-    least = rows.get("paper-our-shards")
-    best = model.best_paper
-    bars = [
-        ("Paper, least memory", _BASELINE, None if least == best else least),
-        ("Paper, best size", _BASELINE, best),
-        ("GradsSharding", _HIGHLIGHT, rows.get("ours")),
-        ("with Int8 (lossy)", _LOSSY, rows.get("ours-int8")),
-        ("with Int1 (lossy)", _LOSSY, rows.get("ours-int1")),
-    ]
-    return [(name, color, row) for name, color, row in bars if row]
+def _settings(axes: Any, model: ModelRows) -> None:
+    for system, color in (("ours", _HIGHLIGHT), ("paper", _RIVAL)):
+        limits = model.limits(system)
+        recommended = [model.recommended(system, limit) for limit in limits]
+        _curve(axes, recommended, f"{label(system)}, recommended memory", "o-", color)
+        small = [model.small(system, limit) for limit in limits]
+        size = f"{DEFAULT_MIB} MiB" if system == "ours" else "least memory"
+        _curve(axes, small, f"{label(system)}, {size}", ".--", color)
+    tried = [(row.seconds, row.total_usd) for row in model.of("paper")]
+    axes.scatter(*zip(*tried, strict=True), marker="+", color=_RIVAL, label="Paper, other memory")
+    for system, marker in zip(TREES, "^s", strict=True):
+        _curve(axes, model.of(system), label(system), marker, "dimgray")
+    if model.tree_mib > MAX_MIB:
+        note = f"λ-FL and LIFL do not fit Lambda:\nthey need {model.tree_mib:,} MiB."
+        axes.text(0.04, 0.96, note, transform=axes.transAxes, va="top", color="dimgray")
 
 
-def _model_bars(time: Any, cost: Any, bars: Sequence[tuple[str, str, Row]]) -> None:
-    for name, color, row in bars:
-        bar = time.barh(name, row.seconds, color=color)
-        caption = (
-            f"{row.seconds:.1f} s, {row.functions} \N{MULTIPLICATION SIGN} {row.memory_mib:,} MiB"
-        )
-        time.bar_label(bar, [caption], padding=4, fontsize=9)
-        bar = cost.barh(name, row.total_usd, color=color)
-        cost.bar_label(bar, [f"${row.total_usd:.2f}"], padding=4, fontsize=9)
-    time.invert_yaxis()
-    # Room for the longest bars' captions.
-    time.margins(x=1)
-    cost.margins(x=0.25)
-    for axes in (time, cost):
-        axes.set_xticks([])
-        axes.tick_params(length=0, labelsize=9)
-        axes.spines[["top", "right", "bottom"]].set_visible(False)
+def _curve(axes: Any, cells: Sequence[Row | None], name: str, style: str, color: str) -> None:
+    rows = [row for row in cells if row]
+    seconds = [row.seconds for row in rows]
+    axes.plot(seconds, [row.total_usd for row in rows], style, label=name, color=color)
+    offset = (-8, -12) if style.endswith("--") else (3, 5)
+    ends = [row for row in rows if row in (rows[0], rows[-1])]
+    for row in ends:
+        point = (row.seconds, row.total_usd)
+        axes.annotate(row.functions, point, offset, textcoords="offset points", size=8, color=color)
+
+
+def _plain_ticks(axes: Any) -> None:
+    from matplotlib.ticker import LogLocator
+
+    axes.minorticks_off()
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_locator(LogLocator(subs=(1, 2, 3, 5)))
+        axis.set_major_formatter("{x:g}")
 
 
 def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:
@@ -88,17 +103,6 @@ def accuracy_beside_published(file: Path, results: Mapping[str, Any]) -> None:
     axes.plot(rounds, percent, label="GradsSharding", color=_HIGHLIGHT, marker="o", ms=3)
     axes.axhline(published, label="NIID-Bench's result", color="black", linestyle="--", linewidth=1)
     axes.set(xlabel="Round", ylabel="Test accuracy (%)")
-    _save(axes, file)
-
-
-def accuracy_by_time(file: Path, policies: Mapping[str, Mapping[str, Any]]) -> None:
-    """Plot the held-out accuracy of each policy's models over the wall-clock time."""
-    axes = _axes()
-    for policy, marker in zip(policies.values(), itertools.cycle("os^vD")):
-        seconds, accuracy = zip(*policy["curve"], strict=True)
-        percent = [100 * value for value in accuracy]
-        axes.plot(seconds, percent, label=policy["label"], marker=marker, ms=3, linewidth=1.2)
-    axes.set(xlabel="Time (s)", ylabel="Held-out accuracy (%)", ylim=(60, 100))
     _save(axes, file)
 
 

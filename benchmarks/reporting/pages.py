@@ -43,6 +43,7 @@ PAGES = sorted(template.stem for template in TEMPLATES.glob("[!_]*.md.j2"))
 """The pages that have a template. The others are edited directly."""
 
 _MEMORY_WORKLOAD = "VGG-16, 512 MiB, N=4"
+_SWEPT_MODELS = ("vgg16", "5gb")
 
 README = DOCS.parents[1] / "README.md"
 LARGE_MODEL_GUIDE = DOCS.parent / "guides" / "large-model.md"
@@ -56,14 +57,13 @@ def write_pages(directory: Path = DOCS) -> None:
         LARGE_MODEL_GUIDE.write_text(render_large_model_guide(values), encoding="utf-8")
     for name, text in render_pages(values).items():
         (directory / name).write_text(text, encoding="utf-8")
-    charts.four_models(directory / "four-models.png", values["table"])
+    swept = [values["table"][model] for model in _SWEPT_MODELS]
+    charts.cost_by_time(directory / "cost-and-time.png", swept)
     if caps := values["caps"].get(_MEMORY_WORKLOAD):
         charts.memory_by_system(directory / "memory.png", _MEMORY_WORKLOAD, caps)
     if runs := values["micro"].get("compressed_series"):
         curves = {name: points for run in runs for name, points in run["results"]["curves"].items()}
         charts.loss_by_bytes(directory / "compression.png", curves)
-    for run in values["micro"].get("slow_sites", ()):
-        charts.accuracy_by_time(directory / "slow-sites.png", run["results"]["policies"])
     for run in values["micro"].get("niid_bench", ()):
         charts.accuracy_beside_published(directory / "niid-bench.png", run["results"])
 
@@ -93,15 +93,13 @@ def _with_section(page: Path, heading: str, section: str) -> str:
 def context() -> dict[str, Any]:
     """Read and analyze all stored results."""
     main = ResultFile(RESULTS)
-    table_runs = read_json(TABLE_RESULTS)
     return {
         "environment": main.environment,
         "speed": comparison.tables(main.trials, SPEED),
         "cost": comparison.tables(main.trials, COST),
         "caps": comparison.caps(main.trials),
-        "table": table_rows.models(table_runs),
-        "wide_table": table_rows.models(table_runs, "wide"),
-        "check_table": table_rows.models(table_runs, "check"),
+        "table": table_rows.models(read_json(TABLE_RESULTS)),
+        "swept_models": _SWEPT_MODELS,
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "paper_model": paper_model.summarize(),
@@ -151,6 +149,7 @@ def _environment() -> Environment:
         "option_costs": option_costs,
         "prices": PRICES,
         "summaries": summaries,
+        "table_rows": table_rows,
         "whole_round": whole_round,
     }
     return environment

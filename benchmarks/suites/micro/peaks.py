@@ -159,5 +159,5 @@ def main() -> int:
                 flush=True,
             )
     workload = {name: getattr(options, name) for name in ("clients", "mib", "cap", "only")}
-    save("peaks", record(results, **workload), options.output)
+    save("peaks", record(results, **workload), options.output, is_default=not options.only)
     return min(missed, 1)

@@ -73,12 +73,10 @@ def smoke(launch, tmp_path):
         status, output = launch(name, *arguments, f"--output={file}")
         assert status in statuses, output
         (stored,) = json.loads(file.read_text())
-        assert (
-            stored["options"].keys()
-            == json.loads((BENCHMARKS / f"results/micro/{name}.json").read_text())[0][
-                "options"
-            ].keys()
-        )
+        published = BENCHMARKS / f"results/micro/{name}.json"
+        if published.exists():  # A run replaces the one that has the same options.
+            first, *_ = json.loads(published.read_text())
+            assert stored["options"].keys() == first["options"].keys()
         return stored
 
     return run

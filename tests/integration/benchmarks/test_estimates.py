@@ -1,12 +1,9 @@
 """Compare today's estimates and recommendations with the stored rounds of the paper's table."""
 
-from dataclasses import replace
-
 import pytest
 from analysis import estimates, table_rows
+from analysis.table_cells import OURS
 from harness.results import TABLE_RESULTS, read_json
-
-RECOMMENDED = ("ours", "ours-int8", "ours-int1", "ours-int1-wide")
 
 
 @pytest.fixture(scope="module")
@@ -34,20 +31,14 @@ def test_whole_rounds_are_close_at_the_latency_of_the_emulation(table):
         assert abs(row.time_error_at(latency)) <= 0.3, cell
 
 
-@pytest.mark.parametrize(("release", "parts"), [("0.7.0", 31), ("0.8.0", 9), ("0.10.0", 9)])
-def test_sites_are_priced_with_the_parts_of_the_measured_release(release, parts):
-    runs = read_json(TABLE_RESULTS)
-    runs["vgg16"]["surroundings"]["release"] = release
-    row = table_rows.models(runs)["vgg16"].rows["ours"]
+def test_sites_are_priced_with_their_parts_on_aws(table):
+    parts = 9
     ranges = 22
+    row = table["vgg16"].cheapest("ours")
     assert row.clients_usd == pytest.approx(20 * ((parts + 3) * 0.005 + ranges * 0.0004))
 
 
 def test_table_measures_the_sizes_that_plan_recommends(table):
     for name, model in table.items():
-        for system, row in model.current.items():
-            if system in RECOMMENDED and row.max_concurrency is not None:
-                planned = estimates.default_round(name, row.encoding)
-                planned = replace(planned, max_concurrency=row.max_concurrency)
-                recommended = planned.with_recommended_memory()
-                assert recommended.memory_mib == row.memory_mib, (name, system)
+        for row in model.of(*OURS):
+            assert model.recommended(row.cell.system, row.cell.limit), (name, row.cell)
