@@ -28,7 +28,6 @@ class Row:
     cap_mib: int
     billed_mib: int
     repeats: int
-    calls: int
     seconds: list[float]
     time_ratio: float | None
     store_cpu_seconds: float | None
@@ -93,7 +92,6 @@ def _row(trials: Sequence[Trial], reference: Sequence[Trial]) -> Row:
         cap_mib=trials[0].memory_mib,
         billed_mib=max(map(billed_mib, trials)),
         repeats=len(trials),
-        calls=max(t.calls for t in trials),
         seconds=[t.seconds for t in trials],
         time_ratio=ratios(trials, reference, lambda t: t.seconds) if reference else None,
         store_cpu_seconds=median(store) if store else None,

@@ -49,8 +49,3 @@ def form_of(system: Any) -> str:
         return f"shards-{system.shards}"
     whole = isinstance(system, Tree | SharedLifl) or system.name == "server"
     return "whole" if whole else "updates"
-
-
-def on_lambda(systems: Sequence[Any]) -> tuple[Any, ...]:
-    """Return the systems that can run on Lambda, where functions share nothing but the store."""
-    return tuple(s for s in systems if not isinstance(s, SharedLifl | Server))

@@ -148,7 +148,7 @@ def measure(bench: Bench, results: ResultFile, experiment: Experiment) -> None:
                     continue
                 if repeat >= experiment.repeats_of(system):
                     continue
-                memory_mib = experiment.memory_of(system) or smallest_cap(results, work, system)
+                memory_mib = experiment.memory_mib or smallest_cap(results, work, system)
                 if memory_mib is not None and not results.find(
                     experiment.name, work.name, system.name, repeat=repeat
                 ):

@@ -70,13 +70,11 @@ def test_systems_alternate_and_stored_trials_are_skipped(results):
     assert bench.tried == [("ours M=4", 1024, 2), ("server", 1024, 2)]
 
 
-def test_systems_can_have_their_own_repeats_and_memory(results):
+def test_systems_can_have_their_own_repeats(results):
     ours, tree = GradsSharding(4), Tree("tree", "published")
-    cost = Experiment(
-        COST, Workload(layouts.small(), 4), (ours, tree), 2, True, 128, (tree,), {tree: 1769}
-    )
+    cost = Experiment(COST, Workload(layouts.small(), 4), (ours, tree), 2, True, 128, (tree,))
     measure(bench := FakeBench(), results, cost)
-    assert bench.tried == [(ours.name, 128, 0), (tree.name, 1769, 0), (ours.name, 128, 1)]
+    assert bench.tried == [(ours.name, 128, 0), (tree.name, 128, 0), (ours.name, 128, 1)]
 
 
 @pytest.mark.parametrize("error", [1e-3, float("nan")])
