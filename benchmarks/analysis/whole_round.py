@@ -19,12 +19,9 @@ _STORES = {"embedded": "embedded store", "minio": "MinIO"}
 def cases(runs: Iterable[Run]) -> dict[str, list[dict[str, Any]]]:
     """Return the rows of each measured case by its title, ours first.
 
-    A row has its run's options, results and release.
+    A row has its run's options and results.
     """
-    rows = [
-        {**run["options"], **run["results"], "release": run["surroundings"]["release"]}
-        for run in runs
-    ]
+    rows = [{**run["options"], **run["results"]} for run in runs]
     rows = [row for row in rows if row["system"] in _SYSTEMS]
     rows.sort(key=lambda row: _ENCODINGS.index(row["encoding"]))
     rows.sort(key=lambda row: (_SYSTEMS.index(row["system"]), row["store"]))
