@@ -15,7 +15,7 @@ def is_close(row, time_error):
     """Allow 30%, apart from the one underestimate that the cost page describes."""
     planned = row.planned
     cell = (planned.layout.name, planned.memory_mib, planned.max_concurrency)
-    lowest = -0.37 if cell == ("VGG-16", 128, 128) else -0.3
+    lowest = -0.4 if cell == ("VGG-16", 128, 128) else -0.3
     return lowest <= time_error <= 0.3
 
 

@@ -18,6 +18,7 @@ from aws.estimate import expected, starting_memory
 from aws.main import main, systems
 from aws.policies import USER
 from baselines.models.systems import levels, predict
+from baselines.systems import Tree
 from harness import layouts
 from harness.results import MEMORY_CAP, RESULTS, ResultFile
 from harness.updates import Workload
@@ -214,9 +215,12 @@ def test_starting_memory_is_near_measured_cap():
     assert any(trial.experiment == MEMORY_CAP for trial in results.trials)
     for work in (Workload(layouts.resnet18(), 20), Workload(layouts.vgg16(), 4)):
         for system in systems(4, []):
-            if work.clients == 4 and system.name.startswith("lifl"):
-                continue  # It equals λ-FL here and was not run.
-            measured = CAPS.index(smallest_cap(results, work, system))
+            cap = smallest_cap(results, work, system)
+            if cap is None and system.name.startswith("lifl"):
+                # This variant was not run, but its functions are those of λ-FL.
+                variant = system.name.removeprefix("lifl ")
+                cap = smallest_cap(results, work, Tree("tree", variant))
+            measured = CAPS.index(cap)
             assert CAPS.index(starting_memory(system, work)) - measured in (0, 1), system.name
 
 

@@ -20,7 +20,10 @@ def test_rounds_are_throttled(backend, render_run):
 
 
 def test_page_shows_the_speedup_at_both_rates():
-    page = (pages.DOCS / "aggregation.md").read_text()
+    results = {"model_bytes": 1 << 20, "rounds": [{"shards": 1, "seconds": [9], "speedup": 1}]}
+    values = pages.context()
+    values["micro"]["shard_speedup"] = [record(results, clients=2, rate=rate) for rate in (3, 8)]
+    page = pages.render("aggregation.md", **values)
     assert "| 3 MB/s | Wall-clock seconds |" in page
     assert "| 8 MB/s | Wall-clock seconds |" in page
 
