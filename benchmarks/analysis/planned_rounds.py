@@ -10,12 +10,7 @@ from baselines.ours import ON_LAMBDA
 from harness.specs import round_spec
 from harness.updates import Workload
 
-from gradsharding.planning.estimates.cost import (
-    coordinator_seconds,
-    of_readers,
-    of_updates,
-    straggling,
-)
+from gradsharding.planning.estimates.cost import coordinator_seconds, of_readers, of_updates
 from gradsharding.planning.estimates.traffic import planned_bytes
 from gradsharding.planning.estimates.workload import workload
 from gradsharding.planning.inputs.layout import TensorLayout
@@ -59,13 +54,8 @@ class PlannedRound:
 
     @property
     def function_seconds(self) -> float:
-        """Return the estimated time of the largest function, run alone as in the benchmarks.
-
-        ``seconds`` also allows for the slowest of many functions, which a single run cannot show.
-        """
-        slowest = self.seconds - self.coordinator_seconds(RATES.request_seconds)
-        at_once = min(len(self._plan.shards), self.max_concurrency)
-        return slowest / straggling(at_once, RATES.spread)
+        """Return the estimated time without the coordinator's part."""
+        return self.seconds - self.coordinator_seconds(RATES.request_seconds)
 
     def coordinator_seconds(self, request_seconds: float) -> float:
         """Return the coordinator's estimated time with a store of this latency."""
