@@ -157,10 +157,10 @@ def test_cap_below_interpreter_size_is_out_of_memory(task_root, tmp_path):
 
 
 def test_stalled_function_times_out(task_root, tmp_path):
-    stalled = threading.Event()
-
     def stall(method, path, nth):
-        return (lambda handler: stalled.wait(60)) if "update" in path else None
+        # A silent store would not do: the reducer reports that before its timeout.
+        if "update" in path:
+            front.kill(signal.SIGSTOP)
 
     with (
         StrictObjectServer(stall) as server,
@@ -169,7 +169,6 @@ def test_stalled_function_times_out(task_root, tmp_path):
         shard = make_shard(server, [("F32", 1000)], [1], part_bytes=4000)
         with pytest.raises(TimedOut, match="Task timed out after 8"):
             invoke(front, shard.task, server.origin, seconds=8)
-        stalled.set()
 
 
 def test_crash_is_function_failed(task_root, tmp_path):

@@ -43,10 +43,11 @@ def test_only_trouble_that_a_repair_ends_blames_the_store(method, status, code, 
 
 
 def test_silence_on_a_reused_connection_is_reported():
+    """A failure within a second is always retried, so half of the budget must exceed that."""
     released = threading.Event()
     with ObjectServer() as server:
         try:
-            failure = failure_of(server, "PUT", lambda _handler: released.wait(), budget=1.0)
+            failure = failure_of(server, "PUT", lambda _handler: released.wait(), budget=2.5)
         finally:
             released.set()
     assert type(failure) is StoreFailure
