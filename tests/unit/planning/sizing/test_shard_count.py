@@ -79,6 +79,17 @@ def test_calibration_does_not_change_released_shard_counts(size, memory_mib, sha
     assert len(planned(size, function)[1].shards) == shards
 
 
+@pytest.mark.parametrize(
+    ("aggregation", "megabytes", "shards"),
+    [(MEDIAN, 1450, 260), (MEDIAN, 2800, 415), (KRUM, 1600, 270), (KRUM, 4300, 559)],
+)
+def test_robust_methods_keep_released_shard_counts(aggregation, megabytes, shards):
+    """Release 0.7.0 chose these counts. A tenth more or less time to sort or compare tips one."""
+    function = ON_LAMBDA | {"memoryMiB": 512, "maxConcurrency": 1000}
+    _, plan = planned(megabytes * 10**6, function, aggregation=aggregation, **TWENTY)
+    assert len(plan.shards) == shards
+
+
 def test_shards_that_gain_little_are_left_out():
     """Two small updates take less time to read than a function takes to start."""
     _, plan = planned(RESNET, ON_LAMBDA | {"memoryMiB": 2048}, clients=2)
