@@ -32,9 +32,17 @@ def add_cluster_options(parser: ArgumentParser) -> None:
 
 @contextmanager
 def installed(
-    prefix: str, parser: ArgumentParser, options: Namespace
+    prefix: str,
+    parser: ArgumentParser,
+    options: Namespace,
+    *,
+    values: dict[str, str] = _VALUES,
+    keep: bool = False,
 ) -> Iterator[tuple[Release, Store]]:
-    """Create a bucket, a namespace and a Helm release with one new name, and remove them after."""
+    """Create a bucket, a namespace and a Helm release with one new name, and remove them after.
+
+    The release gets the Helm ``values``. With ``keep``, all three stay for inspection.
+    """
     name = f"{prefix}-{uuid.uuid4().hex[:6]}"
     context = options.context or KIND_CONTEXT  # an empty name would select the current context
     try:
@@ -56,8 +64,11 @@ def installed(
             cleanup.callback(store.remove)
             release.create_namespace()
             cleanup.callback(release.remove)
+            cleanup.callback(say, "cleaning up")
+            if keep:
+                cleanup.pop_all()
             images = (options.operator_image, options.reducer_image)
-            release.install(*images, store.endpoint, keys, _VALUES)
+            release.install(*images, store.endpoint, keys, values)
             yield release, store
     except CommandFailed as error:
         raise SystemExit(str(error)) from None

@@ -23,22 +23,19 @@ in benchmarks/results/micro/many_series.json, and renders docs/benchmarks/.
 from __future__ import annotations
 
 import json
-import os
-import shutil
-import uuid
-from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive
-from kubernetes import config
+from suites.cluster import add_cluster_options, installed
 from suites.many_series.phases import PhaseFailed, Phases, say
-from suites.many_series.release import KIND_CONTEXT, CommandFailed, Release
-from suites.many_series.store import Store
+from suites.many_series.release import CommandFailed, Release
 from suites.micro.recording import add_output_option, record, save_parts
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
+
+    from suites.many_series.store import Store
 
 _NAME = "many_series"
 _PHASES = ("alone", "waiting", "beside", "burst", "kill", "waiting-most", "beside-most")
@@ -57,34 +54,10 @@ def main() -> int:
     options = parser.parse_args()
     if options.most < options.series:
         parser.error(f"--most must be at least --series, not {options.most}")
-    name = f"many-series-{uuid.uuid4().hex[:6]}"
-    try:
-        # An empty name would select the current context.
-        release = Release(options.context or KIND_CONTEXT, name)
-    except config.ConfigException as error:
-        parser.error(
-            f"cannot load the context {options.context!r}: run `make kind`, or pass --context ({error})"
-        )
-    keys = (os.environ.get("AWS_ACCESS_KEY_ID", ""), os.environ.get("AWS_SECRET_ACCESS_KEY", ""))
-    if not all(keys):
-        parser.error("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to MinIO's root user")
-    if not (shutil.which("kubectl") and shutil.which("helm")):
-        parser.error("kubectl and helm must be on the PATH")
-    store = Store(options.endpoint.rstrip("/"), keys, name)
-    try:
-        with ExitStack() as cleanup:
-            say(f"creating the bucket, namespace and release {name}")
-            store.create()
-            cleanup.callback(store.remove)
-            release.create_namespace()
-            cleanup.callback(release.remove)
-            cleanup.callback(say, "cleaning up")
-            if options.keep:
-                cleanup.pop_all()
-            release.install(options.operator_image, options.reducer_image, store.endpoint, keys)
-            return _measure(release, store, options)
-    except CommandFailed as error:
-        raise SystemExit(str(error)) from None
+    # No values are changed, because the suite measures the chart's defaults.
+    installation = installed("many-series", parser, options, values={}, keep=options.keep)
+    with installation as (release, store):
+        return _measure(release, store, options)
 
 
 def _measure(release: Release, store: Store, options: Namespace) -> int:
@@ -130,16 +103,7 @@ def _measure(release: Release, store: Store, options: Namespace) -> int:
 
 def _parser() -> ArgumentParser:
     parser = parser_for(__doc__)
-    parser.add_argument(
-        "--endpoint", required=True, metavar="URL", help="MinIO, for this process and for pods"
-    )
-    for image in ("operator", "reducer"):
-        parser.add_argument(
-            f"--{image}-image", required=True, metavar="NAME:TAG", help=f"the {image}'s image"
-        )
-    parser.add_argument(
-        "--context", default=KIND_CONTEXT, help="kube context to run in (default: %(default)s)"
-    )
+    add_cluster_options(parser)
     parser.add_argument(
         "--only", nargs="+", choices=_PHASES, default=_PHASES, metavar="PHASE", help="phases to run"
     )
