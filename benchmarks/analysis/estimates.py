@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import comb
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -10,6 +11,7 @@ from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import DEFAULT_LIMIT, MODELS, OURS
 
 from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
+from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
@@ -95,6 +97,20 @@ def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
     slower = replace(platform, mib_per_processor=platform.mib_per_processor * cpu_slowdown)
     work = Work(MODELS[model].layout.size, _HEADER_BYTES, CLIENTS, 300)
     return effort(work, 256, 16, 16, replace(RATES, platform=slower)).seconds
+
+
+def fold_slowdowns(run: Mapping[str, Any]) -> tuple[float, float]:
+    """Return the CPU time of sorting and of distances in a ``methods`` run, over the planner's."""
+    updates = run["options"]["sources"]
+    sorting = _seconds_beyond_mean(run["results"]["FedMedian"]["F32"])
+    distances = _seconds_beyond_mean(run["results"]["Distances"]["F32"])
+    per_pair = distances * updates / comb(updates, 2)
+    return sorting / CPU_TO_SORT, per_pair / CPU_TO_COMPARE
+
+
+def _seconds_beyond_mean(fold: Mapping[str, float]) -> float:
+    """Return a fold's CPU seconds per byte, without those of the mean, which reading includes."""
+    return (1 - fold["ratio"]) / (fold["mb_per_second"] * 1e6)
 
 
 def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> WaitingCost:

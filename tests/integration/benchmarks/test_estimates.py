@@ -5,6 +5,8 @@ from analysis import estimates, table_rows
 from analysis.table_cells import OURS
 from harness.results import TABLE_RESULTS, read_json
 
+from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
+
 
 @pytest.fixture(scope="module")
 def table():
@@ -35,6 +37,15 @@ def test_whole_rounds_are_close_at_the_latency_of_the_emulation(table):
         latency = estimates.emulation_latency(others)
         cell = (layout.name, row.planned.encoding, row.planned.memory_mib)
         assert abs(row.time_error_at(latency)) <= time_tolerance(row.planned), cell
+
+
+def test_slowdowns_exclude_the_mean_and_count_each_pair():
+    # Half of each time is the mean's. Five updates have two pairs per update.
+    median = {"ratio": 0.5, "mb_per_second": 1e-6 / (2 * 3 * CPU_TO_SORT)}
+    distances = {"ratio": 0.5, "mb_per_second": 1e-6 / (2 * 2 * 7 * CPU_TO_COMPARE)}
+    results = {"FedMedian": {"F32": median}, "Distances": {"F32": distances}}
+    run = {"options": {"sources": 5}, "results": results}
+    assert estimates.fold_slowdowns(run) == pytest.approx((3, 7))
 
 
 def test_sites_are_priced_with_their_parts_on_aws(table):

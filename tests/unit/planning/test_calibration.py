@@ -1,4 +1,4 @@
-"""The cost model's CPU coefficients follow from the published benchmark results."""
+"""The coefficients of ``XEON`` follow from the published benchmark results."""
 
 import json
 from pathlib import Path

@@ -42,8 +42,9 @@ XEON = CpuTimes(
     # Int8 and Int4 also write a residual, whose bytes account for nearly all of the measured time.
     quantize={"int8": 0.0, "int4": 1.0e-9, "int1": 17e-9},
 )
-"""The slower of the benchmarks' processors, a 2.0 GHz Xeon without SHA instructions. Every estimate
-that users see assumes it, so that a recommended function is rather too large than too small."""
+"""The slower of the benchmarks' processors, a 2.0 GHz Xeon without SHA instructions. The estimates
+that users see assume it, so that a recommended function is rather too large than too small. Sorting
+and distances are the exception: their times are fixed in ``sizing/cheapest.py``."""
 
 FOR_SHARD_COUNTS = CpuTimes(
     CPU_TO_READ, CPU_TO_WRITE, decode={}, quantize={}, hashes_while_sending=False

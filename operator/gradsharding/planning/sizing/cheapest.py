@@ -43,7 +43,8 @@ CPU_TO_READ = 1.6 / 1e9
 """CPU seconds to read a byte over TLS and fold it into a mean."""
 
 CPU_TO_SORT = 0.23 / 1e9
-"""Additional CPU seconds per byte read for a median of 20 F32 updates."""
+"""Additional CPU seconds per byte read for a median of 20 F32 updates. This and the next value come
+from ``python -m benchmarks methods`` with release 0.2.0 on an AMD EPYC."""
 
 CPU_TO_COMPARE = 0.041 / 1e9
 """Additional CPU seconds per byte of an F32 model for the distance of one pair of updates."""
