@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 PAIRS_PER_READING = 40
 """The pairs of values compared in about the time to read one value, at the planner's rate.
 
-This is numpy's speed: timeouts must also hold for a reducer that runs without the native kernels.
+The native kernels are faster, but numpy is slower on a slow CPU. Do not calibrate this again: part
+sizes follow from it, so that would change existing rounds' plans.
 """
 
 
