@@ -166,6 +166,9 @@ def test_publishing_adds_a_run_or_replaces_its_earlier_result(bucket, tmp_path):
         "| Operator killed | 5 | 5 | 10 |",
         "| Retried invocations in the manifests | 0 | 0 | 0 |",
         "| Store errors that the sites retried | 7 | 7 | 14 |",
-        "## Long series",
     ):
         assert text.count(expected) == 1, expected
+    before, _, rest = page.PAGE.read_text().partition("<!-- Written by")
+    _, _, after = rest.partition("<!-- End of the result")
+    assert text.startswith(before + "<!-- Written by")
+    assert text.endswith("<!-- End of the result" + after)
