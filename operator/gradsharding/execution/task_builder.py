@@ -15,6 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.update_urls import UpdateUrls
+from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.outputs.base_model import PinnedInput
 from gradsharding.planning.outputs.output_plan import OutputPlan
 from gradsharding.planning.outputs.parts import PlannedPart
@@ -29,6 +30,7 @@ from gradsharding_reducer.task import (
     BASE,
     STATE,
     UPDATE,
+    Extent,
     Header,
     MaskedRange,
     Noise,
@@ -91,7 +93,12 @@ class TaskBuilder:
         first = bisect_right(plan.treated.runs, start, key=_END)
         treatments = plan.treated.treatments[first : first + len(runs)]
         encodings, places = _encodings(plan, start, end)
-        updates = self.update_urls.for_shard(shard, plan, self.updates, self._lifetime)
+        reads = [
+            _reads(participant.objects, participant.extents, place.start, place.end)
+            for participant, place in zip(plan.sources, places, strict=True)
+        ]
+        files = [read.files for read in reads]
+        updates = self.update_urls.for_shard(shard, plan, files, self.updates, self._lifetime)
         task = ReduceTask(
             round=plan.round,
             revision=plan.revision,
@@ -103,13 +110,13 @@ class TaskBuilder:
                     UPDATE,
                     participant.weight,
                     objects,
-                    clip(participant.extents, place.start, place.end),
+                    read.extents,
                     factor,
                     place.encoding,
                     is_stale,
                 )
-                for participant, objects, factor, place, is_stale in zip(
-                    plan.sources, updates, factors, places, plan.stale, strict=True
+                for participant, objects, read, factor, place, is_stale in zip(
+                    plan.sources, updates, reads, factors, places, plan.stale, strict=True
                 )
             ),
             runs=runs,
@@ -162,9 +169,9 @@ class TaskBuilder:
         assert base is not None
 
         def source(role: str, before: PinnedInput, cut: Sequence[PlannedPart | Part]) -> Source:
-            reader = UpdateReader(self.output, [before.object])
-            extents = clip(before.extents, cut[0].start, cut[-1].end)
-            return Source(role, 1, reader.sources(self._lifetime), extents)
+            read = _reads([before.object], before.extents, cut[0].start, cut[-1].end)
+            objects = UpdateReader(self.output, read.files).sources(self._lifetime)
+            return Source(role, 1, objects, read.extents)
 
         states = {
             vector.name: self._output(plan, vector, parts)
@@ -182,6 +189,29 @@ class TaskBuilder:
             patch = Patch(tuple(spans), self._output(plan, output, parts), plan.has_residual)
         model = source(BASE, base.pinned, parts)
         return ServerStep(base.content, model, previous, tuple(states.values()), patch)
+
+
+class _Reads(NamedTuple):
+    """The files of a source that a task reads, and the extents that refer to them by index."""
+
+    files: Sequence[UpdateObject]
+    extents: tuple[Extent, ...]
+
+
+def _reads(
+    files: Sequence[UpdateObject], extents: Sequence[Extent], start: int, end: int
+) -> _Reads:
+    """Keep the extents of ``[start, end)`` and their files. A task that only copies has none.
+
+    Results name a source, never one of its files, so the files' new indexes stay within the task.
+    """
+    clipped = clip(extents, start, end)
+    used = sorted({extent.object for extent in clipped})
+    if len(used) == len(files):
+        return _Reads(files, clipped)
+    indexes = {in_plan: in_task for in_task, in_plan in enumerate(used)}
+    renumbered = tuple(extent._replace(object=indexes[extent.object]) for extent in clipped)
+    return _Reads([files[index] for index in used], renumbered)
 
 
 def _check_size(task: ReduceTask) -> None:

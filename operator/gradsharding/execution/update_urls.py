@@ -1,25 +1,26 @@
-"""Sign the URLs of a plan's updates once for all the shards that start together."""
+"""Sign the URL of each file that a plan's tasks read, once for all shards that start together."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 
+from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import SourceObject
 
 SignedUpdates = tuple[tuple[SourceObject, ...], ...]
-"""The objects of each source of a plan."""
+"""The objects that a task reads of each source."""
 
 
 class UpdateUrls:
     """The URLs that were last signed. It is thread-safe.
 
-    Every shard reads every update. A signature states its time in whole seconds, so the shards
+    Many shards read the same file. A signature states its time in whole seconds, so the shards
     that start within one second would get equal URLs anyway.
     """
 
@@ -27,22 +28,30 @@ class UpdateUrls:
         self._clock = clock
         self._lock = threading.Lock()
         self._signed_for: tuple[str, int] | None = None
-        self._signed: SignedUpdates = ()
+        self._signed: dict[UpdateObject, SourceObject] = {}
         self._served: set[int] = set()
 
     def for_shard(
-        self, shard: int, plan: Plan, bucket: Bucket, lifetime: timedelta
+        self,
+        shard: int,
+        plan: Plan,
+        files: Sequence[Sequence[UpdateObject]],
+        bucket: Bucket,
+        lifetime: timedelta,
     ) -> SignedUpdates:
-        """Return the signed updates. ``bucket`` and ``lifetime`` must be the same in every call."""
+        """Sign the ``files`` that a shard reads of each source.
+
+        ``bucket`` and ``lifetime`` must be the same in every call.
+        """
         with self._lock:
             wanted = (plan.digest, int(self._clock()))
             # A retry gets new URLs, because the store may have rejected these.
             if wanted != self._signed_for or shard in self._served:
-                self._signed = tuple(
-                    UpdateReader(bucket, participant.objects).sources(lifetime)
-                    for participant in plan.sources
-                )
+                self._signed = {}
                 self._signed_for = wanted
                 self._served = set()
             self._served.add(shard)
-            return self._signed
+            unsigned = [file for own in files for file in own if file not in self._signed]
+            signed = UpdateReader(bucket, unsigned).sources(lifetime)
+            self._signed.update(zip(unsigned, signed, strict=True))
+            return tuple(tuple(self._signed[file] for file in own) for own in files)

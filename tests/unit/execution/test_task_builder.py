@@ -1,14 +1,30 @@
-"""The signatures that the tasks of a round cost."""
+"""The files that the tasks of a round list, and the signatures that they cost."""
 
 from collections import Counter
 from dataclasses import replace
 
+import numpy as np
 import pytest
-from support.round_kit import PREFIX, Clock, make_round, spec, tensors, upload
+from support.inline_platform import InlinePlatform
+from support.round_kit import (
+    MANY_PARTS,
+    PREFIX,
+    Clock,
+    assert_mean,
+    checkpoint,
+    document,
+    make_round,
+    output_tensors,
+    run,
+    spec,
+    tensors,
+    upload,
+)
 
 from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.execution.update_urls import UpdateUrls
 from gradsharding.rounds.state.step import Calls
+from gradsharding_reducer.task import ReduceTask
 
 UPDATES = [f"{PREFIX}{number}.safetensors" for number in range(3)]
 SHARDS = 8
@@ -28,8 +44,6 @@ class Tasks:
     """Builds the tasks of a planned round."""
 
     def __init__(self, bucket):
-        for number, key in enumerate(UPDATES):
-            upload(bucket, key.removeprefix(PREFIX), tensors(number, elements=20_000))
         round_ = make_round(bucket, wait=False, spec=spec(function_shards=SHARDS))
         steps = (round_.reconcile(Calls()) for _ in range(5))
         self.step = next(step for step in steps if step.missing)
@@ -45,6 +59,8 @@ class Tasks:
 
 @pytest.fixture
 def tasks(bucket):
+    for number, key in enumerate(UPDATES):
+        upload(bucket, key.removeprefix(PREFIX), tensors(number, elements=20_000))
     return Tasks(bucket)
 
 
@@ -73,3 +89,73 @@ def test_next_plan_gets_the_urls_of_its_own_updates(tasks):
     task = tasks.build(1, replace(plan, participants=plan.participants[1:]))
     etags = [source.objects[0].etag for source in task.sources]
     assert etags == [participant.etag for participant in plan.participants[1:]]
+
+
+def layers(seed):
+    random = np.random.default_rng(seed)
+    return {f"layer.{number}": random.standard_normal(2048, np.float32) for number in range(8)}
+
+
+def upload_folders(bucket):
+    """Upload three folders of 8, 4 and 2 files, whose tensors are in different orders."""
+    for site, files in enumerate((8, 4, 2)):
+        for name, body in checkpoint(layers(site), files=files).items():
+            bucket.put(f"{PREFIX}{site}/{name}", body)
+
+
+def run_shards(bucket, platform, **changes):
+    wanted = spec(function_shards=SHARDS, **changes)
+    finished = run(make_round(bucket, wait=False, spec=wanted, tuning=MANY_PARTS), platform)
+    assert finished.succeeded, finished
+
+
+def assert_lists_only_what_it_reads(task):
+    assert ReduceTask.from_json(task.to_json()) == task
+    for source in task.read:
+        assert {extent.object for extent in source.extents} == set(range(len(source.objects)))
+
+
+def test_task_lists_only_the_files_that_it_reads(bucket, platform):
+    upload_folders(bucket)
+    run_shards(bucket, platform)
+    assert_mean(bucket, [(layers(site), 10) for site in range(3)])
+    for task in platform.tasks:
+        assert_lists_only_what_it_reads(task)
+        assert len(task.sources[0].objects) <= 3
+
+
+def test_file_is_signed_only_for_a_task_that_reads_it(bucket):
+    upload_folders(bucket)
+    tasks = Tasks(bucket)
+    task = tasks.build(0)
+    assert tasks.signer.signed.total() == sum(len(source.objects) for source in task.sources)
+    for shard in range(1, SHARDS):
+        tasks.build(shard)
+    assert len(tasks.signer.signed) == 8 + 4 + 2
+    assert set(tasks.signer.signed.values()) == {1}
+
+
+def test_task_that_only_copies_the_base_lists_no_update(bucket, platform):
+    upload_folders(bucket)
+    upload(bucket, "base.safetensors", layers(9), prefix="")
+    run_shards(
+        bucket,
+        platform,
+        updates_tensors={"include": ["layer.0"]},
+        updates_content="Deltas",
+        aggregation={"base": {"key": "base.safetensors"}},
+    )
+    for task in platform.tasks:
+        assert_lists_only_what_it_reads(task)
+    assert [source.role for source in platform.tasks[-1].read if source.objects] == ["base"]
+    assert output_tensors(bucket)["layer.7"].tobytes() == layers(9)["layer.7"].tobytes()
+
+
+def test_deleted_file_excludes_its_own_update(bucket):
+    upload_folders(bucket)
+    last_file = f"{PREFIX}1/model-00004-of-00004.safetensors"
+    platform = InlinePlatform(bucket.origin, lambda _task, _number: bucket.delete([last_file]))
+    run_shards(bucket, platform)
+    assert_mean(bucket, [(layers(0), 10), (layers(2), 10)])
+    (excluded,) = document(bucket)["excluded"]
+    assert excluded["key"] == f"{PREFIX}1/model.safetensors.index.json"

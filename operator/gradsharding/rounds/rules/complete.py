@@ -31,6 +31,8 @@ class _Incomplete(NamedTuple):
     key: str
     upload: str
     replaces: bool = False
+    is_foreign: bool = False
+    """Whether another writer's object has its key."""
 
 
 class Completing:
@@ -54,6 +56,8 @@ class Completing:
         self._complete_files = set[str]()
         """Files of this revision known to be complete. There may be hundreds, and each
         reconciliation completes only one."""
+        self._has_listed_files = False
+        """Whether a listing has shown that no other writer has a file of this split output."""
         self._digest = ""
         self._expected: ExpectedOutput | None = None
 
@@ -74,6 +78,7 @@ class Completing:
         released = frozenset[int]()
         if self._digest != revision.digest:
             self._complete_files = set()
+            self._has_listed_files = False
             self._digest = revision.digest
             self._completed = set()
             self._unclear = 0
@@ -86,7 +91,7 @@ class Completing:
             following = self._next_output(plan)
             if following is None:
                 return Step(RoundPhase.COMPLETING)
-            key, upload, _ = following
+            key, upload, *_ = following
             if context.output.list_parts(key, upload) is None:
                 if self._has_appeared(plan, following):  # the upload is gone because it completed
                     return Step(RoundPhase.COMPLETING)
@@ -120,13 +125,13 @@ class Completing:
         is_checked = observation.listing.is_reused
         if not is_checked and context.output.stat(context.keys.output) is not None:
             return Step(RoundPhase.COMPLETING)
-        foreign = occupied_key(context.output, context.keys, self._complete_files)
-        if foreign is not None:
-            return fail(context, observation, state_exists(context, foreign))
-        following = self._next_output(plan)
+        try:
+            following = self._next_free_output(plan)
+        except RoundFailed as error:
+            return fail(context, observation, error)
         if following is None:
             return Step(RoundPhase.COMPLETING)
-        key, upload, replaces = following
+        key, upload, replaces, _ = following
         is_first = key == next(iter(plan.uploads))
         if len(plan.uploads) > 1 and is_first and self._wrong_parts(revision):
             # Completion is irreversible, so check the parts of all outputs before the first.
@@ -208,6 +213,28 @@ class Completing:
             "or use a store that accepts unequal parts",
         )
 
+    def _next_free_output(self, plan: Plan) -> _Incomplete | None:
+        """Return ``_next_output``. Raises RoundFailed if another writer has one of the keys.
+
+        A split output may have hundreds of files, so they are listed only before the first and
+        before the index. In between, it is enough that the next file's own key is free.
+        """
+        if not self._has_listed_files:
+            self._check_keys()
+            self._has_listed_files = bool(plan.files)
+        following = self._next_output(plan)
+        if following is None or not plan.files:
+            return following
+        if following.is_foreign or following.key == plan.output_key:
+            self._check_keys()
+        return following
+
+    def _check_keys(self) -> None:
+        context = self._context
+        foreign = occupied_key(context.output, context.keys, self._complete_files)
+        if foreign is not None:
+            raise state_exists(context, foreign)
+
     def _next_output(self, plan: Plan) -> _Incomplete | None:
         """Return the first incomplete output.
 
@@ -227,7 +254,8 @@ class Completing:
                 return None
             if tag != (plan.round, plan.revision, plan.digest):
                 self._complete_files.discard(key)
-                return _Incomplete(key, upload, replaces=is_own)
+                is_foreign = out is not None and not is_own
+                return _Incomplete(key, upload, replaces=is_own, is_foreign=is_foreign)
             if plan.files:
                 self._complete_files.add(key)
         return _Incomplete(*model)
