@@ -17,6 +17,11 @@ SUITES = {
         "Can Knative pods of 128 MiB aggregate a 7B model?",
         "Minutes; needs an idle cluster and MinIO; 41 GB of disk, or 3 GB with --layers 1",
     ),
+    "generated_round": Suite(
+        "suites.full_size.generated",
+        "Can such pods aggregate a 70B model, on a store that generates its bytes?",
+        "Up to an hour, or minutes with --layers 1; needs an idle cluster, but no disk",
+    ),
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's algorithm and with trees?",

@@ -21,13 +21,58 @@ _VALUES = {"functions.cpuRequest": "25m"}
 """Lets all pods fit on a small node."""
 
 
+def add_release_options(parser: ArgumentParser) -> None:
+    """Add the options that ``new_release`` and ``running`` read."""
+    add = parser.add_argument
+    for image in ("operator", "reducer"):
+        add(f"--{image}-image", required=True, metavar="NAME:TAG", help=f"the {image}'s image")
+    add("--context", default=KIND_CONTEXT, help="kube context to run in (default: %(default)s)")
+
+
 def add_cluster_options(parser: ArgumentParser) -> None:
     """Add the options that ``installed`` reads."""
     add = parser.add_argument
     add("--endpoint", required=True, metavar="URL", help="MinIO, for this process and for pods")
-    for image in ("operator", "reducer"):
-        add(f"--{image}-image", required=True, metavar="NAME:TAG", help=f"the {image}'s image")
-    add("--context", default=KIND_CONTEXT, help="kube context to run in (default: %(default)s)")
+    add_release_options(parser)
+
+
+def new_release(prefix: str, parser: ArgumentParser, options: Namespace) -> Release:
+    """Return a release with a new name, which is not installed yet."""
+    name = f"{prefix}-{uuid.uuid4().hex[:6]}"
+    context = options.context or KIND_CONTEXT  # an empty name would select the current context
+    try:
+        release = Release(context, name)
+    except config.ConfigException as error:
+        parser.error(
+            f"cannot load the context {context!r}: run `make kind`, or pass --context ({error})"
+        )
+    if not (shutil.which("kubectl") and shutil.which("helm")):
+        parser.error("kubectl and helm must be on the PATH")
+    return release
+
+
+@contextmanager
+def running(
+    release: Release,
+    options: Namespace,
+    endpoint: str,
+    keys: tuple[str, str],
+    *,
+    values: dict[str, str] = _VALUES,
+    keep: bool = False,
+) -> Iterator[None]:
+    """Install a release for a store in its own namespace, and remove both after, unless ``keep``."""
+    try:
+        with ExitStack() as cleanup:
+            say(f"creating the namespace and release {release.name}")
+            release.create_namespace()
+            if not keep:
+                cleanup.callback(release.remove)
+                cleanup.callback(say, "cleaning up")
+            release.install(options.operator_image, options.reducer_image, endpoint, keys, values)
+            yield
+    except CommandFailed as error:
+        raise SystemExit(str(error)) from None
 
 
 @contextmanager
@@ -43,32 +88,16 @@ def installed(
 
     The release gets the Helm ``values``. With ``keep``, all three stay for inspection.
     """
-    name = f"{prefix}-{uuid.uuid4().hex[:6]}"
-    context = options.context or KIND_CONTEXT  # an empty name would select the current context
-    try:
-        release = Release(context, name)
-    except config.ConfigException as error:
-        parser.error(
-            f"cannot load the context {context!r}: run `make kind`, or pass --context ({error})"
-        )
+    release = new_release(prefix, parser, options)
     keys = (os.environ.get("AWS_ACCESS_KEY_ID", ""), os.environ.get("AWS_SECRET_ACCESS_KEY", ""))
     if not all(keys):
         parser.error("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to MinIO's root user")
-    if not (shutil.which("kubectl") and shutil.which("helm")):
-        parser.error("kubectl and helm must be on the PATH")
-    store = Store(options.endpoint.rstrip("/"), keys, name)
+    store = Store(options.endpoint.rstrip("/"), keys, release.name)
+    say(f"creating the bucket {release.name}")
+    store.create()
     try:
-        with ExitStack() as cleanup:
-            say(f"creating the bucket, namespace and release {name}")
-            store.create()
-            cleanup.callback(store.remove)
-            release.create_namespace()
-            cleanup.callback(release.remove)
-            cleanup.callback(say, "cleaning up")
-            if keep:
-                cleanup.pop_all()
-            images = (options.operator_image, options.reducer_image)
-            release.install(*images, store.endpoint, keys, values)
+        with running(release, options, store.endpoint, keys, values=values, keep=keep):
             yield release, store
-    except CommandFailed as error:
-        raise SystemExit(str(error)) from None
+    finally:
+        if not keep:
+            store.remove()

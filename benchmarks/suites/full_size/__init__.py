@@ -1,1 +1,1 @@
-"""A round on Knative whose model is larger than the largest Lambda function."""
+"""Rounds on Knative whose models are larger than the largest Lambda function."""

@@ -8,26 +8,24 @@ from __future__ import annotations
 import json
 from datetime import timedelta
 from itertools import chain
-from math import prod
 from typing import TYPE_CHECKING, Any
 
 import urllib3
 from harness.layouts import ELEMENT_BYTES
+from harness.real_models import INDEX, Checkpoint, data_bytes, file_start
 from suites.full_size.values import WEIGHTS, Values
 
 if TYPE_CHECKING:
     from harness.layouts import Layout
+    from harness.real_models import Header
 
     from gradsharding.store.bucket import Bucket
 
 UPDATES = "updates/"
 OUTPUT = "model/"
-INDEX = "model.safetensors.index.json"
 _MAX_FILE_BYTES = 5 * 10**9
 _URL_LIFETIME = timedelta(hours=1)
 _TIMEOUT_SECONDS = 600
-
-Header = dict[str, Any]
 
 
 class Checkpoints:
@@ -37,31 +35,28 @@ class Checkpoints:
         self._bucket = bucket
         self._layout = layout
         self._values = Values(layout)
-        self.files = _files(layout)
-        self._weight_map = {name: file for file, header in self.files.items() for name in header}
+        # Even a small model gets several files.
+        self._checkpoint = Checkpoint(layout, min(_MAX_FILE_BYTES, layout.size // 2))
+        self.files = self._checkpoint.files
 
     def upload(self, site: str) -> None:
         """Upload a site's files, and then their index."""
         folder = f"{UPDATES}{site}/"
         for file, header in self.files.items():
             self._upload_file(site, folder + file, header)
-        metadata = {"total_size": self._layout.size, "num_examples": WEIGHTS[site]}
-        index = {"metadata": metadata, "weight_map": self._weight_map}
-        self._bucket.put(folder + INDEX, json.dumps(index).encode())
+        self._bucket.put(folder + INDEX, self._checkpoint.index(WEIGHTS[site]))
 
     def check_output(self) -> int:
         """Compare every element with NumPy's mean, and return their number. Exits if one differs."""
         index = json.loads(self._bucket.get(OUTPUT + INDEX) or "{}")
-        if index.get("weight_map") != self._weight_map:
+        if index.get("weight_map") != self._checkpoint.weight_map:
             raise SystemExit(f"{OUTPUT}{INDEX} does not list the updates' tensors and files.")
         size = sum(self._check_file(OUTPUT + file, header) for file, header in self.files.items())
         return size // ELEMENT_BYTES[self._layout.dtype]
 
     def _upload_file(self, site: str, key: str, header: Header) -> None:
-        text = json.dumps({"__metadata__": {"format": "pt"}, **header}).encode()
-        text += b" " * (-len(text) % 8)
-        start = len(text).to_bytes(8, "little") + text
-        size = len(start) + max(entry["data_offsets"][1] for entry in header.values())
+        start = file_start(header)
+        size = len(start) + data_bytes(header)
         body = chain([start], *(self._values.update(site, name) for name in header))
         self._request("PUT", key, body=body, headers={"Content-Length": str(size)})
 
@@ -91,22 +86,3 @@ class Checkpoints:
         if response.status != 200:
             raise SystemExit(f"{method} {key} failed: {response.status} {response.reason}.")
         return response
-
-
-def _files(layout: Layout) -> dict[str, Header]:
-    """Fill one file after another with tensors. Even a small model gets several files."""
-    limit = min(_MAX_FILE_BYTES, layout.size // 2)
-    headers: list[Header] = []
-    position = 0
-    for name, shape in layout.tensors:
-        size = prod(shape) * ELEMENT_BYTES[layout.dtype]
-        if not headers or position + size > limit:
-            headers.append({})
-            position = 0
-        offsets = [position, position + size]
-        headers[-1][name] = {"dtype": layout.dtype, "shape": list(shape), "data_offsets": offsets}
-        position += size
-    return {
-        f"model-{number:05}-of-{len(headers):05}.safetensors": header
-        for number, header in enumerate(headers, start=1)
-    }

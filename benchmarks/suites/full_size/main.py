@@ -14,23 +14,21 @@ has no CRDs, the release installs them, and they stay.
 
 from __future__ import annotations
 
-import json
 import os
-import time
-from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from harness.arguments import parser_for, positive
 from harness.layouts import Layout, decoder
+from harness.real_models import INDEX
 from suites.cluster import add_cluster_options, installed
-from suites.full_size.checkpoints import INDEX, OUTPUT, UPDATES, Checkpoints
+from suites.full_size.checkpoints import OUTPUT, UPDATES, Checkpoints
+from suites.full_size.measuring import FUNCTION, measure_round
 from suites.full_size.values import WEIGHTS
 from suites.many_series.phases import say
 from suites.many_series.workload import REGION, SECRET_NAME
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.parallel import parallel_map
 
 if TYPE_CHECKING:
@@ -38,9 +36,6 @@ if TYPE_CHECKING:
     from suites.many_series.store import Store
 
 LAYERS = 32
-_MEMORY_MIB = 128
-_CONCURRENCY = 4
-_POLL_SECONDS = 0.5
 _TIMEOUT_SECONDS = 3600
 
 
@@ -60,7 +55,7 @@ def round_resource(endpoint: str, bucket: str) -> dict[str, Any]:
             "store": {"endpoint": endpoint, "region": REGION, "credentialsSecretName": SECRET_NAME},
             "updates": {"bucket": bucket, "prefix": UPDATES, "minCount": count, "maxCount": count},
             "output": {"bucket": bucket, "key": OUTPUT + INDEX, "split": "AsUpdates"},
-            "function": {"memoryMiB": _MEMORY_MIB, "maxConcurrency": _CONCURRENCY},
+            "function": FUNCTION,
         },
     }
 
@@ -72,48 +67,18 @@ def measure(release: Release, store: Store, layout: Layout) -> dict[str, Any]:
     say(f"uploading {len(WEIGHTS)} updates of {layout.size / 1e9:.1f} GB")
     parallel_map(checkpoints.upload, list(WEIGHTS), len(WEIGHTS), name="upload")
 
-    say("running the round")
-    seconds = _time_round(release, round_resource(store.endpoint, store.bucket.name))
-    if restarts := release.restarts():
-        raise SystemExit(f"The operator restarted, so its peak is unknown: {dict(restarts)}.")
-    operator = release.usage()
-    manifest = json.loads(store.bucket.get(OUTPUT + INDEX + MANIFEST_SUFFIX) or "{}")
-    attempts = manifest["attempts"]
-    outcomes = dict(Counter(attempt["outcome"] for attempt in attempts))
-    if outcomes.keys() & {"OutOfMemory", "FunctionFailed"}:
-        raise SystemExit(f"A reducer was killed or failed, so its peak is unknown: {outcomes}.")
+    resource = round_resource(store.endpoint, store.bucket.name)
+    figures = measure_round(release, resource, store.bucket, _TIMEOUT_SECONDS)
 
-    say(f"the round took {seconds:.0f} s; checking every element")
+    say("checking every element")
     return {
         "checked_elements": checkpoints.check_output(),
-        "updates": len(manifest["participants"]),
         "model_bytes": layout.size,
         "tensors": len(layout.tensors),
         "files": len(checkpoints.files),
-        "shards": len({attempt["shard"] for attempt in attempts}),
-        "concurrency": _CONCURRENCY,
-        "memory_mib": _MEMORY_MIB,
-        "seconds": round(seconds, 1),
-        "reducer_peak_bytes": manifest["max_reducer_rss_bytes"],
-        "operator_peak_mib": round(operator.peak_mib, 1),
-        "invocations": outcomes,
-        "retries": release.retries().total(),
-        "kernels": manifest["kernels"],
+        **figures,
         "load": round(load, 1),
     }
-
-
-def _time_round(release: Release, resource: dict[str, Any]) -> float:
-    started = time.monotonic()
-    release.create_round(resource)
-    while True:
-        condition = release.round_condition(resource["metadata"]["name"])
-        seconds = time.monotonic() - started
-        if condition.get("status") == "True":
-            return seconds
-        if condition.get("status") == "False" or seconds > _TIMEOUT_SECONDS:
-            raise SystemExit(f"The round has not succeeded after {seconds:.0f} s: {condition}")
-        time.sleep(_POLL_SECONDS)
 
 
 def main() -> None:

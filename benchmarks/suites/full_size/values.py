@@ -11,18 +11,17 @@ from math import prod
 from typing import TYPE_CHECKING
 
 import numpy as np
+from harness import bf16
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from harness.layouts import Layout
-    from numpy.typing import NDArray
 
 WEIGHTS = {"north": 812, "south": 377}
 """Each site's number of examples, in key order."""
 BLOCK_ELEMENTS = 1 << 17
 _WINDOWS = 1 << 22
-_SIGNIFICANT_BITS = 8
 
 
 class Values:
@@ -31,10 +30,10 @@ class Values:
     def __init__(self, layout: Layout) -> None:
         random = np.random.default_rng(0)
         length = _WINDOWS + BLOCK_ELEMENTS
-        pools = {site: _rounded(random.normal(0, 0.02, length)) for site in WEIGHTS}
+        pools = {site: bf16.rounded(random.normal(0, 0.02, length)) for site in WEIGHTS}
         mean = np.average(list(pools.values()), axis=0, weights=list(WEIGHTS.values()))
-        self._pools = {site: _bits(pool) for site, pool in pools.items()}
-        self._mean = _bits(_rounded(mean))
+        self._pools = {site: bf16.bits(pool) for site, pool in pools.items()}
+        self._mean = bf16.bits(bf16.rounded(mean))
 
         starts = iter(random.permutation(_WINDOWS))
         self._windows: dict[str, list[slice]] = {}
@@ -53,16 +52,3 @@ class Values:
         """Yield a tensor of the expected model."""
         for window in self._windows[tensor]:
             yield self._mean[window].tobytes()
-
-
-def _rounded(values: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Round to the nearest BF16 value, ties to even. None of these values is subnormal."""
-    fractions, exponents = np.frexp(values)
-    significands = np.rint(np.ldexp(fractions, _SIGNIFICANT_BITS))
-    rounded: NDArray[np.float64] = np.ldexp(significands, exponents - _SIGNIFICANT_BITS)
-    return rounded
-
-
-def _bits(rounded: NDArray[np.float64]) -> NDArray[np.uint16]:
-    """Encode as BF16, which is the upper half of F32."""
-    return (rounded.astype(np.float32).view(np.uint32) >> 16).astype("<u2")
