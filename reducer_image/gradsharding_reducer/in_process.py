@@ -7,6 +7,7 @@ disk, where a small block stays in the CPU cache between its read and its write.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 from gradsharding_reducer.decoding import row_of
@@ -64,8 +65,9 @@ def reduce_in_process(
     gathers = method.shape is Shape.GATHER
     slot_count = count if gathers else 2
     stored = StoredRanges(task)
-    plan = [list(stored.blocks(part.start, part.end, elements, tile)) for part in task.parts]
-    slot_bytes = max(map(stored.slot_bytes, plan))
+    blocks_of = partial(stored.blocks, max_elements=elements, tile=tile)
+    surveys = (stored.survey(blocks_of(part.start, part.end)) for part in task.parts)
+    slot_bytes = max(survey.range_bytes for survey in surveys)
     bodies = [range_bytes] * (2 if step else 1) + [elements * STATE_WIDTH] * len(method.vectors)
     buffers = Buffers(slot_count, slot_bytes, elements, bodies, method.memory(count))
     findings = Findings()
@@ -85,8 +87,8 @@ def reduce_in_process(
             read(objects[piece.object].url, piece.offset, view)
 
     parts = []
-    for part, part_blocks in zip(task.parts, plan, strict=True):
-        for block in part_blocks:
+    for part in task.parts:
+        for block in blocks_of(part.start, part.end):
             if block.is_copied:
                 assert task.measure  # callers select every tensor
                 continue

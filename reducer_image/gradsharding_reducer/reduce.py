@@ -6,7 +6,7 @@ reads ahead, and the uploader sends the finished part while the sources of the n
 folded. The large buffers are allocated before the first read, so memory does not grow as the shard
 proceeds. Each output usually has one part buffer, so ``_settle`` must wait for the pending upload
 before anything is written to it. With a second buffer, the parts alternate between the two, and
-only the next upload waits.
+only the next upload waits. Parts that are too large for the memory are collected in a file.
 
 The record is written last, after every upload that it lists has finished: an invocation that dies
 earlier reports nothing, and the runner invokes the shard again. Once the fold has found a bad
@@ -35,6 +35,8 @@ from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import Refused
 from gradsharding_reducer.network.s3_client import Channel, RetryPolicy, new_watchdog
+from gradsharding_reducer.output.part_buffers import PartInMemory, in_file, memory_for_files
+from gradsharding_reducer.output.part_file import PartFile
 from gradsharding_reducer.output.patching import PatchWriter
 from gradsharding_reducer.output.upload import Uploader
 from gradsharding_reducer.reading.buffers import Buffers
@@ -43,22 +45,18 @@ from gradsharding_reducer.reading.feeding import Feeder
 from gradsharding_reducer.reading.ranges import Ring
 from gradsharding_reducer.reading.sources import Sources
 from gradsharding_reducer.reading.stored import StoredRanges
+from gradsharding_reducer.reading.task_blocks import TaskBlocks
 from gradsharding_reducer.reading.unmasking import UnmaskingFold
 from gradsharding_reducer.task import (
-    BLOCK,
     DELTAS,
-    MAX_GAP,
-    STATE,
     Outcome,
     OutputKind,
     PartResult,
     ReduceResult,
     ReduceTask,
-    StateIndex,
     UrlKind,
 )
 from gradsharding_reducer.task.record_checksum import with_checksum
-from gradsharding_reducer.tiles import MEASURED_ELEMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -66,6 +64,7 @@ if TYPE_CHECKING:
     from gradsharding_reducer.elements import Bytes
     from gradsharding_reducer.methods.base import MeasuringFold, ServerFold
     from gradsharding_reducer.network.allowed_origins import AllowedOrigins
+    from gradsharding_reducer.output.part_buffers import PartBuffer
     from gradsharding_reducer.output.patching import PatchingFold
     from gradsharding_reducer.reading.blocks import Block
 
@@ -108,7 +107,7 @@ def reduce(
 
     Raises:
         ReducerFailure: The invocation failed without a result. It is a StoreFailure if the store
-            was at fault.
+            was at fault, and a DiskFailure if the folder for temporary files was.
         MemoryError: The memory cap is too small for the task's tuning.
     """
     return _Invocation(
@@ -158,10 +157,11 @@ class _Invocation:
         self._method = task.work
         self._kinds = [kind for kind, _ in task.outputs]
         self._outputs = [output for _, output in task.outputs]
-        self._parts_held = min(2, len(task.parts)) if task.tuning.has_second_buffer else 1
+        has_second_buffer = task.tuning.has_second_buffer and not task.tuning.has_parts_in_files
+        self._parts_held = min(2, len(task.parts)) if has_second_buffer else 1
+        self._file: PartFile | None = None
         self._patch: PatchWriter | None = None
-        self._index = StateIndex(task.runs)
-        self._reads_state = any(source.role == STATE for source in task.read)
+        self._blocks = TaskBlocks(task)
         self._parts: list[PartResult] = []
         self._slowest = 0.0
         """Seconds per byte of the slowest part so far, up to the start of its upload."""
@@ -185,6 +185,8 @@ class _Invocation:
             self._channel.close()
             self._sources.close()
             self._watchdog.close()
+            if self._file is not None:
+                self._file.close()
         return result
 
     @property
@@ -208,34 +210,19 @@ class _Invocation:
         task = self._task
         sources = self._task.read
         stored = StoredRanges(task)
-        max_elements = self._method.most_elements(task.tuning.range_bytes)
-        if task.measure:
-            tile = MEASURED_ELEMENTS
-        elif self._method.patches:
-            tile = BLOCK
-        else:
-            tile = 1
-        plan = [
-            [
-                block
-                for block in stored.blocks(part.start, part.end, max_elements, tile, MAX_GAP)
-                if not (block.is_copied and task.measure)  # copied bytes are not measured
-            ]
-            for part in task.parts
-        ]
-        all_blocks = [block for part_blocks in plan for block in part_blocks]
-        vectors = [self._state_range(block) for block in all_blocks] if self._reads_state else []
-        jobs = len(all_blocks) * len(sources)
-        slots = stored.slots(all_blocks, max((end - start for start, end in vectors), default=0))
+        survey = stored.survey(self._blocks, self._blocks.state_bytes_read)
+        jobs = survey.blocks * len(sources)
+        slots = stored.slots(survey)
         # Allocate all of the invocation's buffers at once, no larger than this task needs.
         self._buffers = Buffers(
             slots=slots.number,
             slot_bytes=slots.length,
             reserved_bytes=slots.reserved,
-            elements=max((block.elements for block in all_blocks), default=0),
-            body_bytes=self._body_bytes(),
+            elements=survey.elements,
+            body_bytes=self._memory_for_parts(),
             fold=self._method.memory(len(task.sources)),
         )
+        self._part_buffers = self._open_part_buffers()
         weights = [source.weight for source in task.sources]
         self._fold = self._method.fold(
             weights, task.method.parameters, self._buffers.fold, self._findings
@@ -251,24 +238,25 @@ class _Invocation:
             self._fold = UnmaskingFold(
                 task, stepped, self._buffers.fold, self._findings, self._stop
             )
-        fills = self._sources.fills(all_blocks, vectors)
+        fills = self._sources.fills(self._blocks, jobs, slots.number + len(slots.reserved))
         is_paced = False
         with Ring(
             fills, jobs, self._buffers.slots, self._stop,
             self._buffers.reserved, lambda job: job % len(sources) >= len(task.sources),
         ) as ring:  # fmt: skip
             feeder = Feeder(task, self._fold, ring, slots.number, self._seconds, self._count)
-            for number, part_blocks in enumerate(plan):
+            for number in range(len(task.parts)):
                 started = time.monotonic()
                 size = self._size(number)
                 if number and not self._in_time(size, size):
                     return Outcome.PARTIAL
+                part_blocks = self._blocks.of_part(number)
                 if not is_paced and any(not block.is_copied for block in part_blocks):
                     # Copied parts do not predict how long reading all updates takes.
                     if number and started > self._deadline - task.budget_seconds / 2:
                         return Outcome.PARTIAL
                     is_paced = True
-                if not self._fold_part(number, part_blocks, ring, feeder):
+                if not self._fold_part(number, ring, feeder):
                     return Outcome.PARTIAL
                 self._slowest = max(self._slowest, (time.monotonic() - started) / max(size, 1))
         return Outcome.BAD_VALUES if self._findings else Outcome.DONE
@@ -281,13 +269,29 @@ class _Invocation:
             sizes.extend(max(map(output.body_bytes, numbers)) for output in self._outputs)
         return sizes
 
-    def _bodies(self, number: int) -> list[Bytes]:
+    def _memory_for_parts(self) -> list[int]:
+        """Return the sizes of the buffers that hold the parts, or that lead to their file."""
+        if not self._has_parts_in_files:
+            return self._body_bytes()
+        longest = self._blocks.longest_written()
+        return memory_for_files([longest[kind] for kind in self._kinds])
+
+    def _open_part_buffers(self) -> list[PartBuffer]:
+        """Return the buffers in the order of ``_body_bytes``."""
+        if not self._has_parts_in_files:
+            return [PartInMemory(memory) for memory in self._buffers.bodies]
+        sizes = self._body_bytes()
+        self._file = PartFile(sum(sizes))
+        return in_file(self._file, sizes, self._buffers.bodies)
+
+    @property
+    def _has_parts_in_files(self) -> bool:
+        return self._task.tuning.has_parts_in_files and bool(self._outputs)
+
+    def _buffers_of(self, number: int) -> list[PartBuffer]:
         """Return the buffer of a part for each output."""
         first = (number % self._parts_held) * len(self._outputs)
-        return [
-            self._buffers.bodies[index][: output.body_bytes(number)]
-            for index, output in enumerate(self._outputs, first)
-        ]
+        return self._part_buffers[first : first + len(self._outputs)]
 
     def _size(self, number: int) -> int:
         """Return a part's size over all outputs, or its model bytes in a measurement pass."""
@@ -301,35 +305,36 @@ class _Invocation:
         needed = (self._slowest * to_fold + self._uploader.slowest * to_upload) * PART_TIME_MARGIN
         return time.monotonic() + needed <= self._deadline
 
-    def _fold_part(self, number: int, part_blocks: list[Block], ring: Ring, feeder: Feeder) -> bool:
+    def _fold_part(self, number: int, ring: Ring, feeder: Feeder) -> bool:
         """Fold one part of every output and start its upload.
 
         Returns False if the previous upload took so long that the budget does not cover this part.
         """
         part = self._task.parts[number]
-        bodies = self._bodies(number)
+        buffers = self._buffers_of(number)
         shares_buffer = self._parts_held == 1
-        for output, body in zip(self._outputs, bodies, strict=True):
-            header = output.header_bytes(number)
-            if header and output.header is not None:
+        for output, buffer in zip(self._outputs, buffers, strict=True):
+            if output.header_bytes(number) and output.header is not None:
                 # Only part 1 has a header, so no upload is using this buffer yet.
                 with self._stage("read"):
-                    self._channel.get_header(output.header, body.data[:header])
-        size = sum(map(len, bodies))
-        for block in part_blocks:
+                    self._channel.get_header(output.header, buffer.header_windows)
+        lengths = [output.body_bytes(number) for output in self._outputs]
+        size = sum(lengths)
+        for block in self._blocks.of_part(number):
             if block.is_copied:
                 held = feeder.hold_base(block)
             else:
-                start, end = self._state_range(block) if self._reads_state else (0, 0)
-                held = feeder.add_sources(block, end - start)
+                state_bytes = self._blocks.state_bytes_read(block)
+                held = feeder.add_sources(block, state_bytes)
             # With a second buffer, the previous upload can end and prove slow during any block.
             checks_budget = self._settle() if shares_buffer else number > 0
             if checks_budget and not self._in_time(part.end - block.end, size):
                 return False
             with self._stage("fold"):
-                self._finish(block, held, self._output_slices(number, block, bodies))
+                self._finish(block, held, self._output_slices(number, block, buffers))
             for slot in held:
                 ring.release(slot)
+            self._save(buffers)
         if self._settle() and not self._in_time(0, size):
             return False
         if self._task.measure:
@@ -339,14 +344,23 @@ class _Invocation:
         own = [output.parts[number] for output in self._outputs]
         if self._findings:
             self._parts.extend(
-                PartResult(part.output, part.number, len(body), None, None)
-                for part, body in zip(own, bodies, strict=True)
+                PartResult(part.output, part.number, length, None, None)
+                for part, length in zip(own, lengths, strict=True)
             )
         else:
-            self._uploader.start(
-                [(part, body.data) for part, body in zip(own, bodies, strict=True)]
-            )
+            bodies = [buffer.body(length) for buffer, length in zip(buffers, lengths, strict=True)]
+            self._uploader.start(list(zip(own, bodies, strict=True)))
         return True
+
+    def _save(self, buffers: list[PartBuffer]) -> None:
+        """Write a finished block to the file, if there is one."""
+        if self._file is None:
+            return
+        with self._stage("write"):
+            # The disk has worked on the previous block while this one was read and folded.
+            self._file.catch_up()
+            for buffer in buffers:
+                buffer.save()
 
     def _finish(self, block: Block, held: list[memoryview], slices: _Slices) -> None:
         """Write a block's bytes of every output."""
@@ -364,28 +378,18 @@ class _Invocation:
         self._fold.finish(model)
         self._patch.copy(block, model, patch)
 
-    def _state_range(self, block: Block) -> tuple[int, int]:
-        """Return the byte range of a state vector that corresponds to a block."""
-        assert self._task.server is not None
-        first = self._task.server.outputs[0].parts[0].start
-        start, end = (
-            first + self._index.span(self._task.parts[0].start, at)
-            for at in (block.start, block.end)
-        )
-        return start, end
-
-    def _output_slices(self, number: int, block: Block, bodies: list[Bytes]) -> _Slices:
+    def _output_slices(self, number: int, block: Block, buffers: list[PartBuffer]) -> _Slices:
         """Return the slice of each part body that receives a block's result."""
         ranges = {OutputKind.MODEL: (block.start, block.end)}
         if self._method.vectors:
-            ranges[OutputKind.STATE] = self._state_range(block)
+            ranges[OutputKind.STATE] = self._blocks.state_range(block)
         if self._patch is not None:
             ranges[OutputKind.PATCH] = self._patch.stored_range(block)
         slices: _Slices = defaultdict(list)
-        for kind, output, body in zip(self._kinds, self._outputs, bodies, strict=True):
+        for kind, output, buffer in zip(self._kinds, self._outputs, buffers, strict=True):
             start, end = ranges[kind]
             at = output.header_bytes(number) + start - output.parts[number].start
-            slices[kind].append(body[at : at + end - start])
+            slices[kind].append(buffer.window(at, at + end - start))
         return slices
 
     def _pass_base_and_state(
@@ -394,7 +398,7 @@ class _Invocation:
         """Pass the block's base and previous state to the fold, and copy its gaps to ``model``."""
         step = self._task.server
         assert step is not None
-        start, end = self._state_range(block) if step.outputs else (0, 0)
+        start, end = self._blocks.state_range(block) if step.outputs else (0, 0)
         base, *vectors = held[-1 - len(step.vectors) :]
         if block.gap_bytes:  # the fold writes only its runs
             model[:] = np.frombuffer(base, np.uint8, len(model))

@@ -127,7 +127,11 @@ class TaskBuilder:
             ),
             budget_seconds=budget(self.timeout_seconds),
             tuning=Tuning(
-                sizing.range_bytes, sizing.prefetch, sizing.is_streamed, sizing.has_second_buffer
+                sizing.range_bytes,
+                sizing.prefetch,
+                sizing.is_streamed,
+                sizing.has_second_buffer,
+                sizing.has_parts_in_files,
             ),
             server=self._server_step(plan, parts) if plan.work.needs_base else None,
             measure=measuring.name if measuring else None,

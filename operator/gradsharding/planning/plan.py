@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial
 from itertools import pairwise
+from math import ceil
 
 from gradsharding.formats.metadata.patch import PatchTarget
 from gradsharding.planning.inputs import noise
@@ -366,8 +367,7 @@ class Plan(StoredPlan):
     def _patch_parts(self) -> PatchParts | None:
         if self.patch_layout is None:
             return None
-        longest = [max(output.sizes) for output in self.outputs]
-        return PatchParts(self.patch_layout.spans, self.parts, longest)
+        return PatchParts(self.patch_layout.spans, self.parts, self.longest_parts)
 
     @property
     def _before(self) -> tuple[PinnedInput, ...]:
@@ -391,9 +391,33 @@ class Plan(StoredPlan):
     def fitted(self, memory_mib: int) -> memory.Sizing | None:
         """Lower the sizing to fit a memory cap, or return None if its parts are too large.
 
-        With the cap that the plan was made for, this is the plan's own sizing.
+        Parts that were planned for temporary files stay in memory if the cap allows that. Raising
+        the cap thus rescues a round whose functions have no disk.
         """
-        return self.tasks.footprint(self.task_bytes).fit(self.sizing, memory_mib)
+        footprint = self.tasks.footprint(self.task_bytes)
+        in_memory = replace(self.sizing, has_parts_in_files=False)
+        return footprint.fit(in_memory, memory_mib) or footprint.fit(self.sizing, memory_mib)
+
+    def disk_mib(self, memory_mib: int) -> int:
+        """Return the disk space that a function with this memory cap needs, which is usually 0."""
+        if not self.sizing.has_parts_in_files:
+            return 0
+        sizing = self.fitted(memory_mib) or self.sizing
+        if not sizing.has_parts_in_files:
+            return 0
+        return ceil(sum(self.longest_parts) / memory.MIB)
+
+    @cached_property
+    def longest_parts(self) -> tuple[int, ...]:
+        """The size of the longest part of the model, and of each other output."""
+        files = self.outputs_of(OutputKind.MODEL)
+        model = max((max(file.sizes) for file in files), default=0)
+        return (model, *(max(output.sizes) for output in self.outputs[len(files) :]))
+
+    @property
+    def memory_mib_without_files(self) -> int:
+        """The least memory cap with which a function needs no temporary file."""
+        return self.tasks.footprint(self.task_bytes).least_memory(self.sizing.part_bytes)
 
     def with_second_buffer(self, sizing: memory.Sizing, memory_mib: int) -> memory.Sizing:
         """Add a second part buffer for a task of several parts, if it helps and fits."""

@@ -1,8 +1,9 @@
 """Create the plan of each revision of a round.
 
-A function holds one part of every output in memory, so its memory limits the part size. The store
-sets a minimum part size and a maximum number of parts. Shards are runs of whole parts, so the store
-can join the functions' results without copying them. ``_sized`` makes these choices in order.
+A function holds one part of every output, so its memory limits the part size. The store sets a
+minimum part size and a maximum number of parts. If even the smallest parts exceed the memory, they
+go to a temporary file. Shards are runs of whole parts, so the store can join the functions' results
+without copying them. ``_sized`` makes these choices in order.
 
 Planning is deterministic: processes that race to plan a revision differ only in their upload IDs.
 
@@ -43,6 +44,7 @@ from gradsharding.planning.outputs.patch import Lengths, PatchLayout, shortest_p
 from gradsharding.planning.outputs.split import OutputFile, file_layout
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing import memory, refusal
+from gradsharding.planning.sizing.pace import Pace
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.reason import Reason
 from gradsharding.secure.phases import Phase, message_key
@@ -270,8 +272,9 @@ def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:
     platform = declared(function.platform).capabilities
     if function.shards or not platform.requests_cost:
         return function.shards or function.max_concurrency
-    # Counting on a second buffer would change the plans of existing rounds.
-    work = workload(plan, function.timeout_seconds, replace(tuning, assumes_second_buffer=False))
+    # Counting on a second buffer or on files would change the plans of existing rounds.
+    plain = replace(tuning, assumes_second_buffer=False, allows_files=False)
+    work = workload(plan, function.timeout_seconds, plain)
     rates = aws_rates(platform, FOR_SHARD_COUNTS)
     return soonest_shards(work, function.memory_mib, function.max_concurrency, rates)
 
@@ -340,6 +343,7 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     )
     if plan.patch_layout is not None:
         plan = replace(plan, sizing=sizing, shards=assign_parts(len(plan.parts), shards))
+        _check_part_limit(plan)
         return _within_length(plan, tuning.max_plan_bytes, spec.best_metric)
     state = None
     if plan.vectors and not plan.measuring:
@@ -366,10 +370,12 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     equal = None
     if not plan.measuring:
         equal = with_equal_parts(plan, state.min_bytes if state else 0)
-    plan = _with_shards(plan, shards, function.memory_mib)
+    plan = _with_shards(plan, shards, spec, tuning)
     if equal is not None and len(equal.parts) <= memory.MAX_PARTS:
         with suppress(RoundFailed):  # most stores accept unequal parts
-            equal = _with_shards(equal, shards, function.memory_mib)
+            # Equal parts must not be the reason that a round needs a disk.
+            alike = replace(tuning, allows_files=plan.sizing.has_parts_in_files)
+            equal = _with_shards(equal, shards, spec, alike)
             plan = plan if equal.fitted(function.memory_mib) is None else equal
     return _within_length(plan, tuning.max_plan_bytes, spec.best_metric)
 
@@ -391,11 +397,25 @@ def _cut_for_patch(plan: Plan, tuning: Tuning) -> tuple[PlannedPart, ...]:
     )
 
 
-def _with_shards(plan: Plan, shards: int, memory_mib: int) -> Plan:
+def _with_shards(plan: Plan, shards: int, spec: RoundSpec, tuning: Tuning) -> Plan:
     """Assign the parts to shards. Raises RoundFailed if a function cannot hold a part."""
     firsts = [file.first_part for file in plan.files]
     plan = replace(plan, shards=assign_parts(len(plan.parts), shards, firsts))
-    return _fit_enlarged_parts(plan, memory_mib) if plan.vectors and not plan.measuring else plan
+    if plan.vectors and not plan.measuring:
+        plan = _fit_enlarged_parts(plan, spec, tuning)
+    _check_part_limit(plan)
+    return plan
+
+
+def _check_part_limit(plan: Plan) -> None:
+    """Raise RoundFailed for a part that a disk can hold, but the store would reject."""
+    if plan.sizing.has_parts_in_files and max(plan.longest_parts) > memory.MAX_PART:
+        raise refusal.NoRemedy(
+            Reason.MODEL_TOO_LARGE,
+            f"an output would have a part of {max(plan.longest_parts) / 2**30:.1f} GiB, but S3 "
+            f"accepts at most {memory.MAX_PART >> 30} GiB: use a base without large unselected "
+            "tensors, or aggregate the model in several rounds, each over a subset of its tensors",
+        )
 
 
 def _within_length(plan: Plan, max_bytes: int, best_metric: str | None) -> Plan:
@@ -430,7 +450,7 @@ def _cut_files(plan: Plan, part_bytes: int) -> Plan:
     return plan.with_file_parts(cuts)
 
 
-def _fit_enlarged_parts(plan: Plan, memory_mib: int) -> Plan:
+def _fit_enlarged_parts(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     """Adjust the sizing to parts that integer or copied tensors, which have no state, enlarged.
 
     Raises RoundFailed if a function cannot hold them.
@@ -440,7 +460,11 @@ def _fit_enlarged_parts(plan: Plan, memory_mib: int) -> Plan:
     if held <= given * BODY_TOLERANCE:
         return plan
     longer = replace(plan.sizing, part_bytes=math.ceil(held / plan.tasks.bodies))
-    sizing = replace(plan, sizing=longer).fitted(memory_mib)
+    memory_mib = spec.function.memory_mib
+    footprint = plan.tasks.footprint(plan.task_bytes)
+    sizing = footprint.fit(replace(longer, has_parts_in_files=False), memory_mib)
+    if sizing is None and tuning.allows_files and _passes_disk_in_time(held, spec):
+        sizing = footprint.fit(replace(longer, has_parts_in_files=True), memory_mib)
     if sizing is None:
         others = "unselected" if plan.layout.copied else "integer"
         raise RoundFailed(
@@ -450,6 +474,14 @@ def _fit_enlarged_parts(plan: Plan, memory_mib: int) -> Plan:
             f"{held / memory.MIB:.0f} MiB: {refusal.more_memory(memory_mib)}",
         )
     return replace(plan, sizing=sizing)
+
+
+def _passes_disk_in_time(length: int, spec: RoundSpec) -> bool:
+    """Check that copying this many bytes to a file, and uploading them, takes half the timeout."""
+    function = spec.function
+    platform = declared(function.platform).capabilities
+    pace = Pace(platform, objects=1, calculated=0, on_disk=1.0)
+    return pace.least_timeout(function.memory_mib, length) <= function.timeout_seconds
 
 
 def _check_dtypes(method: AggregationMethod, layout: TensorLayout, *, has_patch: bool) -> None:

@@ -109,6 +109,8 @@ class StoredPlan:
         }
         if self.sizing.is_streamed:
             sizing["is_streamed"] = True
+        if self.sizing.has_parts_in_files:
+            sizing["has_parts_in_files"] = True
         document = {
             "version": PLAN_VERSION,
             "round": self.round,

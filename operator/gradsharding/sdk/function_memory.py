@@ -21,11 +21,15 @@ from gradsharding.planning.outputs.base_model import (
 )
 from gradsharding.planning.outputs.patch import PatchLayout
 from gradsharding.planning.planner import PlanRequest, first_plan
+from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding_reducer.task import RESIDUAL, Extent
 
 _STEP_MIB = 128
 _HEADROOM_MIB = 64
 """The least memory that fits would allow only the shortest reads, and no further member."""
+
+_IN_MEMORY = Tuning(allows_files=False)
+"""A new series should not depend on a disk, which a platform may lack or forbid."""
 
 
 class FunctionSize(NamedTuple):
@@ -51,7 +55,7 @@ def choose_function_size(
     def failure(memory_mib: int, seconds: int = longest) -> RoundFailed | None:
         function = replace(spec.function, memory_mib=memory_mib, timeout_seconds=seconds)
         try:
-            first_plan(replace(spec, function=function), request)
+            first_plan(replace(spec, function=function), request, _IN_MEMORY)
         except RoundFailed as error:
             return error
         return None

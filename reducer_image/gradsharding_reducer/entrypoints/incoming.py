@@ -13,7 +13,13 @@ from typing import BinaryIO
 
 from gradsharding_reducer import kernels
 from gradsharding_reducer.invocation import small_threads
-from gradsharding_reducer.invocation.failures import STORE_CAUSE, ReducerFailure, StoreFailure
+from gradsharding_reducer.invocation.failures import (
+    DISK_CAUSE,
+    STORE_CAUSE,
+    DiskFailure,
+    ReducerFailure,
+    StoreFailure,
+)
 from gradsharding_reducer.task import ContractError, ReduceTask
 
 UNPACKED_LIMIT = 16 << 20
@@ -95,6 +101,8 @@ def error_document(error: Exception) -> dict[str, str]:
     document = {"error": describe(error)}
     if isinstance(error, StoreFailure):
         document["cause"] = STORE_CAUSE
+    elif isinstance(error, DiskFailure):
+        document["cause"] = DISK_CAUSE
     return document
 
 

@@ -24,7 +24,7 @@ def main() -> int:
     Returns:
         The exit code: 0 if there is a result, whatever its outcome; 12 (ENOMEM) if the memory cap
         is too small; 1 for any other failure. On failure, stderr has ``{"error": "..."}``,
-        with ``"cause": "store"`` if the store was at fault.
+        with ``"cause": "store"`` or ``"disk"`` if one of those was at fault.
     """
     # OpenBLAS would start one thread per core, each with its own memory.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"

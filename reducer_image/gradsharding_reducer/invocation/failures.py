@@ -21,6 +21,17 @@ STORE_CAUSE = "store"
 """The ``cause`` by which an error document of the other entry points marks a StoreFailure."""
 
 
+class DiskFailure(ReducerFailure):
+    """The folder for temporary files is missing, read-only or full. The platform knows the remedy.
+
+    Lambda reports this class's name, so it must not change.
+    """
+
+
+DISK_CAUSE = "disk"
+"""The ``cause`` that marks a DiskFailure."""
+
+
 class Refused(Exception):
     """The invocation ends with the outcome SourceGone, Denied or Cancelled."""
 

@@ -7,23 +7,38 @@ socket's buffer drains, and finds the bytes in the CPU's cache.
 from __future__ import annotations
 
 import hashlib
+from typing import Protocol
+
+SLICE_BYTES = 1 << 20
+"""The most bytes of a body that are sent or hashed at once."""
+
+
+class Body(Protocol):
+    """The body of an upload, which need not be in memory."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, wanted: slice, /) -> memoryview | bytes:
+        """Return up to ``SLICE_BYTES``, which are valid until the next call."""
+        ...
 
 
 class BodyDigests:
     """The MD5 and SHA-256 of a body. Each byte is hashed once, however often it is sent."""
 
-    def __init__(self, body: memoryview | bytes) -> None:
-        self._body = memoryview(body)
+    def __init__(self, body: Body) -> None:
+        self._body = body
         self._hashed = 0
         self._md5 = hashlib.md5(usedforsecurity=False)
         self._sha256 = hashlib.sha256()
 
     def advance(self, end: int) -> None:
         """Hash the bytes before offset ``end`` that have not been hashed yet."""
-        piece = self._body[self._hashed : end]
-        self._md5.update(piece)
-        self._sha256.update(piece)
-        self._hashed += len(piece)
+        for start in range(self._hashed, end, SLICE_BYTES):
+            piece = self._body[start : min(start + SLICE_BYTES, end)]
+            self._md5.update(piece)
+            self._sha256.update(piece)
+            self._hashed += len(piece)
 
     def md5(self) -> bytes:
         """Return the MD5 of the whole body."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused, StoreFailure
 from gradsharding_reducer.network import retry_rules
+from gradsharding_reducer.network.digests import Body
 from gradsharding_reducer.task import Outcome, Refusal, UrlKind
 
 MAX_ERROR_BYTES = 4096
@@ -40,7 +41,7 @@ class Request:
     kind: UrlKind
     source: int | None = None
     headers: Mapping[str, str] | None = None
-    body: memoryview | bytes = b""
+    body: Body = b""
     on_sent: Callable[[int], None] | None = None
     """Called after each slice of the body, with the bytes that this attempt has sent so far."""
 

@@ -24,7 +24,7 @@ from gradsharding_reducer.invocation.failures import (
 from gradsharding_reducer.network.batches import receive_batch
 from gradsharding_reducer.network.certificates import certificate_advice
 from gradsharding_reducer.network.connections import CheckedConnection, TunnelRejectedError
-from gradsharding_reducer.network.digests import BodyDigests
+from gradsharding_reducer.network.digests import SLICE_BYTES, BodyDigests
 from gradsharding_reducer.network.etags import etag_mismatch
 from gradsharding_reducer.network.lag import range_length
 from gradsharding_reducer.network.responses import (
@@ -40,10 +40,11 @@ from gradsharding_reducer.network.watchdog import Attempt, Watchdog
 from gradsharding_reducer.task import Header, Outcome, Refusal, UrlKind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from gradsharding_reducer.invocation.cancellation import Cancellation
     from gradsharding_reducer.network.allowed_origins import Address, AllowedOrigins
+    from gradsharding_reducer.network.digests import Body
 
 T = TypeVar("T")
 
@@ -101,7 +102,6 @@ The kernel allocates twice this size, all of which counts toward the memory cap.
 still saturate a Lambda function's network, where a round trip to the store takes under 3 ms.
 """
 
-_SLICE = 1 << 20
 _MAX_ETAG_MISMATCHES = 2
 _FIX_MISSING_CA = "configure its CA certificate (spec.store.caSecretName, or GRADSHARDING_CA_FILE)"
 _FIX_WRONG_CA = "the configured CA is not its issuer, so configure the issuer's certificate"
@@ -369,11 +369,11 @@ class Channel:
             # A cancellation while connecting found no socket to shut down.
             if self._cancellation.requested:
                 raise cancelled()
-            body = memoryview(request.body)
+            body = request.body
             with attempt.sending():
                 # Each slice looks for an early response, even if sending never has to wait.
-                for start in range(0, len(body), _SLICE):
-                    end = min(start + _SLICE, len(body))
+                for start in range(0, len(body), SLICE_BYTES):
+                    end = min(start + SLICE_BYTES, len(body))
                     connection.send(body[start:end])
                     if request.on_sent is not None:
                         request.on_sent(end)
@@ -432,26 +432,28 @@ class Channel:
         assert response.length is not None  # callers have validated the length
         response.length -= len(view)  # these reads bypassed http.client
 
-    def get_header(self, header: Header, view: memoryview) -> None:
-        """Read the output's header into ``view`` and check its digest."""
+    def get_header(self, header: Header, windows: Callable[[int], Iterable[memoryview]]) -> None:
+        """Read the output's header into the ``windows`` for its length, and check its digest."""
 
-        def receive(response: http.client.HTTPResponse) -> None:
+        def receive(response: http.client.HTTPResponse) -> str:
             if response.length != header.length:
                 raise ReducerFailure(
                     f"the stored output header is {response.length} bytes, but the plan "
                     f"specifies {header.length}"
                 )
-            self.receive_into(response, view)
+            digest = hashlib.sha256()
+            for view in windows(header.length):
+                self.receive_into(response, view)
+                digest.update(view)
+            return digest.hexdigest()
 
-        self.send(Request("GET", header.url, UrlKind.HEADER), 200, receive)
-        if hashlib.sha256(view).hexdigest() != header.sha256:
+        sha256 = self.send(Request("GET", header.url, UrlKind.HEADER), 200, receive)
+        if sha256 != header.sha256:
             raise ReducerFailure(
                 "the stored output header does not match the plan: SHA-256 mismatch"
             )
 
-    def put(
-        self, url: str, kind: UrlKind, body: memoryview | bytes, digests: BodyDigests | None = None
-    ) -> str:
+    def put(self, url: str, kind: UrlKind, body: Body, digests: BodyDigests | None = None) -> str:
         """Upload an object or part, retrying if it arrives corrupted, and return its bare ETag.
 
         Repeated mismatches suggest a store whose ETags only look like MD5s. The body is then sent

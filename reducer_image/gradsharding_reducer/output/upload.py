@@ -13,6 +13,7 @@ from gradsharding_reducer.task import Part, PartResult, UrlKind
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from gradsharding_reducer.network.digests import Body
     from gradsharding_reducer.network.s3_client import Channel
 
 
@@ -30,7 +31,7 @@ class Uploader:
         self.slowest = 0.0
         """Seconds per byte of the slowest upload so far."""
 
-    def start(self, bodies: Sequence[tuple[Part, memoryview]]) -> None:
+    def start(self, bodies: Sequence[tuple[Part, Body]]) -> None:
         """Start hashing and uploading one part per output. The previous upload must be settled."""
         assert self._thread is None
         self._thread = threading.Thread(
@@ -64,7 +65,7 @@ class Uploader:
             self._thread.join()
         self._thread = None
 
-    def _work(self, bodies: Sequence[tuple[Part, memoryview]]) -> None:
+    def _work(self, bodies: Sequence[tuple[Part, Body]]) -> None:
         started = time.monotonic()
         try:
             for part, body in bodies:

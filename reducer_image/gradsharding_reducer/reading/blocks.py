@@ -43,8 +43,7 @@ class Block:
     def segments(self) -> tuple[Segment, ...]:
         """The block's single-dtype pieces in order; empty for a copied block.
 
-        Recomputed on every access, so read it once per block. All blocks of a task exist at once,
-        and storing their segments would take more memory than the task itself.
+        Recomputed on every access, so read it once per block. Only the fold needs them.
         """
         found: list[Segment] = []
         at = self.start

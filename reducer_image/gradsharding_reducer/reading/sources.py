@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding_reducer.network.s3_client import STREAM_BUFFER, Channel
 from gradsharding_reducer.reading.blocks import ExtentIndex
@@ -12,13 +14,14 @@ from gradsharding_reducer.reading.streams import Stream, Turns, stretch_ends
 from gradsharding_reducer.task import BASE, STATE, UPDATE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator
 
     from gradsharding_reducer.invocation.cancellation import Cancellation
     from gradsharding_reducer.network.allowed_origins import AllowedOrigins
     from gradsharding_reducer.network.s3_client import RetryPolicy
     from gradsharding_reducer.network.watchdog import Watchdog
     from gradsharding_reducer.reading.blocks import Block
+    from gradsharding_reducer.reading.task_blocks import TaskBlocks
     from gradsharding_reducer.task import ReduceTask
 
 
@@ -64,19 +67,19 @@ class Sources:
             channel.close()
 
     def fills(
-        self, blocks: Sequence[Block], vectors: Sequence[tuple[int, int]]
+        self, blocks: TaskBlocks, jobs: int, slots: int
     ) -> list[Callable[[int, memoryview], None]]:
-        """Return one fill function per ring thread.
+        """Return one fill function per thread of a ring that has ``slots`` slots in all.
 
         There is one job per block and source, ordered by block and then by ``task.order``.
-        ``vectors`` gives each block's byte range in a state vector.
         """
         task = self._task
         read = self._task.read
         order = task.order
-        jobs = len(blocks) * len(read)
         indices = [ExtentIndex(source.extents) for source in read]
         stored = StoredRanges(task)
+        # Each job in progress has a slot, so these are the only blocks that threads can ask for.
+        readings = _Recent(self._readings(blocks), slots + 1)
 
         def decode_job(job: int) -> tuple[int, int, str]:
             """Return a job's block index, source index and source role."""
@@ -86,38 +89,66 @@ class Sources:
         def stream(channel: Channel, source: int) -> Stream:
             return Stream(channel, source, read[source].objects, indices[source])
 
-        def span(number: int, source: int) -> tuple[int, int]:
+        def span(block: Block, source: int) -> tuple[int, int]:
             if read[source].role == STATE:
-                return vectors[number]
-            return stored.range(source, blocks[number])
+                return blocks.state_range(block)
+            return stored.range(source, block)
 
-        def is_read(number: int, role: str) -> bool:
-            return not blocks[number].is_copied or role == BASE
+        def is_read(block: Block, role: str) -> bool:
+            return not block.is_copied or role == BASE
 
         def request_block(channel: Channel, job: int, slot: memoryview) -> None:
             number, source, role = decode_job(job)
-            if is_read(number, role):
-                start, end = span(number, source)
+            block = readings[number].block
+            if is_read(block, role):
+                start, end = span(block, source)
                 stream(channel, source).read(start, end, end, slot)
 
         if not task.tuning.is_streamed:
             return [partial(request_block, channel) for channel in self._channels[:jobs]]
 
-        # The base and the state streams span copied blocks; the update streams stop at long ones.
-        everywhere = stretch_ends(blocks, through_copied=True)
-        ends = {
-            UPDATE: stretch_ends(blocks, through_copied=False),
-            BASE: everywhere,
-            STATE: everywhere,
-        }
         turns = Turns(len(read), self._stop)
         streams = [stream(channel, source) for source, channel in enumerate(self._channels)]
 
         def stream_block(job: int, slot: memoryview) -> None:
             number, source, role = decode_job(job)
+            block, last_of_updates, last_of_base = readings[number]
             with turns.turn(source, number):
-                if is_read(number, role):
-                    _, until = span(ends[role][number], source)
-                    streams[source].read(*span(number, source), until, slot)
+                if is_read(block, role):
+                    _, until = span(last_of_updates if role == UPDATE else last_of_base, source)
+                    streams[source].read(*span(block, source), until, slot)
 
         return [stream_block] * min(task.tuning.prefetch, jobs)
+
+    def _readings(self, blocks: TaskBlocks) -> Iterator[_Reading]:
+        if not self._task.tuning.is_streamed:
+            return (_Reading(block, block, block) for block in blocks)
+        # The base and the state streams span copied blocks; the update streams stop at long ones.
+        of_updates = stretch_ends(blocks, through_copied=False)
+        of_base = stretch_ends(blocks, through_copied=True)
+        return map(_Reading, blocks, of_updates, of_base)
+
+
+class _Reading(NamedTuple):
+    """A block, and the last ones that its responses cover: of an update, and of any other input."""
+
+    block: Block
+    last_of_updates: Block
+    last_of_base: Block
+
+
+class _Recent:
+    """Lets several threads index an iterator, of which it keeps the last ``length`` items."""
+
+    def __init__(self, readings: Iterator[_Reading], length: int) -> None:
+        self._readings = readings
+        self._kept: deque[_Reading] = deque(maxlen=length)
+        self._taken = 0
+        self._lock = threading.Lock()
+
+    def __getitem__(self, number: int) -> _Reading:
+        with self._lock:
+            while self._taken <= number:
+                self._kept.append(next(self._readings))
+                self._taken += 1
+            return self._kept[number - self._taken]

@@ -3,13 +3,29 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from gradsharding_reducer.encoding import StoredIndex, Window
 from gradsharding_reducer.methods.base import MAX_GROUP, Shape
 from gradsharding_reducer.reading.blocks import Block, blocks
 from gradsharding_reducer.task import ReduceTask
+
+
+class Survey(NamedTuple):
+    """What an invocation must know of its blocks to allocate its buffers.
+
+    Attributes:
+        blocks: The number of blocks.
+        elements: The most elements of any block.
+        range_bytes: The longest range that any block has in an update, the base or a state vector.
+        window_bytes: The longest range that any block has in an encoded update.
+    """
+
+    blocks: int
+    elements: int
+    range_bytes: int
+    window_bytes: int
 
 
 class Slots(NamedTuple):
@@ -47,22 +63,26 @@ class StoredRanges:
         longest = self._longest if self._tables else None
         return blocks(runs, start, end, range_bytes, max_elements, tile, max_gap, longest)
 
-    def slot_bytes(self, all_blocks: Iterable[Block]) -> int:
-        """Return the longest range that any of these blocks has in an update or in the base."""
-        longest = 0
-        for block in all_blocks:
-            windows = () if block.is_copied else self.windows(block)
-            longest = max(
-                [
-                    longest,
-                    block.end - block.start,
-                    *(window.end - window.start for window in windows),
-                ]
-            )
-        return longest
+    def survey(
+        self, blocks: Iterable[Block], state_bytes: Callable[[Block], int] = lambda _block: 0
+    ) -> Survey:
+        """Measure the blocks in one pass. ``state_bytes`` gives a block's range of a state vector."""
+        count = 0
+        elements = 0
+        range_bytes = 0
+        window_bytes = 0
+        for block in blocks:
+            count += 1
+            elements = max(elements, block.elements)
+            range_bytes = max(range_bytes, block.end - block.start, state_bytes(block))
+            for window in self.windows(block):
+                window_bytes = max(window_bytes, window.end - window.start)
+                if not block.is_copied:
+                    range_bytes = max(range_bytes, window.end - window.start)
+        return Survey(count, elements, range_bytes, window_bytes)
 
-    def slots(self, all_blocks: Sequence[Block], state_bytes: int) -> Slots:
-        """Divide the planned memory of the ring, given the longest range of a state vector.
+    def slots(self, survey: Survey) -> Slots:
+        """Divide the planned memory of the ring.
 
         If all updates are much smaller than the model, their share becomes more and shorter slots, so
         that the mean can add whole groups per pass.
@@ -71,12 +91,11 @@ class StoredRanges:
         method = self._task.work
         updates = len(self._task.sources)
         planned = task.tuning.prefetch + method.ranges(updates)
-        length = max(self.slot_bytes(all_blocks), state_bytes)
-        uniform = Slots(min(planned, len(all_blocks) * len(task.read)), length)
+        length = survey.range_bytes
+        uniform = Slots(min(planned, survey.blocks * len(task.read)), length)
         if task.measure or method.shape is Shape.GATHER or None in self._encodings[:updates]:
             return uniform
-        windows = (window for block in all_blocks for window in self.windows(block))
-        short = max((window.end - window.start for window in windows), default=0)
+        short = survey.window_bytes
         if not short:
             return uniform
         reserved = (length,) * (len(task.read) - updates)

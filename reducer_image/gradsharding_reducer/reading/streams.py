@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 from gradsharding_reducer.encoding import QUANTIZATIONS
@@ -12,7 +13,7 @@ from gradsharding_reducer.reading.ranges import read_range
 from gradsharding_reducer.task import MAX_GAP
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from gradsharding_reducer.invocation.cancellation import Cancellation
     from gradsharding_reducer.network.s3_client import Channel
@@ -128,17 +129,23 @@ class Turns:
             self._changed.notify_all()
 
 
-def stretch_ends(blocks: Sequence[Block], through_copied: bool) -> list[int]:
-    """For each block, return the index of the last block that the same response may cover.
+def stretch_ends(blocks: Iterable[Block], through_copied: bool) -> Iterator[Block]:
+    """For each block that is read, yield the last block that the same response may cover.
 
     More than ``MAX_GAP`` bytes that are not read end a stretch, so that no response idles while
-    they are copied. Copied blocks are read only if ``through_copied`` is set.
+    they are copied. Copied blocks are read only if ``through_copied`` is set. Otherwise they get
+    an arbitrary block, so that there is one for each of ``blocks``.
     """
-    ends = list(range(len(blocks)))
-    following: int | None = None
-    for i in reversed(range(len(blocks))):
-        if through_copied or not blocks[i].is_copied:
-            if following is not None and blocks[following].start - blocks[i].end <= MAX_GAP:
-                ends[i] = ends[following]
-            following = i
-    return ends
+    last: Block | None = None
+    pending = 0
+    for block in blocks:
+        if last is None:
+            last = block
+        elif through_copied or not block.is_copied:
+            if block.start - last.end > MAX_GAP:
+                yield from repeat(last, pending)
+                pending = 0
+            last = block
+        pending += 1
+    if last is not None:
+        yield from repeat(last, pending)

@@ -270,9 +270,12 @@ class Tuning:
         is_streamed: Request each object once and read the response block by block, instead of
             sending one request per block.
         has_second_buffer: Hold two parts of each output, to fold one while the other is uploaded.
+        has_parts_in_files: Collect the parts in a temporary file instead of in memory. There is
+            then no second buffer.
     """
 
     range_bytes: int
     prefetch: int
     is_streamed: bool = False
     has_second_buffer: bool = False
+    has_parts_in_files: bool = False

@@ -104,7 +104,7 @@ class ReduceResult:
         started: The start time in Unix seconds.
         finished: The end time in Unix seconds.
         seconds: The time per stage: ``read`` (waiting for ranges), ``fold`` and ``write``
-            (waiting for uploads).
+            (waiting for uploads, and for the disk if the parts are in files).
         peak_rss_bytes: The peak resident memory, or 0 if unknown.
         reducer: The reducer's version.
         runtime: Details added by the platform.

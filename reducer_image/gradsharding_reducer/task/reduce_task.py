@@ -153,7 +153,7 @@ class ReduceTask:
         for name in ("server", "measure", "noise", "unmasking", "treatments", "encodings", "sites"):
             if not document[name]:
                 del document[name]
-        for name in ("is_streamed", "has_second_buffer"):
+        for name in ("is_streamed", "has_second_buffer", "has_parts_in_files"):
             if not document["tuning"][name]:
                 del document["tuning"][name]
         if not self.measure and self._adds_deltas():
@@ -246,6 +246,7 @@ def _task(reader: Reader) -> ReduceTask:
         tuning_reader.integer("prefetch", 1, 256),
         tuning_reader.has("is_streamed") and tuning_reader.boolean("is_streamed"),
         tuning_reader.has("has_second_buffer") and tuning_reader.boolean("has_second_buffer"),
+        tuning_reader.has("has_parts_in_files") and tuning_reader.boolean("has_parts_in_files"),
     )
     tuning_reader.end()
     task = ReduceTask(

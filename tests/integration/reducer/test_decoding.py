@@ -193,7 +193,7 @@ def test_stored_ranges_fit_the_planned_slots(tile):
     blocks = list(stored.blocks(0, task.parts[0].end, 5000, tile))
     assert [block.start for block in blocks[1:]] == [block.end for block in blocks[:-1]]
     assert sum(block.elements for block in blocks) == sum(count for _, count in MODEL)
-    assert 4000 < stored.slot_bytes(blocks) <= 5000
+    assert 4000 < stored.survey(blocks).range_bytes <= 5000
     assert blocks[0].elements == 625 // tile * tile
 
 
@@ -205,7 +205,7 @@ def test_small_updates_get_more_slots_in_the_same_memory(server, prefetch, is_st
     task, objects = make_task(model, updates, tuning=Tuning(8192, prefetch, is_streamed))
     task, objects = encoded.with_base(encoded.in_parts(task, rng, 2), objects, base)
     stored = StoredRanges(task)
-    slots = stored.slots(list(stored.blocks(0, 56_000, 2048)), 0)
+    slots = stored.slots(stored.survey(stored.blocks(0, 56_000, 2048)))
     assert slots.number > prefetch + 1
     assert slots.reserved == (8192,)
     assert slots.number * slots.length <= (prefetch + 1) * 8192

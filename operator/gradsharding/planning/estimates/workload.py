@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from gradsharding.planning.estimates.cost import Work
@@ -22,6 +23,8 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
 
     The plan needs no shards yet, and parts only if it writes a patch.
     """
+    # A round that needs no disk is not compared with sizes that would need one.
+    allows_files = tuning.allows_files and plan.sizing.has_parts_in_files
     sent = () if plan.measuring else plan.participants
     sizes = None if plan.measuring else planned_bytes(plan)
     combined = plan.layout.bytes_combined
@@ -31,7 +34,7 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
         len(plan.sources),
         timeout_seconds,
         tasks=plan.tasks,
-        tuning=tuning,
+        tuning=replace(tuning, allows_files=allows_files),
         clients=len(sent),
         folders=tuple(len(participant.files) for participant in sent if participant.files),
         method=plan.work,

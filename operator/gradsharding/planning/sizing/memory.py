@@ -9,6 +9,9 @@ For any model size, number of updates and number of shards, one invocation holds
          + 320 KiB per update, base and state vector, when streaming
          + another part body, with a second buffer
 
+If the part bodies do not fit, they go to a temporary file. Their term is then two blocks of every
+output, one being folded and one on its way to the disk, and a constant.
+
 Each method declares how many ranges of a block it holds (one, or one per update), and its
 accumulator and scratch sizes. An accumulator takes at most two ranges for any dtype: the mean's
 float64 accumulator has at most ``range_bytes / 4`` elements. The constants are measured. Sizes are
@@ -20,6 +23,8 @@ from dataclasses import dataclass, replace
 from gradsharding.api.platforms import max_memory_mib, max_timeout_seconds
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Shape
+from gradsharding_reducer.network.digests import SLICE_BYTES
+from gradsharding_reducer.output.part_file import MAX_UNSYNCED_BYTES
 
 MIB = 1 << 20
 
@@ -62,6 +67,12 @@ MIN_PART = 5 * MIB
 
 MAX_PARTS = 10_000
 """S3's limit for one multipart upload."""
+
+MAX_PART = 5 << 30
+"""S3's maximum part size."""
+
+FILE_OVERHEAD = SLICE_BYTES + MAX_UNSYNCED_BYTES
+"""The slice of a temporary file that is being sent, and pages that are not yet on the disk."""
 
 OVERLAPPED_RANGE = 2 * MIB
 """The longest block beside a second part buffer, where the link is the limit. While a longer one is
@@ -117,6 +128,8 @@ class Sizing:
     has_second_buffer: bool = False
     """Whether a function folds a whole part during the previous one's upload. It is decided for
     each invocation, and no plan stores it."""
+    has_parts_in_files: bool = False
+    """Whether a function collects its parts in a temporary file, because they exceed its memory."""
 
 
 def usable(memory_mib: int) -> int:
@@ -169,10 +182,9 @@ class Footprint:
         block = min(sizing.range_bytes, sizing.part_bytes)
         fold = method.memory(sources)
         elements = min(block // width, method.most_elements(block))
-        parts_held = 2 if sizing.has_second_buffer else 1
         return (
             INTERPRETER
-            + parts_held * self.body_bytes(sizing.part_bytes)
+            + self._output_bytes(sizing, block)
             + (sizing.prefetch + method.ranges(sources)) * elements * width
             + fold.accumulator * elements
             + ALLOCATOR
@@ -184,6 +196,18 @@ class Footprint:
             + TASK_COPIES * task_bytes
             + round(SEGMENT_BYTES * self.run_density * block)
         )
+
+    def _output_bytes(self, sizing: Sizing, block: int) -> int:
+        if sizing.has_parts_in_files:
+            return 2 * self.method.outputs * block + FILE_OVERHEAD
+        parts_held = 2 if sizing.has_second_buffer else 1
+        return parts_held * self.body_bytes(sizing.part_bytes)
+
+    def least_memory(self, part_bytes: int, *, in_files: bool = False) -> int:
+        """Return the memory in MiB for parts of this size and the shortest range."""
+        range_bytes, prefetch = LADDERS[self.method.shape][-1]
+        smallest = Sizing(part_bytes, range_bytes, prefetch, has_parts_in_files=in_files)
+        return memory_for(self.predict_peak(smallest))
 
     def body_bytes(self, part_bytes: int) -> int:
         """Return the memory that part 1 of all outputs takes."""

@@ -26,12 +26,14 @@ class Pace:
 
     ``calculated`` is their computation time, expressed as additional objects read with a whole CPU.
     ``transferred`` is their stored size as a multiple of the range, if some are encoded.
+    ``on_disk`` is what they keep in temporary files, also as a multiple of the range.
     """
 
     platform: Capabilities
     objects: int
     calculated: int
     transferred: float | None = None
+    on_disk: float = 0.0
 
     def least_timeout(self, memory_mib: int, length: int) -> int:
         """Return the shortest timeout of which a part of this length takes less than half."""
@@ -62,4 +64,5 @@ class Pace:
             # Fewer bytes save network time, but decoding is assumed to use the CPU time saved.
             cpu = BYTES_PER_SECOND * CPU_SECONDS / self.platform.share(memory_mib)
             reading = max(self.transferred, cpu * max(self.objects, self.transferred))
+        reading += self.on_disk * BYTES_PER_SECOND / sure_rate(memory_mib, self.platform)
         return ceil(reading + self.calculated / self.platform.share(memory_mib))

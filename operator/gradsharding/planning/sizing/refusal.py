@@ -15,6 +15,8 @@ from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import Shape
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from gradsharding.planning.sizing.request import SizingRequest
 
 _FEWER_UPDATES = "use fewer updates (spec.updates.maxCount)"
@@ -43,6 +45,10 @@ class Refusal:
     def has_no_remedy(self) -> bool:
         return self.needed > self.maximum
 
+    @property
+    def setting(self) -> str:
+        return f"spec.function.{self.field} to {self.needed} or more"
+
     def failure(self, *others: Refusal) -> RoundFailed:
         """Create the error. ``others`` are settings that must also increase."""
         if self.has_no_remedy:
@@ -54,15 +60,44 @@ class Refusal:
             remedy = (
                 f"spec.function.{self.field} is {self.current}: set it to {self.needed} or more"
             )
-            remedy += "".join(
-                f", and spec.function.{other.field} to {other.needed} or more" for other in others
-            )
+            remedy += "".join(f", and {other.setting}" for other in others)
         kind = NoRemedy if self.has_no_remedy else RoundFailed
         return kind(self.reason, f"{self.message}; {remedy}")
 
 
-def check_limits(request: SizingRequest) -> None:
-    """Raise RoundFailed unless the smallest sizing fits the functions' memory and timeout."""
+def within_limits(request: SizingRequest) -> SizingRequest:
+    """Return the request, with its parts in temporary files if they exceed the functions' memory.
+
+    Raises RoundFailed unless the smallest sizing then fits the functions' memory and timeout.
+    """
+    refusals = _refusals(request)
+    if not refusals:
+        return request
+    failure = _failure(refusals)
+    in_files = replace(request, has_parts_in_files=True)
+    to_hold = _least_memory(request)
+    files_help = request.memory_mib < to_hold and _least_memory(in_files) < to_hold
+    if not (request.allows_files and files_help):
+        raise failure
+    remaining = _refusals(in_files)
+    if not remaining:
+        return in_files
+    if any(refusal.has_no_remedy for refusal in remaining):
+        raise failure
+    settings = ", and ".join(refusal.setting for refusal in remaining)
+    alternative = f"or, to keep the parts in temporary files, set only {settings}"
+    raise RoundFailed(failure.reason, f"{failure.message}; {alternative}")
+
+
+def _failure(refusals: Sequence[Refusal]) -> RoundFailed:
+    for refusal in refusals:
+        if refusal.has_no_remedy:  # reported on its own, since other advice would not help
+            return refusal.failure()
+    return refusals[0].failure(*refusals[1:])
+
+
+def _refusals(request: SizingRequest) -> list[Refusal]:
+    """List the settings that are too low for the smallest sizing."""
     reading = min(request.least_part, request.size)  # the model may be smaller than a part
     to_hold = _least_memory(request)
     to_finish = request.pace.least_memory(reading)
@@ -79,11 +114,7 @@ def check_limits(request: SizingRequest) -> None:
         refusals.append(_too_small(request, needed))
     elif request.memory_mib < to_finish:
         refusals.append(_too_slow(request, needed, reading))
-    for refusal in refusals:
-        if refusal.has_no_remedy:  # reported on its own, since other advice would not help
-            raise refusal.failure()
-    if refusals:
-        raise refusals[0].failure(*refusals[1:])
+    return refusals
 
 
 def more_memory(memory_mib: int) -> str:
@@ -98,8 +129,7 @@ def more_memory(memory_mib: int) -> str:
 
 def _least_memory(request: SizingRequest) -> int:
     """Return the memory in MiB for the smallest part and the shortest range."""
-    smallest = memory.Sizing(request.least_part, *memory.LADDERS[request.method.shape][-1])
-    return memory.memory_for(request.predict_peak(smallest))
+    return request.least_memory(request.least_part, in_files=request.has_parts_in_files)
 
 
 def _too_short(request: SizingRequest, needed: int, reading: int) -> Refusal:

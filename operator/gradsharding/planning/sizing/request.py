@@ -1,7 +1,7 @@
 """The input of a sizing decision, and the bounds that follow from it on any platform."""
 
 from bisect import bisect_right
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
 
@@ -20,6 +20,8 @@ class SizingRequest(memory.Footprint):
         density: The updates' mean stored size per canonical byte, if some are encoded.
         patched_part: The part size of a round with a patch, which is not open to choice.
         largest_file: The data size of the largest file, if the output is split into files.
+        allows_files: Whether parts that exceed the memory may go to temporary files.
+        has_parts_in_files: Whether they do. ``refusal.within_limits`` decides that.
     """
 
     size: int
@@ -31,11 +33,18 @@ class SizingRequest(memory.Footprint):
     density: float | None = None
     patched_part: int | None = None
     largest_file: int | None = None
+    allows_files: bool = False
+    has_parts_in_files: bool = False
 
     @cached_property
     def least_part(self) -> int:
         """The smallest part that the store accepts for this output."""
         return self.patched_part or memory.least_part(self.size + self.header_bytes, self.min_part)
+
+    @property
+    def fixed_part(self) -> int | None:
+        """The part size, if it is not open to choice. Longer parts would need more disk space."""
+        return self.least_part if self.has_parts_in_files else self.patched_part
 
     @cached_property
     def shard_bytes(self) -> int:
@@ -56,7 +65,8 @@ class SizingRequest(memory.Footprint):
         sources = self.sources
         transferred = None if self.density is None else sources * self.density + method.beside
         calculated = ceil(method.calculation(sources))
-        return Pace(self.platform, sources + method.beside, calculated, transferred)
+        on_disk = self.bodies if self.has_parts_in_files else 0.0
+        return Pace(self.platform, sources + method.beside, calculated, transferred, on_disk)
 
     def bytes_within(self, seconds: float) -> int:
         """Return the longest part or block that a function processes in less than ``seconds``."""
@@ -64,14 +74,19 @@ class SizingRequest(memory.Footprint):
 
     def spare_bytes(self, sizing: memory.Sizing) -> int:
         """Return the usable memory that a sizing leaves, which is negative if it does not fit."""
-        return memory.usable(self.memory_mib) - self.predict_peak(sizing)
+        return memory.usable(self.memory_mib) - self._peak(sizing)
+
+    def _peak(self, sizing: memory.Sizing) -> int:
+        if self.has_parts_in_files:
+            sizing = replace(sizing, has_parts_in_files=True)
+        return self.predict_peak(sizing)
 
     def max_prefetch(self, part_bytes: int, range_bytes: int, is_streamed: bool = False) -> int:
         """Return the largest prefetch that fits in memory, or 0 if none does."""
         return bisect_right(
             range(1, memory.MAX_PREFETCH + 1),
             memory.usable(self.memory_mib),
-            key=lambda prefetch: self.predict_peak(
+            key=lambda prefetch: self._peak(
                 memory.Sizing(part_bytes, range_bytes, prefetch, is_streamed)
             ),
         )

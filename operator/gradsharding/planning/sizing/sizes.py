@@ -8,6 +8,7 @@ See ``memory.py`` for the memory model. Sizes are in bytes unless a name specifi
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from math import ceil
 
 from gradsharding.planning.sizing.cheapest import cheapest
@@ -19,7 +20,7 @@ from gradsharding.planning.sizing.memory import (
     Sizing,
     aligned,
 )
-from gradsharding.planning.sizing.refusal import check_limits
+from gradsharding.planning.sizing.refusal import within_limits
 from gradsharding.planning.sizing.request import SizingRequest
 from gradsharding.transfer_sizes import PORTABLE_PARTS
 from gradsharding_reducer.methods.base import Shape
@@ -73,14 +74,16 @@ def choose(request: SizingRequest) -> Sizing:
     Raises RoundFailed, with the setting that fixes it: ModelTooLarge, MemoryTooSmall,
     MethodNeedsMemory or TimeoutTooShort.
     """
-    check_limits(request)
+    request = within_limits(request)
     sizing = _preferred(request)
+    if request.has_parts_in_files:
+        return replace(sizing, has_parts_in_files=True)
     return _with_portable_parts(request, sizing) or sizing
 
 
 def _with_portable_parts(request: SizingRequest, sizing: Sizing) -> Sizing | None:
     """Merge parts to stay within PORTABLE_PARTS. Return None if that is needless or impossible."""
-    if request.patched_part or not request.bodies:  # the parts are given, or are not uploaded
+    if request.fixed_part or not request.bodies:  # the parts are given, or are not uploaded
         return None
     total = request.size + request.header_bytes
     # The limit applies to each upload, and each file of a split output has its own.
@@ -113,11 +116,11 @@ def _preferred(request: SizingRequest) -> Sizing:
     preferred = max(least, PREFERRED_PART) if request.bodies else shard
     # An invocation resumes only between parts, so one part must fit the timeout with a margin.
     in_time = request.bytes_within(request.timeout_seconds / 2)
-    max_part = request.patched_part or min(shard, preferred, max(least, in_time))
+    max_part = request.fixed_part or min(shard, preferred, max(least, in_time))
     # Short ranges make a store read its chunks twice, so the part shrinks before they get short.
     rungs = [Sizing(max_part, *rung) for rung in ladder[:PREFERRED_RUNGS]]
     rungs += [Sizing(least, *rung) for rung in ladder]
-    # The last rung fits, or check_limits would have raised.
+    # The last rung fits, or within_limits would have raised.
     rung = next(rung for rung in rungs if request.spare_bytes(rung) >= 0)
     if request.platform.requests_cost:
         options = list(_billed_options(request, rung, max_part))
@@ -127,8 +130,8 @@ def _preferred(request: SizingRequest) -> Sizing:
         ]
         return cheapest(overlapping or options, request)
     whole = Sizing(shard, aligned(shard + 4095), ladder[0][1])
-    if request.patched_part:
-        part = request.patched_part
+    if request.fixed_part:
+        part = request.fixed_part
     elif max_part < shard <= min(WHOLE_SHARD, in_time) and request.spare_bytes(whole) >= 0:
         return Sizing(shard, whole.range_bytes, _useful_prefetch(request, shard, whole.range_bytes))
     else:
@@ -166,7 +169,7 @@ def _billed_options(request: SizingRequest, rung: Sizing, max_part: int) -> Iter
     """Yield the sizings that fit and save requests with longer parts, longer ranges or streams."""
     shard = request.shard_bytes
     longest = max_part
-    if request.bodies and not request.patched_part:
+    if request.bodies and not request.fixed_part:
         # An interrupted part must be read again, so keep parts quick.
         timely = request.bytes_within(request.timeout_seconds / 8)
         longest = max(max_part, min(shard, MAX_BILLED_PART, timely))

@@ -213,6 +213,7 @@ class Tasks:
             density=self._density(patched_part or self.min_part(tuning)),
             patched_part=patched_part,
             largest_file=self.largest_file,
+            allows_files=tuning.allows_files,
         )
         if load.json_bytes > MAX_TASK_BYTES:
             raise self._too_large(load, request, tuning)
@@ -240,7 +241,7 @@ class Tasks:
 
         It takes only the memory that ``sizing`` leaves over, so it never changes a plan.
         """
-        if not self.wants_second_buffer:
+        if not self.wants_second_buffer or sizing.has_parts_in_files:
             return sizing
         doubled = replace(sizing, has_second_buffer=True)
         peak = self.footprint(task_bytes).predict_peak(doubled)

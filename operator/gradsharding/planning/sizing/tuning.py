@@ -33,5 +33,8 @@ class Tuning:
     assumes_second_buffer: bool = True
     """Whether estimates count on a second part buffer where it fits, as reducers have from 0.8.0."""
 
+    allows_files: bool = True
+    """Whether parts that exceed a function's memory may go to temporary files."""
+
 
 DEFAULT = Tuning()

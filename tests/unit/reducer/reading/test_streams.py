@@ -124,14 +124,16 @@ def test_stretch_ends_at_long_gap_or_long_copied_block():
     def block(start, end, copied=False):
         return Block(start, end, 0 if copied else 1, runs, 0)
 
-    assert stretch_ends([], through_copied=False) == []
+    assert list(stretch_ends([], through_copied=False)) == []
     far = MAX_GAP + 20
     blocks = [
         block(0, 4), block(4, 8, copied=True), block(8, 12), block(12, far, copied=True),
         block(far, far + 4), block(far + 8, far + 12), block(3 * far, 3 * far + 4),
     ]  # fmt: skip
-    assert stretch_ends(blocks, through_copied=False) == [2, 1, 2, 3, 5, 5, 6]
-    assert stretch_ends(blocks, through_copied=True) == [5, 5, 5, 5, 5, 5, 6]
+    pairs = zip(blocks, stretch_ends(blocks, through_copied=False), strict=True)
+    assert [blocks.index(end) for block, end in pairs if not block.is_copied] == [2, 2, 5, 5, 6]
+    ends = stretch_ends(blocks, through_copied=True)
+    assert [blocks.index(end) for end in ends] == [5, 5, 5, 5, 5, 5, 6]
 
 
 def spread(server, gap, is_streamed, range_bytes=8192):
