@@ -72,6 +72,10 @@ class Api:
         self.refuse("create", manifest)
         return self._store(manifest, {"resourceVersion": "1", "generation": 1})
 
+    async def validate_service(self, manifest):
+        self.calls.append("validate")
+        self.refuse("create", manifest)
+
     async def patch_service(self, namespace, name, patch):
         self.calls.append("patch")
         self.refuse("patch", patch)

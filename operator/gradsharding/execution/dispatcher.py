@@ -37,6 +37,7 @@ from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing import memory
 from gradsharding.platforms.base import (
+    DiskFailed,
     FunctionFailed,
     FunctionSpec,
     InvocationError,
@@ -57,7 +58,7 @@ from gradsharding_reducer.task import Outcome, ReduceResult, ReduceTask
 log = logging.getLogger(__name__)
 
 _MAX_ATTEMPTS_WHILE_HELD = 1000
-"""Tests of the store are billed, so a round records them until it has this many attempts."""
+"""Tests for a repair are billed, so a round records them until it has this many attempts."""
 
 Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 """Builds a task with new URLs. Runs in a thread; raises StoreError or RoundFailed."""
@@ -114,7 +115,7 @@ class Dispatcher:
         self._attempts: list[Attempt] = []
         self._results: dict[int, ReduceResult] = {}
         self._awaits_platform = False
-        self._tests_store = False
+        self._tests_repair = False
         self._invocation_counts: dict[int, int] = {}
         self._pace = Pace(limits.pauses.straggler_floor)
         self._wanted = frozenset[int]()
@@ -285,7 +286,7 @@ class Dispatcher:
     async def follow(self, step: Step, calls: Calls) -> None:
         """Carry out a step that was computed from the snapshot ``calls``."""
         self._awaits_platform = step.blocker is not None
-        self._tests_store = step.tests_store
+        self._tests_repair = step.tests_repair
         self._may_duplicate = step.may_duplicate
         if step.reset_retries:
             self._states = {}
@@ -397,7 +398,7 @@ class Dispatcher:
             jitter = random.random()  # noqa: S311
             function = None if plan.measuring else plan.method.custom
             limits = self._limits
-            if self._tests_store and isinstance(end, StoreFailed):
+            if self._tests_repair and isinstance(end, StoreFailed | DiskFailed):
                 limits = replace(limits, backoff_limit=1)  # the round schedules the next test
             self._states[shard] = after(
                 state, end, max_sizing, limits, self._clock(), jitter, plan.lowered, function
@@ -410,7 +411,7 @@ class Dispatcher:
         if self._awaits_platform and isinstance(end, RoundFailed | Throttled | Unreachable):
             return False
         has_parts = isinstance(end, ReduceResult) and bool(end.parts)
-        if self._tests_store and not has_parts:
+        if self._tests_repair and not has_parts:
             return len(self._attempts) < _MAX_ATTEMPTS_WHILE_HELD
         return True
 

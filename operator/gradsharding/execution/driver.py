@@ -19,7 +19,7 @@ from math import inf
 
 from gradsharding.errors import GradsShardingError, ResourceError, StoreError, StoreNotWritable
 from gradsharding.execution.dispatcher import Dispatcher
-from gradsharding.execution.functions import function_spec, seen_by_functions
+from gradsharding.execution.functions import function_spec, seen_by_functions, with_disk
 from gradsharding.execution.retries import Limits, Pauses
 from gradsharding.execution.store_retries import STORE_TRIES, Sleep, retry_until_reachable
 from gradsharding.execution.task_builder import TaskBuilder
@@ -268,17 +268,15 @@ def make_dispatcher(
         pauses or Pauses(),
         sweeps_late_writes,
     )
-
-    def spec(plan: Plan) -> FunctionSpec:
-        return _function_of(context, platform, ca_pem, len(plan.shards))
-
-    return Dispatcher(platform, spec, build_task, limits)
+    function_of = partial(_function_of, context, platform, ca_pem)
+    return Dispatcher(platform, function_of, build_task, limits)
 
 
 def _function_of(
-    context: Context, platform: Platform, ca_pem: str | None, shards: int
+    context: Context, platform: Platform, ca_pem: str | None, plan: Plan
 ) -> FunctionSpec:
     """Return a round's function. Waking and invoking must agree on it, since it names a Service."""
     updates = seen_by_functions(context.updates, context.spec, platform)
     output = seen_by_functions(context.output, context.spec, platform)
-    return function_spec(context.spec, updates, output, ca_pem, shards)
+    function = function_spec(context.spec, updates, output, ca_pem, len(plan.shards))
+    return with_disk(function, plan)

@@ -2,10 +2,14 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import GradsShardingError, RoundFailed
+from gradsharding.planning.plan import Plan
+from gradsharding.planning.planner import assumed_plan, expected, plan_before_updates
 from gradsharding.planning.sizing.refusal import more_memory
+from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import (
     ChecksEarly,
     ChecksMethod,
@@ -18,7 +22,9 @@ from gradsharding.platforms.base import (
     one_line,
 )
 from gradsharding.reason import Reason
+from gradsharding.rounds.collection.base_model import read_base_inputs
 from gradsharding.store import Bucket
+from gradsharding.threads import in_thread
 
 CHECK_SECONDS = 15.0
 
@@ -39,7 +45,7 @@ def seen_by_functions(bucket: Bucket, spec: RoundSpec, platform: Platform) -> Bu
 def function_spec(
     spec: RoundSpec, updates: Bucket, output: Bucket, ca_pem: str | None, shards: int
 ) -> FunctionSpec:
-    """Return the settings of a round's functions."""
+    """Return the settings of a round's functions, apart from those that ``with_disk`` adds."""
     function = spec.function
     return FunctionSpec(
         memory_mib=function.memory_mib,
@@ -52,6 +58,16 @@ def function_spec(
     )
 
 
+def with_disk(function: FunctionSpec, plan: Plan) -> FunctionSpec:
+    """Add the disk space that a plan's parts need at the function's memory."""
+    disk_mib = plan.disk_mib(function.memory_mib)
+    if not disk_mib:
+        return function
+    return replace(
+        function, disk_mib=disk_mib, memory_mib_without_files=plan.memory_mib_without_files
+    )
+
+
 async def check_usable(
     platform: Platform,
     spec: RoundSpec,
@@ -59,27 +75,62 @@ async def check_usable(
     output: Bucket,
     *,
     is_method_checked: bool = False,
+    is_disk_checked: bool = False,
     method_seconds: float = METHOD_CHECK_SECONDS,
+    tuning: Tuning = DEFAULT,
 ) -> None:
     """Raise RoundFailed if the platform certainly cannot run the round. Do not reuse ``platform``.
 
     Unless ``is_method_checked``, a reducer must also confirm that it can run a custom method.
+    Unless ``is_disk_checked``, the base model is read to find out whether the functions need files.
     Raises StoreRefused for an invalid public endpoint.
     """
     if not isinstance(platform, ChecksEarly):
         return
-    updates = seen_by_functions(updates, spec, platform)
-    output = seen_by_functions(output, spec, platform)
-    function = function_spec(spec, updates, output, None, shards=1)
+    seen_updates = seen_by_functions(updates, spec, platform)
+    seen_output = seen_by_functions(output, spec, platform)
+    function = function_spec(spec, seen_updates, seen_output, None, shards=1)
     try:
+        sized = function
+        if not is_disk_checked:
+            sized = await _with_least_disk(function, spec, output, tuning)
         # A temporary failure may be over by the time that the sites have trained.
         with suppress(InvocationError, TimeoutError):
             async with asyncio.timeout(CHECK_SECONDS):
-                await platform.check_usable(function)
+                await platform.check_usable(sized)
         if not is_method_checked:
             await _check_method(platform, function, method_seconds)
     finally:
         await platform.release()
+
+
+async def _with_least_disk(
+    function: FunctionSpec, spec: RoundSpec, output: Bucket, tuning: Tuning
+) -> FunctionSpec:
+    """Add the disk space that the round needs even with the fewest updates, if that is known.
+
+    Only a base fixes the output. Without one, the updates may be far smaller than the model, so a
+    prediction could stop a series that needs no files.
+    """
+
+    def predict() -> FunctionSpec:
+        base = read_base_inputs(output, spec, None)
+        assert base is not None
+        if spec.secure is not None:
+            first = assumed_plan(spec, base.layout, base.plan, tuning)
+        else:
+            fewest = spec.updates.min_count
+            first = plan_before_updates(spec, base.layout, base.plan, fewest, tuning)
+        writing_pass = expected(first, spec, tuning)[-1]
+        return with_disk(function, writing_pass)
+
+    if spec.aggregation.base is None:
+        return function
+    try:
+        async with asyncio.timeout(CHECK_SECONDS):
+            return await in_thread(predict)
+    except (GradsShardingError, TimeoutError):  # the round reports these itself
+        return function
 
 
 async def _check_method(platform: Platform, function: FunctionSpec, seconds: float) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing import memory, refusal
 from gradsharding.platforms.base import (
+    DiskFailed,
     InvocationError,
     NodeLost,
     OutOfMemory,
@@ -213,12 +214,17 @@ def terminal_failure(
 def _out_of_attempts(end: Exception | None, limits: Limits) -> RoundFailed:
     limit = limits.backoff_limit
     tries = f"{limit} attempt{'s' * (limit != 1)} without progress"
+    if isinstance(end, TimedOut) and end.remedy:
+        message = f"a shard failed after {tries}: {end.detail}: {end.remedy}"
+        return RoundFailed(Reason.FUNCTION_TIMED_OUT, message)
     if isinstance(end, TimedOut):
         message = (
             f"a shard finished no part within {limits.timeout_seconds} s ({tries}): "
             "increase spec.function.timeoutSeconds"
         )
         return RoundFailed(Reason.FUNCTION_TIMED_OUT, message)
+    if isinstance(end, DiskFailed):
+        return RoundFailed(Reason.DISK_UNUSABLE, f"a shard failed after {tries}: {end.detail}")
     if isinstance(end, InvocationError):
         detail = end.detail
     elif end:

@@ -9,6 +9,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import FunctionSpec, Wakes
 from gradsharding.rounds.forecast import Forecast, Sign
 
@@ -22,12 +23,12 @@ MAX_WAKES = 4
 
 
 class Waker:
-    """Act on one round's forecasts in the background. ``function`` takes a number of shards."""
+    """Act on one round's forecasts in the background. ``function`` takes a predicted plan."""
 
     def __init__(
         self,
         platform: Wakes,
-        function: Callable[[int], FunctionSpec],
+        function: Callable[[Plan], FunctionSpec],
         clock: Callable[[], float],
     ) -> None:
         self._platform = platform
@@ -40,7 +41,7 @@ class Waker:
         """The signs and deadlines for which the functions have been woken."""
         self._created: set[bool] = set()
         """The values of ``has_update`` for which the function has been created."""
-        self._shards: dict[tuple[bool, int], int] = {}
+        self._predicted: dict[tuple[bool, int], FunctionSpec] = {}
 
     def follow(self, forecast: Forecast | None) -> None:
         """Replace the forecast. None starts nothing new, but lets a wake in progress finish."""
@@ -86,13 +87,14 @@ class Waker:
         self, action: Callable[[FunctionSpec], Awaitable[None]], forecast: Forecast, updates: int
     ) -> None:
         try:
-            await action(self._function(await self._count_shards(forecast, updates)))
+            await action(await self._predict_function(forecast, updates))
         except Exception as error:  # noqa: BLE001 - the round meets any real problem again
             log.info("cannot prepare a function ahead of its round: %s", type(error).__name__)
 
-    async def _count_shards(self, forecast: Forecast, updates: int) -> int:
-        """Reuse an earlier count: planning for thousands of updates would delay the real plan."""
+    async def _predict_function(self, forecast: Forecast, updates: int) -> FunctionSpec:
+        """Reuse an earlier result: planning for thousands of updates would delay the real plan."""
         key = (forecast.inputs.has_update, updates)
-        if key not in self._shards:
-            self._shards[key] = await asyncio.to_thread(forecast.inputs.shards, updates)
-        return self._shards[key]
+        if key not in self._predicted:
+            plan = await asyncio.to_thread(forecast.inputs.plan, updates)
+            self._predicted[key] = self._function(plan)
+        return self._predicted[key]

@@ -37,6 +37,9 @@ class FunctionSpec:
         origins: The store origins that functions may connect to, as ``scheme://host:port``.
         ca_pem: Additional certificates to trust, in PEM format.
         custom: The user's function, whose file the reducers must have.
+        disk_mib: The space for each invocation's temporary files. It is 0 if its parts fit in
+            memory, or if the model is not known yet.
+        memory_mib_without_files: The memory at which ``disk_mib`` would be 0, for messages.
     """
 
     memory_mib: int
@@ -46,6 +49,8 @@ class FunctionSpec:
     origins: tuple[str, ...]
     ca_pem: str | None = None
     custom: CustomFunction | None = None
+    disk_mib: int = 0
+    memory_mib_without_files: int = 0
 
 
 WaitReason = tuple[Reason, str]
@@ -325,7 +330,16 @@ class OutOfMemory(InvocationError):
 
 
 class TimedOut(InvocationError):
-    """No result arrived within the timeout, although the work may have been completed."""
+    """No result arrived within the timeout, although the work may have been completed.
+
+    Attributes:
+        remedy: What to do if the function's own timeout was not the cause, so that raising it would
+            not help. Otherwise empty.
+    """
+
+    def __init__(self, detail: str = "", request_id: str = "", *, remedy: str = "") -> None:
+        super().__init__(detail, request_id)
+        self.remedy = remedy
 
 
 class Throttled(InvocationError):
@@ -364,3 +378,10 @@ class FunctionFailed(InvocationError):
 
 class StoreFailed(FunctionFailed):
     """The function reported that it cannot use the store. A round of a series waits for a repair."""
+
+
+class DiskFailed(FunctionFailed):
+    """The function could not keep its parts in files. A round of a series waits for a repair.
+
+    ``detail`` ends with the platform's remedy.
+    """

@@ -7,6 +7,7 @@ understands. It is therefore judged by its responses, not by comparing versions.
 from dataclasses import dataclass
 
 from gradsharding.errors import RoundFailed
+from gradsharding.planning.sizing.memory import MAX_MEMORY_MIB
 from gradsharding.reason import Reason
 from gradsharding_reducer.task import ContractError, Outcome, ReduceResult, ReduceTask, UrlKind
 
@@ -21,10 +22,12 @@ class ReleaseCheck:
     Attributes:
         function: The function's description, such as ``the Lambda function NAME``.
         fix: The instruction for updating it.
+        memory_mib_without_files: If the round keeps its parts in files, the memory that avoids it.
     """
 
     function: str
     fix: str
+    memory_mib_without_files: int = 0
 
     def rejected(self, task: ReduceTask, detail: str) -> None:
         """Check a task that the reducer rejected as invalid.
@@ -42,6 +45,8 @@ class ReleaseCheck:
             ReduceTask.from_json(task.to_json())
         except ContractError:
             return
+        if "has_parts_in_files" in detail:
+            raise self._failure(self._lacks_files())
         raise self._failure(f"it does not support this round ({detail:.160})")
 
     def rejected_check(self) -> RoundFailed:
@@ -69,6 +74,14 @@ class ReleaseCheck:
                 f"the store denied a write by reducer {SENDS_UNSIGNED_MD5}, which sends an unsigned "
                 "Content-MD5 header that AWS S3 rejects"
             )
+
+    def _lacks_files(self) -> str:
+        cause = "it cannot keep parts in temporary files, which this round needs"
+        if not 0 < self.memory_mib_without_files <= MAX_MEMORY_MIB:
+            return cause
+        return (
+            f"{cause} unless you raise spec.function.memoryMiB to {self.memory_mib_without_files}"
+        )
 
     def _failure(self, cause: str) -> RoundFailed:
         return RoundFailed(

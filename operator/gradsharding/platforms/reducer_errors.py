@@ -2,8 +2,8 @@
 
 import json
 
-from gradsharding.platforms.base import FunctionFailed, StoreFailed
-from gradsharding_reducer.invocation.failures import STORE_CAUSE
+from gradsharding.platforms.base import DiskFailed, FunctionFailed, StoreFailed
+from gradsharding_reducer.invocation.failures import DISK_CAUSE, STORE_CAUSE
 
 
 def failure_type(document: str) -> type[FunctionFailed]:
@@ -12,4 +12,6 @@ def failure_type(document: str) -> type[FunctionFailed]:
         cause = json.loads(document)["cause"]
     except (ValueError, KeyError, TypeError, RecursionError):
         return FunctionFailed
+    if cause == DISK_CAUSE:
+        return DiskFailed
     return StoreFailed if cause == STORE_CAUSE else FunctionFailed

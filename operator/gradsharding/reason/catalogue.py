@@ -289,13 +289,18 @@ class Reason(StrEnum):
               "Increase `memoryMiB` if this happens often."))
     FUNCTION_TIMED_OUT = "FunctionTimedOut", failure(
         "`backoffLimit` was exhausted by invocations that timed out without finishing a part.",
-        "Increase `timeoutSeconds`, and check the store's throughput.")
+        "Increase `timeoutSeconds`, or the ingress's timeout if the message names it, and check "
+        "the store's throughput.")
     FUNCTION_FAILED = "FunctionFailed", failure(
         "`backoffLimit` was exhausted by invocations that failed.",
         "See the last error in the message.")
     FUNCTION_OUTDATED = "FunctionOutdated", failure(
         "The function's reducer is from an earlier release and cannot run this round.",
         "Update the function as the message describes, and run the round again.")
+    DISK_UNUSABLE = "DiskUnusable", failure(
+        "The round's parts do not fit in a function's memory, and the disk for its temporary "
+        "files is full, read-only or missing. A series waits for a repair.",
+        "Provide the disk space, or increase `memoryMiB` to the value in the message.")
     NO_PROGRESS = "NoProgress", failure(
         "No part finished for `timeoutSeconds` plus 10 minutes while the platform was throttled or "
         "unreachable.",
@@ -326,10 +331,13 @@ class Reason(StrEnum):
         "Grant it the chart's Role.")
     TIMEOUT_NOT_ALLOWED = "TimeoutNotAllowed", knative(
         "`timeoutSeconds` exceeds Knative's limit.",
-        "Lower it, or raise `max-revision-timeout-seconds` in `config-defaults`.")
+        "Lower it, or raise `max-revision-timeout-seconds` in `config-defaults` (with the Knative "
+        "Operator: in `spec.config`).")
     FEATURE_DISABLED = "FeatureDisabled", knative(
-        "A function pod setting needs a Knative feature that is disabled.",
-        "Enable the `config-features` flag named in the message.")
+        "A setting of function pods, or their volume for temporary files, needs a Knative feature "
+        "that is disabled.",
+        "Enable the `config-features` flag named in the message (with the Knative Operator: in "
+        "`spec.config`).")
     FUNCTION_REJECTED = "FunctionRejected", knative(
         "Knative rejected the Service.", "See Knative's error in the message.")
 
@@ -343,7 +351,8 @@ class Reason(StrEnum):
     FUNCTION_NOT_READY = "FunctionNotReady", aws_lambda(
         "The function's creation or last update failed.", "See Lambda's error in the message.")
     FUNCTION_TOO_SMALL = "FunctionTooSmall", aws_lambda(
-        "The function has less memory or a shorter timeout than the round specifies.",
+        "The function has less memory or a shorter timeout than the round specifies, or too "
+        "little ephemeral storage for the round's temporary files.",
         "Run the command in the message.")
     ORIGIN_NOT_ALLOWED = "OriginNotAllowed", aws_lambda(
         "The function is not allowed to connect to the round's store.",

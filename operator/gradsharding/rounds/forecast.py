@@ -1,4 +1,4 @@
-"""Predict when a collecting round will close, and how many shards it will have. No I/O.
+"""Predict when a collecting round will close, and which functions it will need. No I/O.
 
 A forecast starts functions early, and lets ``plan`` recommend their size. If it is wrong, the round
 is only slower.
@@ -44,10 +44,6 @@ class KnownInputs:
     def has_update(self) -> bool:
         """Whether an update's header is known, which says more than the model's."""
         return bool(self.collected.accepted)
-
-    def shards(self, updates: int) -> int:
-        """Plan a round of this many updates, and count its shards. Raises RoundFailed."""
-        return len(self.plan(updates).shards)
 
     def plan(self, updates: int) -> Plan:
         """Predict the first plan of a round of this many updates. Raises RoundFailed."""

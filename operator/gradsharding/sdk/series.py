@@ -186,7 +186,8 @@ def execute_series(
         if callbacks.on_slip is not None:
             for warning in method_slips(first, runtime):
                 callbacks.on_slip(warning)
-        await check_usable(with_method_file(opened, first, runtime), first, updates, output)
+        checked = with_method_file(opened, first, runtime)
+        await check_usable(checked, first, updates, output, tuning=runtime.tuning)
 
     async def run_all() -> SeriesEnd:
         with pool:  # closed in the thread that started its reducers

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.reason import Reason
+from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 
@@ -87,6 +88,13 @@ class Reconnect:
 
 
 @dataclass(frozen=True, slots=True)
+class Resize:
+    """Delete a round that waits for its platform, to create it with the series' new memory."""
+
+    running: OwnedRound
+
+
+@dataclass(frozen=True, slots=True)
 class Hold:
     """Do not start the round with this number.
 
@@ -110,7 +118,7 @@ class Finish:
     """End the series, because its last round is done."""
 
 
-Action = CreateRound | RetryRound | Wait | Abandon | Reconnect | Hold | Fail | Finish
+Action = CreateRound | RetryRound | Wait | Abandon | Reconnect | Resize | Hold | Fail | Finish
 
 _CONNECTION_ERRORS = (
     Reason.SECRET_UNUSABLE,
@@ -137,6 +145,8 @@ def next_action(
         return Abandon(owned[running[0]])
     if running and _must_reconnect(series, progress, owned[running[0]]):
         return Reconnect(owned[running[0]])
+    if running and _must_resize(series, progress, owned[running[0]]):
+        return Resize(owned[running[0]])
     if running:  # includes a round whose status lags behind the store
         return Wait(owned[running[0]])
     if progress.missing_model is not None:
@@ -178,6 +188,18 @@ def _must_reconnect(series: SeriesSpec, progress: SeriesProgress, round_: OwnedR
     # A collecting round loses no work, and can still clean up while the old settings are valid.
     would_start_again = round_.number == progress.current and not series.suspend
     return round_.is_collecting and round_.opened is not None and would_start_again
+
+
+def _must_resize(series: SeriesSpec, progress: SeriesProgress, round_: OwnedRound) -> bool:
+    """Return whether to replace a round that another ``memoryMiB`` may unblock.
+
+    More memory avoids temporary files, for example. A round that can proceed keeps its own.
+    """
+    if round_.spec is None or round_.blocked_by not in UNUSABLE_PLATFORM:
+        return False
+    wanted = series.round(round_.number, None).function.memory_mib
+    would_start_again = round_.number == progress.current and not series.suspend
+    return wanted != round_.spec.function.memory_mib and would_start_again
 
 
 def _connection(spec: RoundSpec) -> tuple[str | None, ...]:

@@ -43,14 +43,14 @@ class Collecting:
         self.round = make_round(
             bucket, spec=round_spec, clock=self._clock, started=self._started, **options
         )
-        self.waker = Waker(self, lambda shards: shards, self._clock)
+        self.waker = Waker(self, lambda plan: plan, self._clock)
         self.wakes = []
         self.creations = []
 
-    async def wake(self, shards):
+    async def wake(self, function):
         self.wakes.append(round(self._clock() - self._started))
 
-    async def create_idle(self, shards):
+    async def create_idle(self, function):
         self.creations.append(round(self._clock() - self._started))
 
     def wait(self, seconds, intent=Intent.RUN):

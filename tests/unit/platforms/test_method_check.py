@@ -26,7 +26,7 @@ from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 
 __all__ = ["fake", "service_models_loaded_once"]
 
-BUCKET = SimpleNamespace(origin=ORIGIN)
+BUCKET = SimpleNamespace(origin=ORIGIN, name="bucket", stat=lambda _key: None)
 SOURCE = """
     def method(deltas, shares, *, normalize=False):
         print("called")

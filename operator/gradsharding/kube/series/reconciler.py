@@ -146,6 +146,8 @@ class SeriesReconciler:
         """Why the last renewal for a finished series failed."""
         self._store = _store_of(body)
         self._method_checked_for: object = None
+        self._disk_checked_for: int | None = None
+        """The series' generation whose functions were checked for disk space, which reads a model."""
         """The settings with which the platform last passed its check."""
         self._parsed: dict[int, SeriesSpec] = {}
         """The last valid spec, by its generation."""
@@ -418,12 +420,19 @@ class SeriesReconciler:
         assert self._updates is not None
         conditions = _method_check_conditions(start.spec)
         is_checked = conditions == self._method_checked_for
+        generation = body["metadata"]["generation"]
         owner = {key: body[key] for key in ("apiVersion", "kind")}
         owner |= {"name": self.name, "uid": self.uid}
         try:
             platform = self._factory.platform(start.spec, self.namespace, owner)
             await check_usable(
-                platform, start.spec, self._updates, session.output, is_method_checked=is_checked
+                platform,
+                start.spec,
+                self._updates,
+                session.output,
+                is_method_checked=is_checked,
+                is_disk_checked=generation == self._disk_checked_for,
+                tuning=self._factory.tuning,
             )
         except RoundFailed as error:
             return SeriesPosition(
@@ -436,6 +445,7 @@ class SeriesReconciler:
                 event="Warning",
             )
         self._method_checked_for = conditions
+        self._disk_checked_for = generation
         return None
 
     async def _create_round(self, body: Json, start: StartRound) -> None:

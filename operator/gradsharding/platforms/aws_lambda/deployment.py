@@ -23,6 +23,7 @@ from gradsharding.platforms.aws_lambda.readiness import (
     Readiness,
     origins,
     recorded_methods,
+    storage_mb,
 )
 from gradsharding.reason import Reason
 
@@ -63,6 +64,7 @@ class FunctionConfig:
     reserved_concurrency: int | None = None
     methods: tuple[str, ...] = ()
     """The files of the package's custom methods, which replace the current ones."""
+    ephemeral_storage_mb: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +127,7 @@ def settings(
         "Role": role,
         "MemorySize": config.memory_mb or existing.get("MemorySize", MEMORY_MB),
         "Timeout": config.timeout_seconds or existing.get("Timeout", TIMEOUT_SECONDS),
+        "EphemeralStorage": {"Size": config.ephemeral_storage_mb or storage_mb(existing)},
         **({} if "Error" in environment else {"Environment": {"Variables": variables}}),
     }
 
@@ -152,6 +155,7 @@ def _display_values(configuration: Mapping[str, Any], code: str, arch: str) -> d
         "role": str(configuration.get("Role", "")),
         "memory MB": str(configuration.get("MemorySize", "")),
         "timeout s": str(configuration.get("Timeout", "")),
+        "ephemeral storage MB": str(storage_mb(configuration)),
         "allowed origins": " ".join(origins(variables.get(ORIGINS_VARIABLE, "").split())),
         "custom methods": " ".join(recorded_methods(configuration)),
     }

@@ -20,7 +20,13 @@ from gradsharding.platforms.aws_lambda.clients import SharedClient, SharedClient
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
 from gradsharding.platforms.aws_lambda.open_files import raise_open_file_limit
 from gradsharding.platforms.aws_lambda.quota import ObservedQuota
-from gradsharding.platforms.aws_lambda.readiness import Readiness, check, recorded_methods
+from gradsharding.platforms.aws_lambda.readiness import (
+    Readiness,
+    check,
+    recorded_methods,
+    storage_advice,
+    storage_mb,
+)
 from gradsharding.platforms.aws_lambda.response import (
     InvokeResponse,
     parse_response,
@@ -28,7 +34,13 @@ from gradsharding.platforms.aws_lambda.response import (
     successful_payload,
     task_rejection,
 )
-from gradsharding.platforms.base import FunctionSpec, Unreachable, WaitReason, not_starting
+from gradsharding.platforms.base import (
+    DiskFailed,
+    FunctionSpec,
+    Unreachable,
+    WaitReason,
+    not_starting,
+)
 from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.reason import Reason
@@ -92,13 +104,14 @@ class LambdaPlatform:
         self._shared: SharedClient | None = None
         self._quota = ObservedQuota()
         self._memory_mb = 0
+        self._full_disk_advice = ""
         self._read_seconds = 0.0
         self._release: ReleaseCheck | None = None
         self._commands: UpdateCommands | None = None
         self.trouble: WaitReason | None = None
 
     async def prepare(self, function: FunctionSpec) -> None:
-        """Check that the function is ready and has the memory, timeout and origins it needs.
+        """Check that the function is ready and has the memory, timeout, disk and origins it needs.
 
         ``function.ca_pem`` cannot be passed to a deployed function. If the store uses a private
         CA, the function's package must include the certificate.
@@ -139,9 +152,14 @@ class LambdaPlatform:
         check(configuration, function, self._function, commands)
         self._commands = commands
         self._release = ReleaseCheck(
-            f"the Lambda function {self._function}", commands.replace_code()
+            f"the Lambda function {self._function}",
+            commands.replace_code(),
+            function.memory_mib_without_files,
         )
         self._memory_mb = int(configuration["MemorySize"])
+        # The storage has passed the check, so if it fills up, other files must be using it.
+        enough_mb = storage_mb(configuration) + function.disk_mib
+        self._full_disk_advice = storage_advice(enough_mb, function, commands)
 
     async def check_usable(self, function: FunctionSpec) -> None:
         """Make the checks of ``prepare``, which only reads the function's configuration."""
@@ -231,7 +249,11 @@ class LambdaPlatform:
         invoked = self._send(payload)
         if rejection := task_rejection(invoked):
             release.rejected(task, rejection)
-        result = parse_response(invoked, self._memory_mb)
+        try:
+            result = parse_response(invoked, self._memory_mb)
+        except DiskFailed as error:
+            error.detail += f": {self._full_disk_advice}"
+            raise
         release.returned(result)
         return result
 

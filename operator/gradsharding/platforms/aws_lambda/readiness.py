@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.aws_lambda.commands import UpdateCommands
+from gradsharding.platforms.disk_advice import disk_need, or_more_memory
 from gradsharding.reason import Reason
 from gradsharding.store.endpoint import serves_all_aws_buckets
 
@@ -24,6 +25,10 @@ ORIGINS_VARIABLE = "GRADSHARDING_ALLOWED_ORIGINS"
 
 METHODS_VARIABLE = "GRADSHARDING_DEPLOYED_METHODS"
 """Lists the package's custom methods, because reading the package needs another permission."""
+
+DEFAULT_STORAGE_MB = 512
+MAX_STORAGE_MB = 10_240
+"""The sizes of /tmp: https://docs.aws.amazon.com/lambda/latest/dg/configuration-ephemeral-storage.html"""
 
 _PORTS = {"http": 80, "https": 443}
 
@@ -63,7 +68,7 @@ class Readiness:
 def check(
     configuration: Mapping[str, Any], wanted: FunctionSpec, function: str, commands: UpdateCommands
 ) -> None:
-    """Validate the function's memory, timeout and allowed origins.
+    """Validate the function's memory, timeout, ephemeral storage and allowed origins.
 
     Raises RoundFailed: ``FunctionTooSmall``, or ``OriginNotAllowed`` for the round's store.
     """
@@ -83,6 +88,13 @@ def check(
             f"spec.function.timeoutSeconds is {wanted.timeout_seconds}: lower that value, or run: "
             f"{commands.configure(f'--timeout {wanted.timeout_seconds}')}",
         )
+    storage = storage_mb(configuration)
+    if storage < wanted.disk_mib:
+        raise RoundFailed(
+            Reason.FUNCTION_TOO_SMALL,
+            f"{disk_need(wanted)}, but the Lambda function {function} has {storage} MB of "
+            f"ephemeral storage: {storage_advice(wanted.disk_mib, wanted, commands)}",
+        )
     environment = configuration.get("Environment", {})
     if "Error" in environment:
         # We cannot decrypt the variables. The function can, and returns Denied if necessary.
@@ -97,10 +109,25 @@ def check(
         )
 
 
+def storage_mb(configuration: Mapping[str, Any]) -> int:
+    """Return the size of a function's /tmp."""
+    return int(configuration.get("EphemeralStorage", {}).get("Size", DEFAULT_STORAGE_MB))
+
+
+def storage_advice(needed_mb: int, wanted: FunctionSpec, commands: UpdateCommands) -> str:
+    """Say how to give the function this much ephemeral storage, or to do without it."""
+    if needed_mb > MAX_STORAGE_MB:
+        remedy = f"Lambda allows at most {MAX_STORAGE_MB} MB, so use another platform"
+        return or_more_memory(remedy, wanted)
+    remedy = or_more_memory(f"raise the ephemeral storage to {needed_mb} MB", wanted)
+    command = commands.configure(f"--ephemeral-storage Size={needed_mb}")
+    return f"{remedy}. To raise the storage, run: {command}"
+
+
 def _origin_advice(allowed: list[str], missing: list[str], commands: UpdateCommands) -> str:
     if any(map(serves_all_aws_buckets, missing)):
         return (
-            "set spec.store.addressingStyle to VirtualHost, so that the function needs only the "
+            "remove spec.store.addressingStyle, so that the function needs only the "
             "bucket's own host. The region's host serves the buckets of every AWS account, so pass "
             "it to --allow-origin only for a bucket with dots in its name, which has no host of its own"
         )

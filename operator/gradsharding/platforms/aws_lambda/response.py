@@ -13,13 +13,14 @@ import re
 from dataclasses import dataclass, replace
 
 from gradsharding.platforms.base import (
+    DiskFailed,
     FunctionFailed,
     InvocationError,
     OutOfMemory,
     StoreFailed,
     TimedOut,
 )
-from gradsharding_reducer.invocation.failures import StoreFailure
+from gradsharding_reducer.invocation.failures import DiskFailure, StoreFailure
 from gradsharding_reducer.task import ContractError, ReduceResult, Runtime
 
 TAIL_BYTES = 4096
@@ -128,6 +129,8 @@ def _failed(response: InvokeResponse, report: Report, memory_mb: int) -> Invocat
     kind, message = _error(response.payload)
     if kind == StoreFailure.__name__:  # the log would only repeat the message
         return StoreFailed(without_urls(message)[:_DETAIL], response.request_id)
+    if kind == DiskFailure.__name__:
+        return DiskFailed(without_urls(message)[:_DETAIL], response.request_id)
     detail = _detail(kind, message, response.tail)
     full = report.max_memory_mb >= report.memory_mb > 0
     killed = "signal: killed" in message or ("without providing a reason" in message and full)

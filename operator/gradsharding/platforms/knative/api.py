@@ -73,6 +73,11 @@ class KnativeApi:
         create = self._custom.create_namespaced_custom_object
         return await _request(create, manifest["metadata"]["namespace"], PLURAL, manifest)
 
+    async def validate_service(self, manifest: Json) -> None:
+        """Have the API server and its webhooks check a new Service, without creating it."""
+        create = self._custom.create_namespaced_custom_object
+        await _request(create, manifest["metadata"]["namespace"], PLURAL, manifest, dry_run="All")
+
     async def patch_service(self, namespace: str, name: str, patch: Json) -> Json:
         """Merge-patch a Service, which preserves annotations that only Knative may set.
 

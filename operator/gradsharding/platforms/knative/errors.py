@@ -5,7 +5,8 @@ import re
 from typing import Any
 
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import Unreachable
+from gradsharding.platforms.base import FunctionSpec, Unreachable
+from gradsharding.platforms.knative.disk import is_about_volume, with_volume_advice
 from gradsharding.reason import Reason
 
 _GATED_FIELDS = (
@@ -17,6 +18,10 @@ _GATED_FIELDS = (
     "topologySpreadConstraints",
 )
 
+_EMPTY_DIR_DISABLED = re.compile(
+    r"EmptyDir volume support is (disabled|off)|must not set the field\(s\): .*\.emptyDir"
+)
+
 
 def is_about_the_object(error: Any) -> bool:
     """Whether a 404 refers to a missing object rather than a missing API."""
@@ -26,13 +31,20 @@ def is_about_the_object(error: Any) -> bool:
         return False
 
 
+def volume_refusal(error: Any, function: FunctionSpec) -> RoundFailed | None:
+    """Return the failure if Knative or a policy has rejected the function's volume."""
+    message = _message(error)
+    if error.status not in (400, 403, 422) or not is_about_volume(message, function):
+        return None
+    if _EMPTY_DIR_DISABLED.search(message):
+        remedy = f"set kubernetes.podspec-volumes-emptydir to enabled {_in_config('features')}"
+        return RoundFailed(Reason.FEATURE_DISABLED, with_volume_advice(message, function, remedy))
+    return RoundFailed(Reason.FUNCTION_REJECTED, with_volume_advice(message, function))
+
+
 def refused(error: Any) -> Exception:
     """Map an API error to Unreachable (retryable) or RoundFailed (permanent)."""
-    text = error.body or ""
-    try:
-        message = str(json.loads(text).get("message", ""))[:600]
-    except (ValueError, AttributeError):
-        message = text[:200]
+    message = _message(error)
     if error.status == 404 and is_about_the_object(error):
         return Unreachable(f"the object was deleted concurrently: {message}")
     if error.status not in (400, 403, 404, 422):
@@ -55,17 +67,34 @@ def refused(error: Any) -> Exception:
         return RoundFailed(
             Reason.TIMEOUT_NOT_ALLOWED,
             f"Knative rejected spec.function.timeoutSeconds: {message}; lower it, or raise "
-            "max-revision-timeout-seconds in the ConfigMap config-defaults of namespace "
-            "knative-serving",
+            f"max-revision-timeout-seconds {_in_config('defaults')}",
         )
     if flags := _feature_flags(message):
         return RoundFailed(
             Reason.FEATURE_DISABLED,
-            f"Knative forbids settings of function pods: set {', '.join(flags)} to enabled in the "
-            "ConfigMap config-features of namespace knative-serving, or remove the settings "
-            f"({message})",
+            f"Knative forbids settings of function pods: set {', '.join(flags)} to enabled "
+            f"{_in_config('features')}, or remove the settings ({message})",
         )
     return RoundFailed(Reason.FUNCTION_REJECTED, f"Knative rejected the function: {message}")
+
+
+def _message(error: Any) -> str:
+    text = error.body or ""
+    try:
+        return str(json.loads(text).get("message", ""))[:600]
+    except (ValueError, AttributeError):
+        return str(text[:200])
+
+
+def _in_config(section: str) -> str:
+    """Say where a setting of Knative belongs. The Knative Operator overwrites edits of ConfigMaps.
+
+    https://knative.dev/docs/install/operator/configuring-with-operator
+    """
+    return (
+        f"in the ConfigMap config-{section} of namespace knative-serving (with the Knative "
+        f"Operator: in spec.config.{section} of the KnativeServing)"
+    )
 
 
 def _feature_flags(message: str) -> list[str]:

@@ -12,7 +12,7 @@ from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.knative.api import KnativeApi
 from gradsharding.platforms.knative.monitor import FunctionMonitor
-from gradsharding.platforms.knative.pods import killed_for_memory
+from gradsharding.platforms.knative.pods import evicted_for_disk, killed_for_memory
 from gradsharding.platforms.knative.preparation import SharedService
 from gradsharding.platforms.knative.service import PodSettings, service_name
 from gradsharding.platforms.knative.timing import KnativeTiming
@@ -34,6 +34,8 @@ class KnativeFunctions:
     slots: dict[tuple[str, str], Slots] = field(default_factory=dict)
     killed: set[tuple[str, int]] = field(default_factory=set)
     """Out-of-memory kills already attributed to an invocation, as (pod UID, restart count)."""
+    evicted: set[str] = field(default_factory=set)
+    """The UIDs of the evicted pods that are already attributed to an invocation."""
     replaced: dict[tuple[str, str], float] = field(default_factory=dict)
     """Monotonic time of each function's last pod deletion after a kill."""
     timing: KnativeTiming = field(default_factory=KnativeTiming)
@@ -97,3 +99,15 @@ class KnativeFunctions:
             if time.monotonic() > deadline:
                 return ""
             await asyncio.sleep(0.3)
+
+    async def claim_eviction(self, namespace: str, name: str) -> str:
+        """Claim an unattributed eviction for lack of disk space, and return its pod's name or "".
+
+        Evicted pods stay listed, so each may explain only one failure.
+        """
+        with suppress(*API_ERRORS):
+            for pod in await self.api.list_pods(namespace, name):
+                if evicted_for_disk(pod) and pod.metadata.uid not in self.evicted:
+                    self.evicted.add(pod.metadata.uid)
+                    return str(pod.metadata.name)
+        return ""

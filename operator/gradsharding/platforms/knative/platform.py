@@ -23,6 +23,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.planning.sizing.task_size import oversized_remedy
 from gradsharding.platforms.base import (
+    DiskFailed,
     FunctionFailed,
     FunctionSpec,
     OutOfMemory,
@@ -32,11 +33,13 @@ from gradsharding.platforms.base import (
     WaitReason,
     not_starting,
 )
-from gradsharding.platforms.knative.errors import is_about_the_object, refused
+from gradsharding.platforms.disk_advice import disk_need, or_more_memory
+from gradsharding.platforms.knative.disk import FULL_DISK_REMEDY, with_volume_advice
+from gradsharding.platforms.knative.errors import is_about_the_object, refused, volume_refusal
 from gradsharding.platforms.knative.functions import KnativeFunctions
 from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait
 from gradsharding.platforms.knative.preparation import PullSecretMissing, SharedService
-from gradsharding.platforms.knative.service import service_name
+from gradsharding.platforms.knative.service import build_service, service_name
 from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.platforms.reducer_errors import failure_type
@@ -56,6 +59,9 @@ _NETWORK_ERRORS = ("dial", "connection timed out", "no route to host", "network 
 """How Knative's proxy reports a node that is off, possibly before Kubernetes notices. A container
 that exits closes or resets its connection instead."""
 
+_EARLY_TIMEOUT = 0.9
+"""Knative's timer starts after ours, so a 504 within this share of the timeout is another proxy's."""
+
 
 class KnativePlatform:
     """The Platform of one round in one namespace. ``owner`` is the round's owner reference."""
@@ -71,6 +77,8 @@ class KnativePlatform:
         self._namespace = namespace
         self._owner = dict(owner)
         self._function: FunctionSpec | None = None
+        self._requested: FunctionSpec | None = None
+        """The function of the last ``prepare``, even if that has not succeeded."""
         self._url = ""
         self._service = ""
         self._calls = 0
@@ -93,6 +101,7 @@ class KnativePlatform:
 
         Raises RoundFailed, or Unreachable if the caller should retry.
         """
+        self._requested = function
         try:
             service = self._functions.service_of(self._namespace, function)
             if service.name != self._service:
@@ -108,7 +117,7 @@ class KnativePlatform:
             self.trouble = (Reason.PULL_SECRET_MISSING, str(error))
             raise Unreachable(str(error)) from None
         except ApiException as error:
-            why = refused(error)
+            why = volume_refusal(error, function) or refused(error)
             # After a deletion by the monitor, the cause of that deletion is the better report.
             if isinstance(why, Unreachable) and not (error.status == 404 and self._pod_wait_reason):
                 self.trouble = not_starting(why.detail)
@@ -120,13 +129,27 @@ class KnativePlatform:
         self._function = function
 
     async def check_usable(self, function: FunctionSpec) -> None:
-        """Check that Knative is installed, and that the operator may read its Services."""
+        """Check that Knative is installed, that its Services are readable, and any volume."""
         name = service_name(function, self._functions.pods)
         try:
             await self._functions.api.get_service(self._namespace, name)
         except ApiException as error:
             if error.status != 404 or not is_about_the_object(error):
                 raise refused(error) from None
+        except API_ERRORS as error:
+            raise Unreachable(type(error).__name__) from None
+        if function.disk_mib:
+            await self._check_volume(function)
+
+    async def _check_volume(self, function: FunctionSpec) -> None:
+        """Judge only the volume, because the round's Service will differ in other ways."""
+        pods = self._functions.pods
+        manifest = build_service(function, pods, self._namespace, [], "", initial_scale=1)
+        try:
+            await self._functions.api.validate_service(manifest)
+        except ApiException as error:
+            if failure := volume_refusal(error, function):
+                raise failure from None
         except API_ERRORS as error:
             raise Unreachable(type(error).__name__) from None
 
@@ -139,7 +162,7 @@ class KnativePlatform:
         async with self._watched(), self._until_aborted(started):
             status, text, pod = await self._post(check_request(custom), headers, function)
         if status == 400 and _detail(text).startswith("task"):
-            raise self._release_check().rejected_check()
+            raise self._release_check(function).rejected_check()
         if status != 200:
             await self._raise_failure(status, text, pod, function, started)
         require_passed(
@@ -234,18 +257,19 @@ class KnativePlatform:
         started = time.monotonic()
         async with self._watched(), self._until_aborted(started):
             status, text, pod = await self._post(body, headers, function)
-        release = self._release_check()
+        release = self._release_check(function)
         if status == 400 and (detail := _detail(text)).startswith("task"):
             await asyncio.to_thread(release.rejected, task, detail)
         result = await self._classify(status, text, pod, function, started)
         release.returned(result)
         return result
 
-    def _release_check(self) -> ReleaseCheck:
+    def _release_check(self, function: FunctionSpec) -> ReleaseCheck:
         return ReleaseCheck(
             f"the reducer image {self._functions.pods.image}",
             "Set the Helm value functions.image to the image of the operator's release. If you "
             f"reused its tag, run: kubectl delete ksvc {self._service} -n {self._namespace}",
+            function.memory_mib_without_files,
         )
 
     @asynccontextmanager
@@ -329,6 +353,8 @@ class KnativePlatform:
                 raise Unreachable(
                     "the function's pod was replaced after another invocation ran out of memory"
                 )
+            if function.disk_mib:
+                await self._raise_if_evicted(function)
             raise FunctionFailed("the function's container exited during the invocation (502)", pod)
         if status == 503:
             raise Throttled("no capacity for another invocation (503)")
@@ -338,13 +364,24 @@ class KnativePlatform:
             # The timeout included waiting for a pod, so the function is not at fault.
             raise Throttled("too few pods were ready for all invocations (504)")
         if status == 504:
-            raise TimedOut(f"the invocation timed out after {function.timeout_seconds} s (504)")
+            raise _timed_out(time.monotonic() - started, function)
         if status == 404:
             raise Unreachable("the function's revision was not found (404)", prepare_anew=True)
         detail = _detail(text)
         if detail.startswith("OutOfMemory"):
             raise OutOfMemory(detail, pod, memory_cap="kubernetes")
-        raise failure_type(text)(f"{detail} (HTTP {status})", pod)
+        error_type = failure_type(text)
+        if error_type is DiskFailed:
+            raise DiskFailed(f"{detail}: {or_more_memory(FULL_DISK_REMEDY, function)}", pod)
+        raise error_type(f"{detail} (HTTP {status})", pod)
+
+    async def _raise_if_evicted(self, function: FunctionSpec) -> None:
+        if pod := await self._functions.claim_eviction(self._namespace, self._service):
+            raise DiskFailed(
+                f"{disk_need(function)}, but a pod was evicted for lack of ephemeral storage: "
+                f"{or_more_memory(FULL_DISK_REMEDY, function)}",
+                pod,
+            )
 
     @asynccontextmanager
     async def _watched(self) -> AsyncIterator[None]:
@@ -387,6 +424,9 @@ class KnativePlatform:
 
     def _report(self, wait_reason: WaitReason | None) -> None:
         """Set the state of the pods as the round's wait reason."""
+        if wait_reason is not None and self._requested is not None:
+            reason, cause = wait_reason
+            wait_reason = (reason, with_volume_advice(cause, self._requested))
         self.trouble = self._pod_wait_reason = wait_reason
 
     def _new_wait(self) -> PodWait:
@@ -400,6 +440,18 @@ class KnativePlatform:
         """Leave the Service for the next round. The operator removes idle Services, and Kubernetes
         removes one with its last owner.
         """
+
+
+def _timed_out(elapsed: float, function: FunctionSpec) -> TimedOut:
+    """Build the error for a 504 that arrived after ``elapsed`` seconds."""
+    limit = function.timeout_seconds
+    if elapsed >= _EARLY_TIMEOUT * limit:
+        return TimedOut(f"the invocation timed out after {elapsed:.0f} s (504)")
+    return TimedOut(
+        f"the invocation was cut off after {elapsed:.0f} s of its {limit} s (504), probably by "
+        "Knative's ingress or a service mesh",
+        remedy=f"raise that proxy's request timeout to {limit} s",
+    )
 
 
 async def _text(response: aiohttp.ClientResponse) -> str:

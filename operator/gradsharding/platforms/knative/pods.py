@@ -26,6 +26,11 @@ def killed_for_memory(pod: Any) -> tuple[str, int] | None:
     return None
 
 
+def evicted_for_disk(pod: Any) -> bool:
+    """Whether the kubelet has evicted the pod, as it does before a node's disk is quite full."""
+    return pod.status.reason == "Evicted" and "ephemeral" in (pod.status.message or "")
+
+
 def ready(pods: Iterable[Any]) -> int:
     """Count the ready pods."""
     return sum(

@@ -16,6 +16,7 @@ from datetime import datetime
 from typing import Any
 
 from gradsharding.platforms.base import FunctionSpec
+from gradsharding.platforms.knative.disk import add_volume, volume_gib
 from gradsharding_reducer.task import canonical_json
 
 GROUP = "serving.knative.dev"
@@ -81,6 +82,8 @@ def service_name(function: FunctionSpec, pods: PodSettings) -> str:
         settings, function.memory_mib, function.timeout_seconds, function.max_concurrency, function.at_once,
         list(function.origins), function.ca_pem or "",
     ]  # fmt: skip
+    if gib := volume_gib(function):  # functions without a volume keep their names too
+        identity.append(gib)
     return (
         f"reducer-{function.memory_mib}-{hashlib.sha256(canonical_json(identity)).hexdigest()[:10]}"
     )
@@ -120,6 +123,8 @@ def build_service(
             }
         ],
     }
+    if gib := volume_gib(function):
+        add_volume(pod, gib)
     if pod_context := _without_nulls(pods.pod_security_context):
         pod["securityContext"] = pod_context
     if pods.node_selector:

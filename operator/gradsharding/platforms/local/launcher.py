@@ -61,6 +61,7 @@ class Sandbox:
     ca_pem: str | None = None
     inherited: Mapping[str, str] = field(default_factory=_inherited, repr=False)
     method_file: Path | None = None
+    temporary_folder: Path | None = None
 
 
 class Launcher:
@@ -196,6 +197,8 @@ def _spawn(
     }
     if sandbox.method_file is not None:
         environment[FILE_VARIABLE] = str(sandbox.method_file)
+    if sandbox.temporary_folder is not None:
+        environment["TMPDIR"] = str(sandbox.temporary_folder)
     try:
         with contextlib.ExitStack() as files:
             descriptors = []

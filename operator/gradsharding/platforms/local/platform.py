@@ -16,6 +16,7 @@ from gradsharding.api.platforms import LOCAL
 from gradsharding.errors import RoundFailed
 from gradsharding.parallel import usable_cores
 from gradsharding.platforms.base import (
+    DiskFailed,
     FunctionFailed,
     FunctionSpec,
     InvocationError,
@@ -23,6 +24,8 @@ from gradsharding.platforms.base import (
     TimedOut,
     WaitReason,
 )
+from gradsharding.platforms.disk_advice import or_more_memory
+from gradsharding.platforms.local import disk
 from gradsharding.platforms.local.capped import RLIMIT_KIND, UNCAPPED_KIND
 from gradsharding.platforms.local.cgroups import CgroupOwner, owners
 from gradsharding.platforms.local.launcher import MIB, PROBE_SECONDS, Launcher, Sandbox
@@ -75,6 +78,7 @@ class LocalPlatform:
         cgroup_owners: Lists the candidate locations for cgroups, best first.
         pool: Keeps the reducers for later rounds, and is closed by the caller. By default,
             ``release`` ends them.
+        temporary_folders: Lists the candidate folders for temporary files, best first.
     """
 
     name = LOCAL.label
@@ -96,11 +100,13 @@ class LocalPlatform:
         stop_seconds: float = 2.0,
         cgroup_owners: Callable[[], Sequence[CgroupOwner]] = owners,
         pool: ReducerPool | None = None,
+        temporary_folders: Callable[[], Sequence[Path]] = disk.candidate_folders,
     ) -> None:
         self.command = command
         self._on_progress = on_progress
         self._probe = tuple(probe)
         self._stop_seconds = stop_seconds
+        self._temporary_folders = temporary_folders
         self._owns_pool = pool is None
         self._pool = pool or ReducerPool(Launcher(caps, cgroup_owners))
         self._launcher = self._pool.launcher
@@ -125,10 +131,14 @@ class LocalPlatform:
         if self._early is None:
             self._early = asyncio.create_task(start())
 
+    async def check_usable(self, function: FunctionSpec) -> None:
+        """Check that there is a folder for the temporary files, if the functions need any."""
+        self._choose_folder(function)
+
     async def prepare(self, function: FunctionSpec) -> None:
         """Detect which cap the kernel enforces (once), and check that a reducer starts under it.
 
-        Raises RoundFailed: ``NoMemoryCap`` or ``ReducerUnusable``.
+        Raises RoundFailed: ``NoMemoryCap``, ``ReducerUnusable`` or ``DiskUnusable``.
         """
         if self._early is not None:
             await asyncio.wait([self._early])
@@ -194,8 +204,7 @@ class LocalPlatform:
             cap = f"{function.memory_mib} MiB ({kind})"
             raise OutOfMemory(f"killed or failed to allocate memory under a cap of {cap}", request)
         if ended.status != 0:
-            last_line = ended.stderr.strip().rpartition("\n")[2]
-            raise failure_type(last_line)(failure_message(ended), request)
+            raise _failure(ended, function, request)
         try:
             result = ReduceResult.from_json(ended.stdout)
         except ContractError as error:
@@ -231,6 +240,7 @@ class LocalPlatform:
             function.origins,
             function.ca_pem,
             method_file=self.method_file,
+            temporary_folder=self._choose_folder(function),
         )
         if self._launcher.kind == RLIMIT_KIND:
             # RLIMIT_DATA counts memory that is reserved but never touched (32 MiB for OpenBLAS
@@ -245,6 +255,14 @@ class LocalPlatform:
         if self.command is None:
             self._pool.fill(sandbox, min(function.at_once, self._cores))
         return sandbox
+
+    def _choose_folder(self, function: FunctionSpec) -> Path | None:
+        """Give every reducer a folder, so that one started before the plan is known can be used."""
+        folders = self._temporary_folders()
+        folder = disk.first_on_disk(folders)
+        if folder is None and function.disk_mib:
+            raise disk.no_folder_error(folders, function)
+        return folder
 
     async def _measure_start(self, function: FunctionSpec, sandbox: Sandbox) -> int:
         """Check that a reducer starts under the cap, and return its untouched reservations."""
@@ -305,3 +323,13 @@ class LocalPlatform:
             ended = process.end()
             if is_accepted or not worker.was_idle:
                 return ended
+
+
+def _failure(ended: FinishedProcess, function: FunctionSpec, request: str) -> FunctionFailed:
+    """Build the error for a reducer that has exited without a result."""
+    last_line = ended.stderr.strip().rpartition("\n")[2]
+    error_type = failure_type(last_line)
+    detail = failure_message(ended)
+    if error_type is DiskFailed:
+        detail += f": {or_more_memory(disk.FULL_DISK_REMEDY, function)}"
+    return error_type(detail, request)

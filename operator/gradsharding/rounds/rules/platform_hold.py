@@ -20,13 +20,14 @@ UNUSABLE_PLATFORM = {
     Reason.PULL_SECRET_MISSING,
     Reason.FUNCTION_OUTDATED,
     Reason.CUSTOM_METHOD_UNAVAILABLE,
+    Reason.DISK_UNUSABLE,
     Reason.NO_PROGRESS,
     *(reason for reason in Reason if reason.group in _DECLARED_GROUPS),
 }
 """The failures that do not depend on a round's updates."""
 
 _MAX_PAUSE_FACTOR = 10
-"""Each test of the store costs an invocation, so the pause doubles up to five minutes."""
+"""Each test of the store or a disk costs an invocation, so the pause doubles up to five minutes."""
 
 
 class PlatformHold:
@@ -42,7 +43,7 @@ class PlatformHold:
         """The plan's digest and its number of finished parts when the blocker was last seen."""
         self._pause_factor = 1
         self._testing_shard: int | None = None
-        """While the store is the cause, the only shard that is retried."""
+        """While the store or a disk is the cause, the only shard that is retried."""
 
     def holds(self, failure: RoundFailed, observation: Observation) -> bool:
         """Return whether the round outlasts this failure of a shard."""
@@ -83,16 +84,17 @@ class PlatformHold:
         )
 
     def _note_cause(self, failure: RoundFailed, observation: Observation) -> None:
+        shards = observation.calls.given_up
+        failed_shard = next(shard for shard in shards if shards[shard].why is failure)
         if not isinstance(failure, StoreTrouble):
             self._blocker = (Reason(failure.reason), failure.message)
-            self._testing_shard = None
+            self._testing_shard = failed_shard if failure.reason is Reason.DISK_UNUSABLE else None
             return
         is_denied = failure.reason is Reason.STORE_DENIED
         reason = Reason.STORE_DENIED if is_denied else Reason.STORE_UNREACHABLE
         origin = self._context.output.origin
         self._blocker = (reason, f"the functions cannot use the store {origin}: {failure.cause}")
-        shards = observation.calls.given_up
-        self._testing_shard = next(shard for shard in shards if shards[shard].why is failure)
+        self._testing_shard = failed_shard
 
     def with_blocker(self, step: Step) -> Step:
         """Keep reporting the cause until a retry finishes a part, so that a status is steady."""
@@ -102,4 +104,4 @@ class PlatformHold:
         shard = self._testing_shard
         if shard is None or shard not in step.missing:
             return step
-        return replace(step, missing={shard: step.missing[shard]}, tests_store=True)
+        return replace(step, missing={shard: step.missing[shard]}, tests_repair=True)

@@ -138,8 +138,8 @@ class Step:
     """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
     blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
     """The reason to wait for the platform, or for the series to add members to the sample."""
-    tests_store: bool = field(default=False, kw_only=True)
-    """Whether the round waits for its store, so that an invocation only tests for a repair."""
+    tests_repair: bool = field(default=False, kw_only=True)
+    """Whether the round waits for its store or a disk, so that an invocation is only a test."""
     committed: ObjectInfo | None = field(default=None, kw_only=True)
     """The output, in the step that has written its manifest. Only the cleanup remains."""
     stop: bool = False

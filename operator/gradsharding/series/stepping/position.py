@@ -78,6 +78,17 @@ def reconnecting(round_: OwnedRound) -> SeriesPosition:
     )
 
 
+def resizing(round_: OwnedRound) -> SeriesPosition:
+    """Describe a series that replaces its blocked round because ``memoryMiB`` has changed."""
+    message = (
+        f"restarting round {round_.number} with the new spec.template.function.memoryMiB; it "
+        "keeps its updates"
+    )
+    return SeriesPosition(
+        Reason.AGGREGATING, message, number=round_.number, tries=round_.tries, event="Normal"
+    )
+
+
 def widening(round_: OwnedRound) -> SeriesPosition:
     """Describe a series that replaces its round with one that has a larger sample."""
     message = (

@@ -46,6 +46,7 @@ from gradsharding.series.actions import (
     Hold,
     OwnedRound,
     Reconnect,
+    Resize,
     RetryRound,
     Wait,
     attempt_to_record,
@@ -244,6 +245,8 @@ class SeriesStepper:
                 # The pointer stays open, because a secure site never enters a round twice.
                 position = positions.reconnecting(running)
                 return Decision(position, RETRY_SECONDS, DeleteRound(running))
+            case Resize(running):
+                return Decision(positions.resizing(running), RETRY_SECONDS, DeleteRound(running))
             case Hold():
                 return self._hold(action, rounds)
             case Fail(failed):

@@ -612,6 +612,7 @@ def test_the_environment_holds_no_secrets(tmp_path, monkeypatch, has_memfd):
         "OPENBLAS_NUM_THREADS",
         "LANG",
         "LC_CTYPE",
+        "TMPDIR",
     }
     assert set(environment) <= own | set(PASSED_ON)
     assert "secret" not in environment.values()

@@ -100,7 +100,7 @@ def test_successful_response():
         (502, b"read tcp: read: connection reset by peer", FunctionFailed, "502"),
         (502, b"EOF", FunctionFailed, "502"),
         (503, b"queue full", Throttled, "503"),
-        (504, b"activator request timeout", TimedOut, "300 s"),
+        (504, b"activator request timeout", TimedOut, "0 s of its 300 s"),
         (500, b'{"error": "OutOfMemory: no thread"}', OutOfMemory, "no thread"),
         (500, b'{"error": "a bug"}', FunctionFailed, "a bug"),
         (400, b'{"error": "task.parts: missing"}', FunctionFailed, "task.parts: missing"),

@@ -169,6 +169,16 @@ def deploy(
             help="Time limit per invocation. Default for a new function: 900.",
         ),
     ] = None,
+    ephemeral_storage: Annotated[
+        int | None,
+        typer.Option(
+            min=512,
+            max=10_240,
+            metavar="MB",
+            help="Size of /tmp, which holds the parts that do not fit in memory. "
+            "Default for a new function: 512.",
+        ),
+    ] = None,
     role: Annotated[
         str | None,
         typer.Option(metavar="ARN", help="IAM execution role. Required for a new function."),
@@ -231,6 +241,7 @@ def deploy(
             tuple(allow_origin or ()),
             reserved_concurrency,
             tuple(methods),
+            ephemeral_storage,
         )
         functions = LambdaFunctions.connect(region, profile)
         current = functions.find(function)
