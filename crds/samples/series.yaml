@@ -23,6 +23,7 @@ spec:
   template:                              # the spec of a round, as in round.yaml
     store:
       endpoint: http://minio.storage.svc.cluster.local:9000 # change: your store; for AWS S3, https://s3.REGION.amazonaws.com
+      region: us-east-1                  # change for AWS S3: the same REGION
       credentialsSecretName: store-credentials
     updates:
       bucket: federation                 # change: the bucket must exist

@@ -39,6 +39,7 @@ class WarningCode(StrEnum):
     PARTIAL_METRICS = "PartialMetrics"
     MODELS_UNSCORED = "ModelsUnscored"
     PREFIX_SHARED = "PrefixShared"
+    REGION_MISMATCH = "RegionMismatch"
     OCTAL_NUMBER = "OctalNumber"
     UNRELATED_MODELS = "UnrelatedModels"
     MEMBER_UNUSED = "MemberUnused"

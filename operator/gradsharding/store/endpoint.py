@@ -3,7 +3,8 @@
 import re
 from urllib.parse import urlsplit, urlunsplit
 
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import ModelWarning, StoreRefused
+from gradsharding.reason import WarningCode
 
 PATH = "Path"
 VIRTUAL_HOST = "VirtualHost"
@@ -11,7 +12,8 @@ STYLES = (PATH, VIRTUAL_HOST)
 """Addressing styles: the bucket is named in the URL's path or in its host."""
 
 _AWS_HOST = re.compile(
-    r"(?P<service>(?:.+\.)?s3(?:-fips)?(?:\.dualstack)?)(?:[.-](?:[a-z]{2}|eusc)(?:-[a-z]+)+-[0-9])?"
+    r"(?P<service>(?:.+\.)?s3(?:-fips)?(?:\.dualstack)?)"
+    r"(?:[.-](?P<region>(?:[a-z]{2}|eusc)(?:-[a-z]+)+-[0-9]))?"
     r"\.(?P<domain>amazonaws\.(?:com|com\.cn|eu))"
 )
 _AWS_DOMAINS = {"cn": "amazonaws.com.cn", "eusc": "amazonaws.eu"}
@@ -60,6 +62,29 @@ def round_endpoint(endpoint: str, region: str) -> str:
     if set(endpoint) & set("@?#"):
         raise _invalid_endpoint()
     return in_region(parse_endpoint(endpoint), region)
+
+
+def region_warnings(endpoint: str | None, region: str) -> tuple[ModelWarning, ...]:
+    """Warn if ``round_endpoint`` moves an endpoint of AWS S3 out of the region that it names.
+
+    The fix changes the region and not the endpoint, because only the endpoint is part of a round's
+    identity. An invalid endpoint is reported when the store is opened.
+    """
+    if endpoint is None:
+        return ()
+    try:
+        origin = parse_endpoint(endpoint)
+    except StoreRefused:
+        return ()
+    aws = _AWS_HOST.fullmatch(urlsplit(origin).netloc)
+    if aws is None or aws["region"] in (None, region):
+        return ()
+    message = (
+        f"store.endpoint names the region {aws['region']}, but requests go to {region} first, "
+        "because store.region takes precedence, even if it is left at its default. Set "
+        "store.region to the bucket's region"
+    )
+    return (ModelWarning(WarningCode.REGION_MISMATCH, message),)
 
 
 def validate_names(bucket: str, region: str) -> None:

@@ -16,6 +16,7 @@ from gradsharding.rounds.state.rejections import RejectedUpdate
 from gradsharding.rounds.state.step import Counts, Finished, RoundPhase
 from gradsharding.rounds.state.warnings import merged, warnings_in
 from gradsharding.store import ObjectInfo
+from gradsharding.store.endpoint import region_warnings
 
 Json = dict[str, Any]
 
@@ -103,6 +104,9 @@ def project(
     set_warnings(
         status, warnings_in(observed.finished.document) if observed.finished else observed.warnings
     )
+    store = spec.get("store", {})
+    if "region" in store:  # the API server fills in the default
+        set_warnings(status, region_warnings(store.get("endpoint"), store["region"]))
     if observed.committed is not None:
         _set_output(status, spec, observed.committed.size, observed.committed.etag)
     if observed.finished is not None:

@@ -2,6 +2,7 @@
 
 import codecs
 import os
+import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from gradsharding.api.series import SeriesSpec, parse_series
 from gradsharding.api.spec import RoundSpec, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding.sdk.session.arguments import UsageError
+from gradsharding.store.endpoint import region_warnings
 
 T = TypeVar("T", bound=RoundSpec | SeriesSpec)
 
@@ -43,6 +45,21 @@ def _parse_by_kind(document: object) -> RoundSpec | SeriesSpec:
 
 
 def _load(resource: object, parse: Callable[[object], T]) -> T:
+    loaded = _read_and_parse(resource, parse)
+    _warn_about_region(loaded)
+    return loaded
+
+
+def _warn_about_region(resource: RoundSpec | SeriesSpec) -> None:
+    """Warn before the first request, which may fail because it goes to the wrong region."""
+    if isinstance(resource, SeriesSpec):
+        resource = resource.round(resource.first_round, None)
+    store = resource.store
+    for warning in region_warnings(store.endpoint, store.region):
+        warnings.warn(warning, stacklevel=2)
+
+
+def _read_and_parse(resource: object, parse: Callable[[object], T]) -> T:
     if isinstance(resource, Mapping):
         document, secrets = resource_in_mapping(_plain_copy(resource))
         return replace(parse(document), secrets=secrets)

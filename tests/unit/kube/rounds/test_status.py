@@ -297,3 +297,11 @@ def test_warnings_fit_the_crd(plural):
     found = run(ended(True, "Succeeded", warnings=rows))["warnings"]
     assert len(found) == schema["maxItems"]
     assert len(found[0]["message"]) <= schema["items"]["properties"]["message"]["maxLength"]
+
+
+def test_blocked_round_warns_about_the_region_of_its_endpoint():
+    store = {"endpoint": "https://s3.eu-central-1.amazonaws.com", "region": "us-east-1"}
+    blocked = RoundObservation(RoundPhase.COLLECTING, blocker=("StoreDenied", "access denied"))
+    status = project({}, blocked, SPEC | {"store": store}, 1, T0)
+    assert [warning["code"] for warning in status["warnings"]] == ["RegionMismatch"]
+    assert project(status, blocked, SPEC | {"store": store}, 1, T0) == status
