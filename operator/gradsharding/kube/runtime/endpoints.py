@@ -67,11 +67,13 @@ def check_endpoint(
     if is_address:
         checked_addresses(field, api_servers, lambda address: [address], host, port)
     if not is_permitted:
-        fix = (
-            advise(field, origin, region, allowed)
-            if bucket is None
-            else f"set spec.store.addressingStyle to Path, or {ASK}"
-        )
+        if bucket is None:
+            fix = advise(field, origin, region, allowed)
+        elif is_aws(origin):
+            # Path would fail on Lambda, whose function may access only the bucket's own host.
+            fix = "remove spec.store.addressingStyle, which AWS S3 does not need"
+        else:
+            fix = f"set spec.store.addressingStyle to Path, or {ASK}"
         raise EndpointRefused(
             f"spec.store.{field} {host}:{port} is not an allowed endpoint "
             f"({', '.join(allowed)}): {fix}"

@@ -91,7 +91,7 @@ def map_client_error(
                 Reason.CREDENTIALS_MISSING,
                 "no AWS credentials found for Lambda: set AWS_ACCESS_KEY_ID and "
                 "AWS_SECRET_ACCESS_KEY, set AWS_PROFILE, or assign an IAM role to the operator's "
-                "service account",
+                "service account and then restart the operator, because only new pods get the role",
             )
         case aws.NoRegionError():
             return RoundFailed(

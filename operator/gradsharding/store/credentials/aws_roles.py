@@ -28,6 +28,8 @@ _VARIABLES = (
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
 )
 _INSTANCE = "the EC2 instance role"
+_RESTART_POD = " On EKS, restart the pod after you assign its role, because only new pods get it."
+"""A pod that is older than its role knows nothing of it, and falls back to the instance role."""
 _CONNECT_SECONDS = 2
 _READ_SECONDS = 10
 
@@ -95,6 +97,7 @@ def _fetch_with_minio(source: str, endpoint: str | None, timeout: Timeout) -> Is
     import urllib3
     from minio.credentials.providers import IamAwsProvider
 
+    hint = _RESTART_POD if source == _INSTANCE else ""
     try:
         with urllib3.PoolManager(timeout=timeout, retries=False) as pool:
             # A new provider has no cache; minio's would refresh only seconds before the expiration.
@@ -102,13 +105,13 @@ def _fetch_with_minio(source: str, endpoint: str | None, timeout: Timeout) -> Is
     except urllib3.exceptions.HTTPError:
         raise StoreUnreachable(
             f"Cannot get credentials from {source}: the service did not respond. Check the network "
-            "and the role, or provide static credentials."
+            f"and the role, or provide static credentials.{hint}"
         ) from None
     except (ValueError, LookupError, OSError, SyntaxError, AttributeError, TypeError):
         # minio's messages can contain the request URL, which holds the web identity token.
         raise StoreRefused(
             f"Cannot get credentials from {source}: the token is unreadable, the request was denied "
-            "or the response is invalid. Check the role and its trust policy.",
+            f"or the response is invalid. Check the role and its trust policy.{hint}",
             "NoCredentials",
         ) from None
     expiration = found.expiration and found.expiration.replace(tzinfo=UTC)  # minio's is naive UTC.

@@ -114,6 +114,11 @@ def test_operator_role_needs_no_botocore(aws, monkeypatch):
     assert ambient(iam=True).retrieve().access_key == "instance-1"
 
 
+def test_operator_that_falls_back_to_the_instance_role_advises_a_restart(aws):
+    aws.status = 403
+    assert "restart" in rejection(iam=True)
+
+
 def test_profile_assumes_role(aws, configure):
     configure(f"{ASSUMED}external_id = partner\nregion = eu-north-1\n")
     assert ambient("lab").retrieve() == Credentials("sts-1", "secret", "token", aws.expiration)

@@ -160,6 +160,13 @@ def test_public_endpoint_gets_no_service_suggestion():
     assert "a.b.svc" not in str(caught.value)
 
 
+def test_virtual_host_on_aws_suggests_no_style():
+    endpoint = "https://s3.eu-west-1.amazonaws.com"
+    with pytest.raises(EndpointRefused, match=r"remove spec\.store\.addressingStyle") as caught:
+        check_endpoint("endpoint", endpoint, "r", DEFAULT_ENDPOINTS, API, lambda _: [], "models")
+    assert "Path" not in str(caught.value)
+
+
 def test_virtual_host_suggests_path_style():
     with pytest.raises(EndpointRefused, match=r"models\.a\.test.*addressingStyle to Path"):
         check_endpoint("endpoint", "http://a.test", "r", ["a.test"], API, lambda _: [], "models")
