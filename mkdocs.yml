@@ -60,6 +60,7 @@ nav:
           - Fashion-MNIST example: examples/fashion-mnist.md
       - Operate a cluster:
           - guides/cluster-federation.md
+          - guides/eks.md
           - guides/cluster-integration.md
           - guides/backup.md
           - guides/rotate-keys.md
