@@ -9,6 +9,9 @@ on:
       knative:
         description: Release of Knative Serving, such as 1.21.1. Leave it empty for the default.
         type: string
+      node_image:
+        description: Node image of kind, such as kindest/node:v1.34.0. Leave it empty for the default.
+        type: string
 
 permissions:
   contents: read
@@ -55,6 +58,7 @@ jobs:
           TARGETS: ${{ matrix.targets }}
           ARGS: ${{ matrix.args }}
           KNATIVE_VERSION: ${{ inputs.knative || vars.KNATIVE_VERSION }}
+          E2E_KIND_IMAGE: ${{ inputs.node_image || vars.E2E_KIND_IMAGE }}
       - name: Run the store contract on the cluster's MinIO
         if: matrix.targets == 'kind e2e-kind-all'
         run: |

@@ -255,8 +255,10 @@ create_cluster() {
   for ((worker = 0; worker < WORKERS; worker++)); do
     sed -e '1,/^nodes:/d' -e 's/control-plane/worker/' "$HERE/cluster.yaml" >>"$WORK/cluster.yaml"
   done
+  # --image replaces the image of every node in the file.
   listed "$CLUSTER" "$(kind get clusters 2>/dev/null | tr '\n' ' ')" ||
-    kind create cluster --name "$CLUSTER" --config "$WORK/cluster.yaml" --kubeconfig "$WORK/kubeconfig" --wait "${WAIT_SECONDS}s"
+    kind create cluster --name "$CLUSTER" --config "$WORK/cluster.yaml" --kubeconfig "$WORK/kubeconfig" --wait "${WAIT_SECONDS}s" \
+      ${E2E_KIND_IMAGE:+--image "$E2E_KIND_IMAGE"}
   # Add the context to the user's kubeconfig. kind also makes it the current one, so undo that.
   current=$(env kubectl config current-context 2>/dev/null || true)
   kind export kubeconfig --name "$CLUSTER" --quiet

@@ -274,6 +274,14 @@ def test_recent_kind_is_accepted(machine, run, version):
     assert len(machine.arguments("kind", "create")) == 1
 
 
+@pytest.mark.parametrize("image", ["", "kindest/node:v1.35.0"])
+def test_node_image_is_replaced_only_if_set(machine, run, image):
+    run("create_cluster", E2E_KIND_IMAGE=image)
+    (arguments,) = machine.arguments("kind", "create")
+    _, _, passed = arguments.partition("--image ")
+    assert passed == image
+
+
 def test_cluster_gets_workers_and_further_configuration(machine, run, tmp_path):
     extra = tmp_path / "more fields.yaml"
     extra.write_text("featureGates: {Example: true}")
