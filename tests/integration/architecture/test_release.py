@@ -117,6 +117,14 @@ def test_only_publishing_jobs_have_write_permissions():
     }
 
 
+def test_release_pins_its_actions_by_commit():
+    """Whoever can move an action's tag could otherwise publish in our name."""
+    jobs = WORKFLOWS["release"]["jobs"].values()
+    actions = [step["uses"] for job in jobs for step in job.get("steps", ()) if "uses" in step]
+    assert actions
+    assert [action for action in actions if not re.search(r"@[0-9a-f]{40}$", action)] == []
+
+
 def test_workflow_scripts_interpolate_no_expressions():
     """Expressions are pasted into the script before the shell parses it. Use ``env`` instead."""
     jobs = [job for workflow in WORKFLOWS.values() for job in workflow["jobs"].values()]
