@@ -99,6 +99,10 @@ def _count_table(results):
         result.faults | {"**All faults**": sum(result.faults.values())} | result.events
         for result in results
     ]
+    if len(columns) == 1:
+        yield from _header("Event", "Count")
+        yield from (_row(title, count) for title, count in columns[0].items())
+        return
     yield from _header("Run", *range(1, len(results) + 1), "Total")
     for title in max(columns, key=len):  # a stored run lacks the faults that were added since
         counts = [column.get(title, 0) for column in columns]

@@ -157,6 +157,7 @@ def test_publishing_adds_a_run_or_replaces_its_earlier_result(bucket, tmp_path):
     )
     file = tmp_path / "page.md"
     file.write_text(page.PAGE.read_text())
+    assert "| Operator killed | 5 |" in page.describe([result]).splitlines()  # one run has no total
     for published in (replace(result, seconds=6), replace(result, arguments="other"), result):
         page.publish(published, file, tmp_path / "results.json")
     text = file.read_text()
