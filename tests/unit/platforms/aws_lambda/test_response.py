@@ -203,6 +203,13 @@ def test_permanent_errors_map_to_reasons(error, reason):
     )
     assert found.reason == reason
     assert ": " in found.message
+
+
+def test_missing_credentials_advise_a_restart():
+    """A role of Pod Identity or IRSA reaches only new pods."""
+    error = aws.NoCredentialsError()
+    found = map_client_error(error, "f", "eu-west-1", "lambda:InvokeFunction", "operator.json")
+    assert "restart" in found.message
     assert "5ec3e7" not in found.message
 
 
@@ -298,7 +305,7 @@ FIT = {
             "FunctionTooSmall",
             "60 s.*timeoutSeconds.*300.*-configuration --function-name f --timeout 300 &&",
         ),
-        ({"Environment": {}}, "OriginNotAllowed", "addressingStyle to VirtualHost(?!.*deploy)"),
+        ({"Environment": {}}, "OriginNotAllowed", "remove spec.store.addressingStyle(?!.*deploy)"),
     ],
 )
 def test_misconfigured_function_error_includes_the_fix(change, reason, pattern):
