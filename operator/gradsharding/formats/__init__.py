@@ -11,6 +11,7 @@ __all__ = [
     "FORMATS",
     "FRONT_BYTES",
     "HEADER_LIMIT",
+    "MODEL_HEADER_LIMIT",
     "Format",
     "HeaderReader",
     "TensorEntry",
@@ -36,3 +37,7 @@ FRONT_BYTES = 64 * 1024
 
 HEADER_LIMIT = 16 << 20
 """Maximum size of an update's header, in bytes."""
+
+MODEL_HEADER_LIMIT = 64 << 20
+"""Maximum size of the header or index of anything that a round writes, in bytes. It exceeds an
+update's: a model also has the tensors that no site trains, and a patch names each one three times."""

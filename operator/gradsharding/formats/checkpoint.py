@@ -126,6 +126,8 @@ def headers_of(
     read: Callable[[str, int], UpdateHeader],
     limit: int,
     takes: Callable[[str], bool] = lambda _name: True,
+    *,
+    total: int = HEADER_LIMIT,
 ) -> list[UpdateHeader]:
     """Read the header of every file in the index.
 
@@ -134,6 +136,7 @@ def headers_of(
         read: Returns a file's header, given its name and the maximum header size.
         limit: Maximum combined size of the headers, in bytes.
         takes: Whether ``read`` keeps the tensor with this name.
+        total: The limit that the headers share with the index, for the error message.
 
     Raises:
         UpdateError: A header is invalid or contradicts the index, or the headers exceed ``limit``.
@@ -147,7 +150,7 @@ def headers_of(
                 raise  # the file's format has a lower limit of its own
             count = sum(map(len, index.tensors.values()))
             raise UpdateError(
-                f"the index and the headers of a checkpoint share a limit of {HEADER_LIMIT >> 20} "
+                f"the index and the headers of a checkpoint share a limit of {total >> 20} "
                 f"MiB, and this one, with {count:,} tensors, exceeds it at {quoted(file)}: save "
                 "fewer tensors or less metadata, or one file, which needs no index"
             ) from None

@@ -13,6 +13,10 @@ MAX_BRACKETS = 1_000_000
 """Maximum arrays and objects. Two bytes of text can take 200 bytes of memory once parsed. A valid
 16 MiB header has fewer, at three per tensor."""
 
+_BYTES_PER_BRACKET = 17
+"""A text above 16 MiB, which is never an update's, may have as many as a valid header of its length.
+A patch needs that, because the brackets in its metadata count too."""
+
 
 def read_object(
     text: bytes, what: str, pack: Callable[[dict[str, Any]], Any] | None = None
@@ -38,7 +42,8 @@ def read_object(
 
     if not text.startswith(b"{"):
         raise UpdateError(f"the {what} is not a JSON object")
-    if text.count(b"{") + text.count(b"[") > MAX_BRACKETS:
+    brackets = text.count(b"{") + text.count(b"[")
+    if brackets > max(MAX_BRACKETS, len(text) // _BYTES_PER_BRACKET):
         raise UpdateError(f"the {what} contains too many JSON arrays and objects")
     try:
         json.loads(text.decode(), object_pairs_hook=unique, parse_constant=reject_constant)

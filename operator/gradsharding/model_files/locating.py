@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gradsharding.errors import UpdateError
 from gradsharding.formats import (
     FRONT_BYTES,
-    HEADER_LIMIT,
+    MODEL_HEADER_LIMIT,
     Format,
     UpdateHeader,
     checkpoint,
@@ -51,7 +51,7 @@ def locate(path: str | os.PathLike[str], default: Format | None = None) -> Local
     format_ = format_of(path.name.removesuffix(".patch")) or default  # for the error below
     if format_ is None:
         raise UpdateError(f"unsupported model file {path}: its name must end with {suffixes()}")
-    header = _header(path, format_, HEADER_LIMIT)
+    header = _header(path, format_, MODEL_HEADER_LIMIT)
     check_marked(header)
     return LocalModel({path: header}, header.metadata)
 
@@ -88,7 +88,7 @@ def _indexed(path: Path) -> LocalModel:
         assert format_ is not None  # parse_index accepts only known formats
         return _header(files[name], format_, limit)
 
-    headers = checkpoint.headers_of(index, read, HEADER_LIMIT)
+    headers = checkpoint.headers_of(index, read, MODEL_HEADER_LIMIT, total=MODEL_HEADER_LIMIT)
     whole = checkpoint.joined(headers, index.metadata)
     check_marked(whole)
     return LocalModel(dict(zip(files.values(), headers, strict=True)), whole.metadata)
@@ -104,7 +104,7 @@ def _header(path: Path, format_: Format, limit: int) -> UpdateHeader:
     return logical(header)
 
 
-def read_header(path: Path, format_: Format, limit: int = HEADER_LIMIT) -> UpdateHeader:
+def read_header(path: Path, format_: Format, limit: int = MODEL_HEADER_LIMIT) -> UpdateHeader:
     """Parse the header of one file, as it is stored. Raises UpdateError."""
     size = path.stat().st_size
     with path.open("rb") as file:

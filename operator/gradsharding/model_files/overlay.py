@@ -11,7 +11,7 @@ import os
 from math import inf
 from typing import TYPE_CHECKING
 
-from gradsharding.formats import safetensors
+from gradsharding.formats import MODEL_HEADER_LIMIT, safetensors
 from gradsharding.formats.checkpoint import index_document
 from gradsharding.model_files.filesystem import explain_full_disk, replacing
 from gradsharding.model_files.locating import locate
@@ -76,7 +76,7 @@ def write_tensors(path: Path, tensors: Iterable[StoredTensor], metadata: Mapping
     # Wide dtypes go first, which aligns every tensor for loaders that map the file.
     ordered = sorted(tensors, key=lambda tensor: -DTYPES[tensor.dtype])
     plain = [tensor.plain() for tensor in ordered]
-    header = header_for(plain, metadata or safetensors.PYTORCH)
+    header = header_for(plain, metadata or safetensors.PYTORCH, MODEL_HEADER_LIMIT)
     with (
         explain_full_disk(path, "for the local tensors", needed=len(header) + _size(ordered)),
         replacing(path) as file,

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from gradsharding.errors import UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, UpdateHeader, quoted, safetensors
+from gradsharding.formats import FRONT_BYTES, MODEL_HEADER_LIMIT, UpdateHeader, quoted, safetensors
 from gradsharding.formats.differences import difference
 from gradsharding.formats.metadata.encoding import logical
 from gradsharding.formats.metadata.patch import patch_target
@@ -70,7 +70,9 @@ def apply_patch(
 def _header(patch: GrowingFile) -> UpdateHeader:
     patch.wait(FRONT_BYTES)
     with patch.path.open("rb") as file:
-        patch.wait(safetensors.header_length(file.read(FRONT_BYTES), patch.size, HEADER_LIMIT))
+        patch.wait(
+            safetensors.header_length(file.read(FRONT_BYTES), patch.size, MODEL_HEADER_LIMIT)
+        )
     return read_header(patch.path, safetensors)
 
 

@@ -117,9 +117,11 @@ def update_header(tensors: Sequence[TensorToWrite], metadata: Mapping[str, str])
     return header_for(tensors, {**PYTORCH, **metadata})
 
 
-def header_for(tensors: Iterable[TensorToWrite], metadata: Mapping[str, str]) -> bytes:
+def header_for(
+    tensors: Iterable[TensorToWrite], metadata: Mapping[str, str], limit: int = HEADER_LIMIT
+) -> bytes:
     """Serialize the header of tensors in this order. Raises UpdateError if it is too large."""
     header = safetensors.write_packed((tensor[:3] for tensor in tensors), metadata)
-    if len(header) > HEADER_LIMIT:
-        raise UpdateError("the header exceeds the limit of 16 MiB: merge small tensors")
+    if len(header) > limit:
+        raise UpdateError(f"the header exceeds the limit of {limit >> 20} MiB: merge small tensors")
     return header

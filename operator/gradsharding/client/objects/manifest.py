@@ -13,12 +13,15 @@ from gradsharding.documents.shapes import DocumentError
 if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
 
+_MAX_BYTES = 64 << 20
+"""The largest manifest that a round reads back. It lists every file of every update."""
+
 
 def read_manifest(store: Access, key: str) -> Manifest | None:
     """Read the manifest of a round's output. Returns None if it is missing or unreadable."""
     name = f"{key}.manifest.json"
     with IgnoreDenied(), suppress(DocumentError):
-        response = read_if_exists(store, name, f"read {name!r}", subject=key)
+        response = read_if_exists(store, name, f"read {name!r}", limit=_MAX_BYTES, subject=key)
         return None if response is None else Manifest.from_json(response.body)
     return None
 

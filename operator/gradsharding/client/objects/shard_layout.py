@@ -15,7 +15,7 @@ from gradsharding.client.connection.operations import read_range
 from gradsharding.client.objects.receiving import Source
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import StoreRefused, UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, TensorEntry, safetensors
+from gradsharding.formats import FRONT_BYTES, MODEL_HEADER_LIMIT, TensorEntry, safetensors
 from gradsharding.formats.checkpoint import MAX_FILES
 from gradsharding.formats.metadata.encoding import logical
 from gradsharding.model_files.libraries import SHARDED_STEMS, library_stem
@@ -79,7 +79,7 @@ def read_stored_header(source: Source, origin: Access | Path) -> bytes:
         raise _cannot_shard(source, "it is not a .safetensors file. Omit the shard size")
     first = read_front(min(FRONT_BYTES, source.size)) if source.size else b""
     try:
-        length = safetensors.header_length(first, source.size, HEADER_LIMIT)
+        length = safetensors.header_length(first, source.size, MODEL_HEADER_LIMIT)
     except UpdateError as error:
         raise _cannot_shard(source, str(error)) from None
     return first[:length] if length <= len(first) else read_front(length)

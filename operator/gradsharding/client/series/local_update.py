@@ -12,7 +12,7 @@ from gradsharding.client.sources.content import content_of, header_of
 from gradsharding.client.sources.conversion import converted, needs_conversion
 from gradsharding.client.sources.model_folder import config_metadata, find_model
 from gradsharding.client.upload import require_weight
-from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats import MODEL_HEADER_LIMIT, safetensors
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES, read_num_examples, written
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES_OBJECT_METADATA as OBJECT_WEIGHT
@@ -108,7 +108,9 @@ def local_update(
 def _in_memory(update: Update, metadata: Mapping[str, str], *, snapshot: bool) -> LocalUpdate:
     content = content_of(update, _NAME, None, snapshot=snapshot)
     # Without the weight, which ``content_of`` defaults to 1.
-    header = replace(header_of(content, safetensors, HEADER_LIMIT), metadata=safetensors.PYTORCH)
+    header = replace(
+        header_of(content, safetensors, MODEL_HEADER_LIMIT), metadata=safetensors.PYTORCH
+    )
     at = header.data_start
     model = LocalModel({Path(_NAME): header}, header.metadata)
     tensors = [

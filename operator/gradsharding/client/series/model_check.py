@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from gradsharding.api.pointer import Validation
 from gradsharding.client.connection.operations import read_range
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
-from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, model_config, quoted, safetensors
+from gradsharding.formats import FRONT_BYTES, MODEL_HEADER_LIMIT, model_config, quoted, safetensors
 from gradsharding.formats.differences import difference, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.metadata.num_examples import (
@@ -44,7 +44,7 @@ def read_model_header(store: Access, model: Model) -> UpdateHeader | None:
         return None
     try:
         first = read(min(FRONT_BYTES, model.bytes))
-        length = safetensors.header_length(first, model.bytes, HEADER_LIMIT)
+        length = safetensors.header_length(first, model.bytes, MODEL_HEADER_LIMIT)
         header = first[:length] if length <= len(first) else read(length)
         return safetensors.parse(header, model.bytes)
     except (StoreError, UpdateError):

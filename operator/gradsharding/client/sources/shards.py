@@ -12,7 +12,7 @@ from gradsharding.client.sources.content import (
     header_of,
     merged,
 )
-from gradsharding.formats import HEADER_LIMIT, checkpoint, foreign, safetensors
+from gradsharding.formats import MODEL_HEADER_LIMIT, checkpoint, foreign, safetensors
 from gradsharding.formats.header import check_header_length
 from gradsharding.formats.metadata.encoding import describe, encoded_tensors, logical
 
@@ -107,7 +107,7 @@ def open_shards(index_path: Path, opened: OpenFiles) -> tuple[list[ModelFile], M
     """
     size = index_path.stat().st_size
     folder = index_path.parent
-    check_header_length(size, size, HEADER_LIMIT)
+    check_header_length(size, size, MODEL_HEADER_LIMIT)
     index = checkpoint.parse_index(index_path.read_bytes())
     checkpoint.check_complete(index, [path.name for path in folder.iterdir() if path.is_file()])
     for name in index.tensors:
@@ -116,7 +116,8 @@ def open_shards(index_path: Path, opened: OpenFiles) -> tuple[list[ModelFile], M
     headers = checkpoint.headers_of(
         index,
         lambda name, limit: header_of(contents[name], safetensors, limit),
-        HEADER_LIMIT - size,
+        MODEL_HEADER_LIMIT - size,
+        total=MODEL_HEADER_LIMIT,
     )
     whole = checkpoint.joined([logical(header) for header in headers], index.metadata)
     return list(map(ModelFile, contents.values(), headers)), whole.metadata

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.sources.content import header_of
 from gradsharding.client.sources.shards import ModelFile, OpenFiles, as_one_file
-from gradsharding.formats import HEADER_LIMIT, safetensors
+from gradsharding.formats import MODEL_HEADER_LIMIT, safetensors
 from gradsharding.formats.metadata.frozen import with_selected_sketches
 from gradsharding.formats.selection import check_selected
 
@@ -55,7 +55,9 @@ def selected_tensors(
         return
     with local_update(update, num_examples, weighted=weighted) as local, OpenFiles() as opened:
         contents = [opened.add(path) for path in local.model.headers]
-        files = [ModelFile(file, header_of(file, safetensors, HEADER_LIMIT)) for file in contents]
+        files = [
+            ModelFile(file, header_of(file, safetensors, MODEL_HEADER_LIMIT)) for file in contents
+        ]
         check_selected(tuple(entry for file in files for entry in patterns.of(file.header.tensors)))
         metadata = {**local.model.metadata, **local.metadata}
         metadata = with_selected_sketches(metadata, patterns.takes)
