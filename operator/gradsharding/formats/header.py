@@ -77,7 +77,7 @@ class UpdateHeader:
     """
 
     data_start: int
-    tensors: tuple[TensorEntry, ...]
+    tensors: Sequence[TensorEntry]
     metadata: Mapping[str, str]
     further: tuple[AdditionalFile, ...] = ()
     encodings: Mapping[str, str] = field(default_factory=dict)

@@ -31,7 +31,7 @@ class TensorPatterns:
     include: Sequence[str] = ()
     exclude: Sequence[str] = ()
 
-    def of(self, tensors: tuple[TensorEntry, ...]) -> tuple[TensorEntry, ...]:
+    def of(self, tensors: Sequence[TensorEntry]) -> tuple[TensorEntry, ...]:
         """Return the selected tensors, preserving their order."""
         return tuple(tensor for tensor in tensors if self.takes(tensor.name))
 
@@ -52,7 +52,7 @@ class TensorPatterns:
         return _any_of(self.exclude)
 
 
-def check_selected(tensors: tuple[TensorEntry, ...]) -> None:
+def check_selected(tensors: Sequence[TensorEntry]) -> None:
     """Raise UpdateError if the selected tensors contain no data."""
     if not tensors:
         raise UpdateError(NOTHING_SELECTED)

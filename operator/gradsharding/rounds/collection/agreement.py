@@ -97,9 +97,9 @@ def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], 
         for given in updates
         if given.content == DELTAS
     }
-    if not marked:
-        return list(updates), {}
     holders = Counter(id(given.header.tensors) for given in updates if given.content is None)
+    if not marked or not holders:
+        return list(updates), {}
     unmarked: Counter[frozenset[Any]] = Counter()
     for identity, tensors in {
         id(given.header.tensors): given.header.tensors for given in updates

@@ -33,7 +33,7 @@ from gradsharding.rounds.collection.folders import Folders, sort_out
 from gradsharding.rounds.collection.header_worker import index_in_subprocess, meaning_in_subprocess
 from gradsharding.rounds.collection.headers import Headers
 from gradsharding.rounds.collection.memory.tensor_limit import text_bytes
-from gradsharding.rounds.collection.update_reader import UpdateReader
+from gradsharding.rounds.collection.update_reader import Parse, UpdateReader
 from gradsharding.store import Bucket, ObjectInfo
 
 MAX_SUFFIXES = 10
@@ -256,7 +256,7 @@ class CandidateReader:
         index = candidate.index
         pieces = candidate.pieces
         if index is None:
-            return ParsedCandidate(*self._file(candidate.listed, self._limit))
+            return ParsedCandidate(*self._file(candidate.listed, self._limit, self._headers.parse))
         info = self._stat(candidate.listed)
         check_complete(index, pieces)
         files: list[ObjectInfo] = []
@@ -264,7 +264,7 @@ class CandidateReader:
 
         def header(name: str, limit: int) -> UpdateHeader:
             nonlocal metadata_bytes
-            file, found = self._file(pieces[name], limit)
+            file, found = self._file(pieces[name], limit, self._headers.parse_file)
             # Once parsed, short entries take ten times the size of their text.
             metadata_bytes += sum(map(text_bytes, [*found.metadata, *found.metadata.values()]))
             if metadata_bytes > HEADER_LIMIT:
@@ -288,7 +288,9 @@ class CandidateReader:
         """Fetch the version and metadata of a listed object."""
         return _unchanged(listed, self._bucket.stat(listed.key))
 
-    def _file(self, listed: ObjectInfo, limit: int) -> tuple[ObjectInfo, UpdateHeader]:
+    def _file(
+        self, listed: ObjectInfo, limit: int, parse: Parse
+    ) -> tuple[ObjectInfo, UpdateHeader]:
         """Fetch a file's version, metadata and header, in one request unless the header is long."""
         fetched: list[ObjectInfo] = []
 
@@ -298,7 +300,6 @@ class CandidateReader:
             return beginning
 
         reader = UpdateReader(self._bucket, [UpdateObject(listed.key, listed.etag)])
-        parse = self._headers.parse
         room = self._room
         header = reader.header(0, listed.size, limit, parse=parse, room=room, first=first)
         return fetched[0], header  # an empty file is never fetched, but has raised UpdateError

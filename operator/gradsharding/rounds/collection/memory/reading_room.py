@@ -69,10 +69,10 @@ class ReadingRoom:
     def keep_index(self, size: int) -> Iterator[None]:
         """Reserve room for an index, which stays in memory while its files' headers are read.
 
-        Call it before ``take``, because the opposite order could deadlock.
+        An index names every tensor, so this also limits the tensors of the headers that are not
+        joined yet. Call it before ``take``, because the opposite order could deadlock.
         """
-        if size <= LARGE_BYTES:
-            yield
-            return
-        with self._indexes.take(size), _large_indexes.take(size):
+        own = self._indexes.take(size) if size else nullcontext()
+        shared = _large_indexes.take(size) if size > LARGE_BYTES else nullcontext()
+        with own, shared:
             yield
