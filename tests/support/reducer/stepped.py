@@ -132,9 +132,11 @@ class Case:
         else:
             self.updates[source][number] = encoding, bytes(data)
 
-    def task(self, server, part_bytes=1 << 30, range_bytes=1 << 20):
+    def task(self, server, part_bytes=1 << 30, range_bytes=1 << 20, **tuning):
         """Store the inputs, and return the task after a round trip through its validation."""
-        return ReduceTask.from_json(self._task(server, part_bytes, range_bytes).to_json())
+        task = self._task(server, part_bytes, range_bytes)
+        task = replace(task, tuning=replace(task.tuning, **tuning))
+        return ReduceTask.from_json(task.to_json())
 
     def _task(self, server, part_bytes, range_bytes):
         def source(role, name, body, weight=1, extents=None, **options):

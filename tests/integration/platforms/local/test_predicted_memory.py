@@ -215,6 +215,19 @@ def test_whole_part_of_int1_patch_fits_smallest_function(method, dtype, memory_m
     check_encoded_round(method, "Int1", dtype, "int1", rows=38 * 1024, memory_mib=memory_mib)
 
 
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("method", "patch", "dtype"),
+    [("FedAdam", "Int1", "F32"), soak("FedAdam", "Int1", "BF16"), soak("FedAvgM", "Int4", "F32")],
+)
+def test_parts_in_files_stay_within_the_predicted_memory(method, patch, dtype):
+    sizes = {"rows": 38 * 1024, "memory_mib": 128}
+    peak, predicted, sizing = run_encoded_round(method, patch, dtype, patch.lower(), **sizes)
+    assert sizing.has_parts_in_files
+    # The prediction also counts pages on their way to the disk, which no process owns.
+    assert 0.6 * predicted < peak <= predicted
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(240)
 def test_second_part_buffer_adds_the_predicted_memory():

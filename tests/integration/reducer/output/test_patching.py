@@ -64,6 +64,14 @@ def test_bits_do_not_depend_on_blocks_or_parts(server, name, patches):
     check(server, case, range_bytes=4096, part_bytes=9001)
 
 
+@crossed(name=ROUNDS, is_streamed=[False, True])
+def test_bits_are_the_same_with_parts_in_files(server, name, is_streamed):
+    case = Case.random(MODEL, **ROUNDS[name])
+    case.state = check(server, case, has_parts_in_files=True)[1:-1]
+    sizes = {"range_bytes": 4096, "part_bytes": 9001}
+    check(server, case, has_parts_in_files=True, is_streamed=is_streamed, **sizes)
+
+
 @pytest.mark.parametrize("name", ["noisy", "even median", soak("trimmed"), soak("bulyan"), "yogi"])
 def test_encoded_updates_are_patched(server, name):
     case = Case.random(MODEL, encodings=("int4", "BF16", None, "int8", "F64"), **ROUNDS[name])
