@@ -181,8 +181,13 @@ def _plan_rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
     peak = function["predicted_peak_bytes"]
     cap = function["memory_mib"]
     yield "memory per function", f"{format_mib(peak)} predicted, {cap} MiB allowed"
+    if "disk_mib" in function:
+        files = f"{function['disk_mib']} MiB of temporary files"
+        avoided = f"memoryMiB {function['memory_mib_without_files']} would avoid them"
+        yield "disk per function", f"{files}; {avoided}"
     if "held_bytes" in function:
-        yield "held in memory", _held_parts(function["held_bytes"])
+        place = "on disk" if "disk_mib" in function else "in memory"
+        yield f"held {place}", _held_parts(function["held_bytes"])
     if function.get("has_second_buffer"):
         yield (
             "spare memory",

@@ -51,6 +51,8 @@ class FunctionSection(TypedDict):
     recommended_memory_mib: NotRequired[int]
     has_second_buffer: NotRequired[bool]
     held_bytes: NotRequired[dict[str, int]]
+    disk_mib: NotRequired[int]
+    memory_mib_without_files: NotRequired[int]
 
 
 class SizingSection(TypedDict):

@@ -225,6 +225,9 @@ def _add_work(
         document["function"]["held_bytes"] = _held_bytes(plan)
     if _effective_sizing(plan, spec.function.memory_mib).has_second_buffer:
         document["function"]["has_second_buffer"] = True
+    if disk_mib := plan.disk_mib(spec.function.memory_mib):
+        document["function"]["disk_mib"] = disk_mib
+        document["function"]["memory_mib_without_files"] = plan.memory_mib_without_files
     document["plan"] = {
         "parts": len(plan.parts),
         "part_bytes": plan.sizing.part_bytes,
@@ -319,7 +322,9 @@ def _effective_sizing(plan: Plan, memory_mib: int) -> memory.Sizing:
     """Return what the largest shard uses: any second buffer, and no more prefetches than reads."""
     parts = max(last - first + 1 for first, last in plan.shards)
     reads = parts * -(-plan.sizing.part_bytes // plan.sizing.range_bytes) * len(plan.tasks.keys)
-    sizing = plan.with_second_buffer(plan.sizing, memory_mib) if parts > 1 else plan.sizing
+    sizing = plan.fitted(memory_mib) or plan.sizing
+    if parts > 1:
+        sizing = plan.with_second_buffer(sizing, memory_mib)
     return replace(sizing, prefetch=min(sizing.prefetch, max(1, reads - 1)))
 
 
