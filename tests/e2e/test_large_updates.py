@@ -1,19 +1,24 @@
-"""Aggregate a model of 1 GiB in the smallest pods.
+"""Aggregate models of up to 1 GiB in the smallest pods.
 
 The store needs 14 GB of disk, so these tests run only with E2E_LONG=1.
 """
 
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import chain
 
 import numpy as np
 import pytest
 import urllib3
+from support import compressed_series
 from support.e2e.federation import MIB
 from support.e2e.figures import measured
 from support.e2e.namespace import Namespace
+from support.e2e.series import Series
 
 from gradsharding.api.spec import parse_round
+from gradsharding.client import Store
 from gradsharding.errors import RoundFailed
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.encoding import chosen_encodings, describe
@@ -144,3 +149,73 @@ def test_int8_with_fedadam_fits_the_least_memory_that_the_planner_accepts(federa
         set_least_memory(bucket, resource)
         manifest = run_and_verify(place, federation, resource)
     assert manifest["state_before"].keys() >= {"momentum", "variance", "residual"}
+
+
+class WithinAPart:
+    """Matches every request of the first pod that has folded some blocks of its first part."""
+
+    READS = 12
+
+    def __init__(self):
+        self._reads = Counter()
+        self._address = None
+
+    def __call__(self, request):
+        if self._address is None and request.is_from_reducer and request.method == "GET":
+            self._reads[request.client] += 1
+            if self._reads[request.client] == self.READS:
+                self._address = request.client
+        return request.client == self._address
+
+
+def kill_held_pod(place, hold):
+    """Wait for a held request, and kill the pod that has sent it. Return that pod's spec."""
+    address = hold.wait(seconds=600)[0].client
+    (pod,) = (pod for pod in place.function_pods() if pod["status"].get("podIP") == address)
+    place.kubectl("delete", "pod", pod["metadata"]["name"], "--grace-period=0", "--force")
+    return pod["spec"]
+
+
+def test_int1_with_fedadam_keeps_its_parts_in_files_and_survives_a_killed_pod(
+    watched, proxy, place, tmp_path
+):
+    bucket = watched.bucket
+    store = watched.store
+    clients = compressed_series.CLIENTS
+    initial = compressed_series.put_initial_model(bucket, rows=512 * MIB // 4000 + 1)
+    changes = {
+        "updates_minCount": clients,
+        "updates_maxCount": clients,
+        "aggregation": {"method": "FedAdam"},
+        "output_statePrefix": "training/{round}/state/",
+        "function": {"memoryMiB": MEMORY_MIB, "maxConcurrency": 2, "timeoutSeconds": 600},
+    }
+    hold = proxy.hold(WithinAPart())
+    series = Series(
+        place,
+        watched,
+        "int1",
+        changes,
+        rounds=compressed_series.ROUNDS,
+        initialModel={"key": initial},
+        compression="Int1",
+    )
+    access = Store(store.endpoint, watched.name, *store.keys, region=store.region)
+    with ThreadPoolExecutor(1) as pool:
+        killing = pool.submit(kill_held_pod, place, hold)
+        compressed_series.train_and_check(access, bucket, tmp_path, "Int1", round_seconds=600)
+        killed = killing.result()
+    assert series.until_reason("Finished")["status"] == "True"
+
+    limits = killed["containers"][0]["resources"]["limits"]
+    assert limits == {"memory": f"{MEMORY_MIB}Mi", "ephemeral-storage": "1Gi"}
+    uploaders = {request.client for request in proxy.log if request.is_part}
+    assert hold.requests[0].client not in uploaders, "the pod had finished a part"
+    first, second = (watched.document(f"training/{n}/model.safetensors") for n in (1, 2))
+    outcomes = {attempt["outcome"] for attempt in first["attempts"] + second["attempts"]}
+    assert outcomes - {"Done", "Partial"}, "the kill has cost no invocation"
+    assert "OutOfMemory" not in outcomes
+    assert second["output"]["bytes"] > 512 * MIB
+    peak_mib = max(manifest["max_reducer_rss_bytes"] for manifest in (first, second)) / MIB
+    assert 0 < peak_mib < MEMORY_MIB
+    measured("peak of a reducer with Int1 and FedAdam on 512 MiB", peak_mib, "MiB", MEMORY_MIB)

@@ -29,7 +29,7 @@ def put_initial_model(bucket, rows):
     return key
 
 
-def train_and_check(store, bucket, folder, compression):
+def train_and_check(store, bucket, folder, compression, round_seconds=120):
     """Follow the series to its end. Check the bytes in both directions, then verify each round."""
     clients = [
         Federation(store, POINTER, client=f"client-{i}", state_dir=folder / f"state-{i}")
@@ -38,7 +38,7 @@ def train_and_check(store, bucket, folder, compression):
     ratio = {"Int8": 3.5, "Int4": 6, "Int1": 20}[compression]
     for number in range(1, ROUNDS + 2):
         for index, client in enumerate(clients):
-            now = client.wait(timeout_seconds=120, poll_seconds=0.1)
+            now = client.wait(timeout_seconds=round_seconds, poll_seconds=0.1)
             assert (now.model.key, now.compression) == (MODEL.format(round=number - 1), compression)
             path = folder / f"model-{index}.safetensors"
             downloaded = client.download(path)

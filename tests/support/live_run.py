@@ -26,7 +26,9 @@ _QUICK = Timing(shortest=0.05, quickest=0.02, longest=0.05, ask_again=0.001)
 class LiveRun:
     """A context manager that stops the run. ``messages`` has its notes and warnings."""
 
-    def __init__(self, bucket, folder, awaits_store=True):
+    def __init__(self, bucket, folder, awaits_store=True, platform=InlinePlatform, tuning=SMALL):
+        self._platform = platform
+        self._tuning = tuning
         self._awaits_store = awaits_store
         self.bucket = bucket
         self.path = folder / "series.yaml"
@@ -88,8 +90,8 @@ class LiveRun:
         file = SeriesFile(self.path, series, say, say, itertools.count(0, SETTLE_SECONDS).__next__)
         runtime = Runtime(
             open_buckets=lambda *_: (bucket, bucket),
-            open_platform=lambda *_: InlinePlatform(bucket.origin),
-            tuning=SMALL,
+            open_platform=lambda *_: self._platform(bucket.origin),
+            tuning=self._tuning,
             timing=_QUICK,
             awaits_store=self._awaits_store,
         )

@@ -17,6 +17,7 @@ from gradsharding.series.actions import (
     Hold,
     OwnedRound,
     Reconnect,
+    Resize,
     RetryRound,
     Wait,
     attempt_to_record,
@@ -279,4 +280,27 @@ def test_round_with_old_store_settings_keeps_its_attempt(store, state, suspend, 
     spec = current.round(2, 1)
     spec = replace(spec, store=replace(spec.store, **store))
     round_ = replace(owned(2, tries=2), spec=spec, **state)
+    assert next_action(current, AT_2, {2: round_}, (2, 2)) == action(round_)
+
+
+@pytest.mark.parametrize(
+    ("added_mib", "blocked_by", "suspend", "action"),
+    [
+        (1, Reason.DISK_UNUSABLE, False, Resize),
+        (1, Reason.FEATURE_DISABLED, False, Resize),
+        (1, Reason.FUNCTION_OUTDATED, False, Resize),
+        (-1, Reason.FUNCTION_TOO_SMALL, False, Resize),
+        (0, Reason.DISK_UNUSABLE, False, Wait),
+        (1, Reason.DISK_UNUSABLE, True, Wait),
+        (1, Reason.STORE_UNREACHABLE, False, Wait),
+        (1, None, False, Wait),
+    ],
+)
+def test_new_memory_reaches_only_a_round_that_waits_for_its_platform(
+    added_mib, blocked_by, suspend, action
+):
+    current = parsed(suspend=suspend)
+    spec = current.round(2, 1)
+    earlier = replace(spec.function, memory_mib=spec.function.memory_mib - added_mib)
+    round_ = replace(owned(2, tries=2), spec=replace(spec, function=earlier), blocked_by=blocked_by)
     assert next_action(current, AT_2, {2: round_}, (2, 2)) == action(round_)

@@ -344,6 +344,21 @@ def test_commands_report_changes(aws, role, tmp_path, capsys):
     assert run("remove")[1]["reason"] == "Absent"
 
 
+def test_ephemeral_storage_stays_until_it_is_given_again(aws, role, tmp_path, capsys):
+    wiring = Wiring(build=lambda directory, target, methods: package(tmp_path))
+
+    def deploy(*options):
+        assert main(["lambda", "deploy", "--function", NAME, "--json", *options], wiring) == 0
+        return json.loads(capsys.readouterr().out)["changes"]
+
+    deploy("--role", role, "--allow-origin", ORIGIN, "--ephemeral-storage", "2048")
+    assert configuration(aws)["EphemeralStorage"] == {"Size": 2048}
+    assert [change["setting"] for change in deploy("--memory", "512")] == ["memory MB"]
+    # moto ignores this setting in an update, so only the reported change can be checked.
+    change = {"setting": "ephemeral storage MB", "before": "2048", "after": "512"}
+    assert deploy("--ephemeral-storage", "512") == [change]
+
+
 def test_deploy_records_methods_and_warns_when_it_removes_one(aws, deployed, tmp_path, capsys):
     wiring = Wiring(build=lambda directory, target, methods: package(tmp_path))
 

@@ -100,7 +100,7 @@ def test_successful_response():
         (502, b"read tcp: read: connection reset by peer", FunctionFailed, "502"),
         (502, b"EOF", FunctionFailed, "502"),
         (503, b"queue full", Throttled, "503"),
-        (504, b"activator request timeout", TimedOut, "0 s of its 300 s"),
+        (504, b"activator request timeout", TimedOut, "of its 300 s"),
         (500, b'{"error": "OutOfMemory: no thread"}', OutOfMemory, "no thread"),
         (500, b'{"error": "a bug"}', FunctionFailed, "a bug"),
         (400, b'{"error": "task.parts: missing"}', FunctionFailed, "task.parts: missing"),
@@ -113,6 +113,23 @@ def test_failure_is_classified(status, body, kind, text):
     _, error = invoke(status, body, {"Location": "http://127.0.0.1:1/"} if status == 301 else None)
     assert type(error) is kind
     assert text in error.detail
+
+
+@pytest.mark.parametrize(("timeout_seconds", "names_ingress"), [(300, True), (0, False)])
+def test_only_an_early_504_names_the_ingress(timeout_seconds, names_ingress):
+    async def run():
+        async def respond(request):
+            return web.Response(status=504, body=b"upstream request timeout")
+
+        async with world(respond, ready=False) as here:
+            platform = await here.make()
+            await platform.prepare(replace(FUNCTION, timeout_seconds=timeout_seconds))
+            with pytest.raises(TimedOut, match=r"after \d+ s") as caught:
+                await platform.invoke(Task(), 1)
+        return caught.value
+
+    error = asyncio.run(run())
+    assert ("ingress" in error.detail) == bool(error.remedy) == names_ingress
 
 
 def test_timeout_while_waiting_for_pod_is_throttling():

@@ -1,0 +1,154 @@
+"""The volume for temporary files: its Service, and what users read if it is unavailable."""
+
+import asyncio
+import json
+from dataclasses import replace
+
+import pytest
+from aiohttp import web
+from kubernetes.aio.client import V1ObjectMeta, V1Pod, V1PodCondition, V1PodStatus
+from support.knative_platform import FUNCTION, Task, refusal, world
+from support.parts_in_files import with_files
+
+from gradsharding.errors import RoundFailed
+from gradsharding.platforms.base import DiskFailed, FunctionFailed
+from gradsharding.platforms.knative.service import PodSettings, build_service, service_name
+from gradsharding.reason import Reason
+
+PODS = PodSettings("image")
+ON_DISK = with_files(FUNCTION)
+MORE_MEMORY = "memoryMiB to 720"
+DISABLED = (
+    'admission webhook "validation.webhook.serving.knative.dev" denied the request: validation '
+    "failed: EmptyDir volume support is disabled, but found EmptyDir volume scratch: \n"
+    "must not set the field(s): spec.template.spec.volumes[0].emptyDir"
+)
+POLICY = "ValidatingAdmissionPolicy 'volumes' denied request: emptyDir is not allowed"
+
+
+def pod_of(function, pods=PODS):
+    return build_service(function, pods, "ns", [], "")["spec"]["template"]["spec"]
+
+
+def test_function_without_files_keeps_the_name_of_earlier_releases():
+    assert service_name(FUNCTION, PODS) == "reducer-256-5d06bbab4a"
+
+
+def test_volume_is_all_that_a_function_with_files_adds():
+    pods = replace(PODS, node_selector={"pool": "spot"}, security_context={"runAsUser": 1000})
+    pod = pod_of(ON_DISK, pods)
+    (reducer,) = pod["containers"]
+    assert pod.pop("volumes") == [{"name": "scratch", "emptyDir": {"sizeLimit": "1Gi"}}]
+    assert reducer.pop("volumeMounts") == [{"name": "scratch", "mountPath": "/scratch"}]
+    assert reducer["env"].pop() == {"name": "TMPDIR", "value": "/scratch"}
+    assert reducer["resources"]["requests"].pop("ephemeral-storage") == "1Gi"
+    assert reducer["resources"]["limits"].pop("ephemeral-storage") == "1Gi"
+    assert pod == pod_of(FUNCTION, pods)
+
+
+@pytest.mark.parametrize(("disk_mib", "size"), [(1, "1Gi"), (896, "1Gi"), (897, "2Gi")])
+def test_functions_share_a_service_if_their_files_and_logs_need_as_many_gib(disk_mib, size):
+    function = replace(with_files(FUNCTION, disk_mib), memory_mib_without_files=disk_mib)
+    assert pod_of(function)["volumes"][0]["emptyDir"]["sizeLimit"] == size
+    name = service_name(function, PODS)
+    assert name != service_name(FUNCTION, PODS)
+    assert (name == service_name(ON_DISK, PODS)) == (size == "1Gi")
+
+
+def call_with_refusal(method, error, function=ON_DISK):
+    def refuse(verb, _manifest):
+        if verb == "create":
+            raise error
+
+    async def run():
+        async with world(ready=False) as here:
+            here.api.refuse = refuse
+            await getattr(await here.make(), method)(function)
+            return here.api
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("method", ["check_usable", "prepare"])
+@pytest.mark.parametrize(
+    ("status", "message", "reason", "remedies"),
+    [
+        (400, DISABLED, "FeatureDisabled", ["podspec-volumes-emptydir", "spec.config.features"]),
+        (422, POLICY, "FunctionRejected", ["1 GiB of ephemeral storage"]),
+        (403, POLICY, "FunctionRejected", ["1 GiB of ephemeral storage"]),
+    ],
+)
+def test_forbidden_volume_names_its_remedies(method, status, message, reason, remedies):
+    with pytest.raises(RoundFailed) as caught:
+        call_with_refusal(method, refusal(status, message))
+    assert caught.value.reason == reason
+    for text in (*remedies, MORE_MEMORY, "600 MiB", message):
+        assert text in caught.value.message
+
+
+@pytest.mark.parametrize("error", [refusal(409, "exists"), refusal(422, "an owner is required")])
+def test_early_check_judges_only_the_volume(error):
+    api = call_with_refusal("check_usable", error)
+    assert (api.calls, api.services) == (["get", "validate"], {})
+
+
+def test_early_check_of_a_function_without_files_only_reads():
+    assert call_with_refusal("check_usable", refusal(400, DISABLED), FUNCTION).calls == ["get"]
+
+
+def failures_of(status, body, pods=(), function=ON_DISK):
+    """Return the errors of two invocations that get the same response."""
+
+    async def respond(_request):
+        return web.Response(status=status, body=body)
+
+    async def run():
+        async with world(respond, ready=False) as here:
+            here.api.pods = list(pods)
+            platform = await here.make()
+            await platform.prepare(function)
+            calls = (platform.invoke(Task(), attempt) for attempt in (1, 2))
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    return asyncio.run(run())
+
+
+def test_full_disk_names_its_remedies():
+    error, _ = failures_of(500, json.dumps({"error": "only 3 MiB are free", "cause": "disk"}))
+    assert type(error) is DiskFailed
+    for text in ("only 3 MiB are free", "nodes", MORE_MEMORY):
+        assert text in error.detail
+
+
+@pytest.mark.parametrize(
+    ("resource", "function", "blamed"),
+    [("ephemeral-storage", ON_DISK, 1), ("memory", ON_DISK, 0), ("ephemeral-storage", FUNCTION, 0)],
+)
+def test_eviction_for_disk_space_explains_one_lost_invocation(resource, function, blamed):
+    message = f"The node was low on resource: {resource}."
+    status = V1PodStatus(phase="Failed", reason="Evicted", message=message)
+    pod = V1Pod(metadata=V1ObjectMeta(name="p", uid="uid"), status=status)
+    kinds = [type(error) for error in failures_of(502, b"EOF", [pod], function)]
+    assert (kinds.count(DiskFailed), kinds.count(FunctionFailed)) == (blamed, 2 - blamed)
+
+
+@pytest.mark.parametrize(("resource", "is_advised"), [("ephemeral-storage", True), ("cpu", False)])
+def test_pod_that_lacks_storage_is_reported_with_the_remedies(resource, is_advised):
+    message = f"0/3 nodes are available: 3 Insufficient {resource}."
+    waiting = V1PodCondition(type="PodScheduled", status="False", message=message)
+    pod = V1Pod(metadata=V1ObjectMeta(name="p"), status=V1PodStatus(conditions=[waiting]))
+
+    async def run():
+        async with world(ready=False) as here:
+            here.api.pods = [pod]
+            platform = await here.make()
+            await platform.prepare(ON_DISK)
+            async with platform.turn("round"), asyncio.timeout(10):
+                while platform.trouble is None:
+                    await asyncio.sleep(0.01)
+                return platform.trouble
+
+    reason, cause = asyncio.run(run())
+    assert reason is Reason.FUNCTIONS_NOT_STARTING
+    assert message in cause
+    assert (MORE_MEMORY in cause) == is_advised
