@@ -1,0 +1,95 @@
+"""Run capped reducers on both ends of the largest models, on a store that generates their bytes."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+from support.generating_store import Workload, generating_bucket
+from support.real_models import kimi_k2, llama_405b
+from support.sweeps import soak
+
+from gradsharding.api.spec import parse_round
+from gradsharding.execution.functions import function_spec, with_disk
+from gradsharding.execution.task_builder import TaskBuilder
+from gradsharding.planning.sizing import memory
+from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.state.step import Calls
+from gradsharding_reducer.task import Outcome
+
+MEMORY_MIB = 128
+TIMEOUT_SECONDS = 900
+ONE_PART_SECONDS = 1.0
+"""A reducer always attempts its first part, and then stops if this budget is spent."""
+
+
+@pytest.mark.parametrize(
+    ("model", "method", "sites"),
+    [(llama_405b, "FedAvg", 20), (kimi_k2, "FedAdam", 3), soak(kimi_k2, "FedAdam", 20)],
+)
+def test_first_and_last_parts_match_numpy_in_predicted_memory(model, method, sites):
+    workload = Workload(model(), sites, method)
+    with generating_bucket(workload) as (store, bucket):
+        round_ = new_round(workload, bucket)
+        plan = plan_of(round_)
+        first, last = asyncio.run(reduce_both_ends(round_, plan))
+
+    assert (first.outcome, last.outcome) == (Outcome.PARTIAL, Outcome.DONE)
+    assert store.faults == []
+    for key in output_keys(plan, plan.parts[0]):
+        part = store.parts(key, plan.uploads[key])[1].compared
+        assert part.header
+        assert workload.outputs[key].fault_at(part, 0) is None
+    for key in output_keys(plan, plan.parts[-1]):
+        expected = workload.outputs[key]
+        *_, uploaded = store.parts(key, plan.uploads[key]).values()
+        part = uploaded.compared
+        assert expected.fault_at(part, len(expected.data) - part.data_bytes) is None
+
+    footprint = plan.tasks.footprint(plan.task_bytes)
+    predicted = footprint.predict_peak(plan.sizing, width=plan.tasks.width)
+    assert plan.sizing.has_parts_in_files
+    assert predicted <= memory.usable(MEMORY_MIB)
+    # The prediction includes pages on their way to the disk, which are not resident in the process.
+    for result in (first, last):
+        assert 0.7 * predicted <= result.peak_rss_bytes <= predicted
+
+
+def new_round(workload, bucket):
+    resource = workload.resource(
+        {"endpoint": bucket.origin},
+        bucket.name,
+        memoryMiB=MEMORY_MIB,
+        timeoutSeconds=TIMEOUT_SECONDS,
+    )
+    options = RoundOptions(started=0.0, wait=False)
+    return Round(parse_round(resource), "uid", bucket, bucket, options)
+
+
+def plan_of(round_):
+    while (step := round_.reconcile(Calls())).plan is None:
+        assert step.finished is None, step.finished
+    return step.plan
+
+
+async def reduce_both_ends(round_, plan):
+    """Return the results of the model's first part and of its last."""
+    context = round_.context
+    bucket = context.output
+    build = TaskBuilder(context.keys, bucket, bucket, TIMEOUT_SECONDS, startup_seconds=0.0)
+    # The task is that of the whole shard, so that anything which grows with a shard shows.
+    first = build(plan, 0, plan.shard_parts(0), plan.sizing)
+    first = replace(first, budget_seconds=ONE_PART_SECONDS)
+    last = build(plan, len(plan.shards) - 1, plan.parts[-1:], plan.sizing)
+    function = function_spec(context.spec, bucket, bucket, None, shards=1)
+    platform = LocalPlatform()
+    await platform.prepare(with_disk(function, plan))
+    try:
+        return [await platform.invoke(task, 1) for task in (first, last)]
+    finally:
+        await platform.release()
+
+
+def output_keys(plan, part):
+    """Return the keys of the objects that have this part: a file of the model, and any state."""
+    return [plan.model_file(part.number).key, *(vector.key for vector in plan.vectors)]
