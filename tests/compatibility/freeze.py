@@ -28,6 +28,7 @@ from compatibility import (
     python_trial,
     sampled_series,
     series_records,
+    silent_members,
     site_pod,
     trial,
 )
@@ -237,6 +238,7 @@ def recordings(release):
     yield "federations/grown.json", grown_sample.record(release)
     yield "python-trial.json", python_trial.record(release)
     yield "flower-trial.json", flower_trial.record(release)
+    yield "federations/silent.json", silent_members.record(release)
 
 
 def changed_descriptions(described):

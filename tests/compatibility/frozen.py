@@ -27,6 +27,7 @@ RELEASES = (
     "bfc6f79a",
     "32e41800",
     "14a216d6",
+    "75c5137d",
 )
 LATEST = RELEASES[-1]
 

@@ -36,5 +36,6 @@ RELEASES = {
         EarlierRelease("bfc6f79a", "0.5.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("32e41800", "0.6.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("14a216d6", "0.7.0", has_invitations=True, has_outdated_reducer=False),
+        EarlierRelease("75c5137d", "0.8.0", has_invitations=True, has_outdated_reducer=False),
     )
 }
