@@ -57,6 +57,11 @@ SUITES = {
         "Does `plan` predict each method's memory?",
         "Minutes; 5 GB of disk",
     ),
+    "part_files": Suite(
+        "suites.micro.part_files",
+        "How much slower is a function that keeps its parts in temporary files?",
+        "5 minutes; 5 GB of disk",
+    ),
     "custom_methods": Suite(
         "suites.micro.custom_methods",
         "What does a user's own function cost beside the built-in median?",
