@@ -130,7 +130,7 @@ lint: .venv/ready  ## Run ruff, mypy, the import contracts and shellcheck
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	@command -v shellcheck >/dev/null || { echo "shellcheck is missing: install it, from your distribution or from conda-forge"; exit 1; }
-	shellcheck scripts/*.sh tests/e2e/kind/kind.sh tests/integration/cluster_scripts/stub.sh .ci/run
+	shellcheck scripts/*.sh tests/e2e/kind/kind.sh tests/integration/cluster_scripts/stub.sh tests/integration/cluster_scripts/ci_stub.sh .ci/run
 
 format: .venv/ready  ## Apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix .

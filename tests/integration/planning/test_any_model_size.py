@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 from functools import cache
 from itertools import product
+from pathlib import Path
 
 import pytest
 from support import real_models
@@ -21,7 +22,12 @@ from gradsharding_reducer.task import Extent
 
 IN_MEMORY = Tuning(allows_files=False)
 PLATFORMS = {"Knative": {}, "Lambda": LAMBDA}
-MODELS = ["llama_70b", "llama_405b", "deepseek_v3", "kimi_k2"]
+MODELS = {
+    "llama_70b": "Llama 70B",
+    "llama_405b": "Llama 405B",
+    "deepseek_v3": "DeepSeek-V3",
+    "kimi_k2": "Kimi-K2",
+}
 ROUNDS = [
     ("FedAvg", None),
     ("FedAvgM", None),
@@ -58,6 +64,12 @@ def plan_in_128_mib(layout, participants, patch, method, tuning=DEFAULT, **funct
     return plan
 
 
+def documented_disk_mib(model):
+    page = (Path(__file__).parents[3] / "docs/reference/limits.md").read_text()
+    [row] = re.findall(rf"^\| {MODELS[model]}[^|]*\|(.*)\|$", page, re.MULTILINE)
+    return [int(cell.replace(",", "")) for cell in row.split("|")]
+
+
 def assert_runs_in_128_mib(plan):
     sizing = plan.fitted(128)
     assert plan.tasks.footprint(plan.task_bytes).predict_peak(sizing) <= memory.usable(128)
@@ -82,6 +94,8 @@ def test_largest_models_fit_128_mib(model, method, patch, sites, platform):
     function = {"timeoutSeconds": 900, **PLATFORMS[platform]}
     plan = plan_in_128_mib(layout, participants, patch, method, **function)
     assert_runs_in_128_mib(plan)
+    if (sites, platform) == (20, "Knative"):
+        assert plan.disk_mib(128) == documented_disk_mib(model)[ROUNDS.index((method, patch))]
 
 
 @pytest.mark.parametrize("platform", PLATFORMS)

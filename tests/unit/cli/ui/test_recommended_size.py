@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import re
 from dataclasses import replace
 
 import pytest
@@ -118,6 +119,17 @@ def test_peak_includes_a_second_buffer_only_if_it_fits(bucket, plan, printed):
     assert small["predicted_peak_bytes"] < 256 << 20 < two_parts < large["predicted_peak_bytes"]
     assert "has_second_buffer" not in small
     assert "spare memory" in printed(int1_series(1024), "--estimate")
+
+
+def test_plan_shows_the_disk_space_and_the_memory_that_avoids_it(bucket, plan, printed):
+    put_model(bucket)
+    function = plan(int1_series(128), "--estimate")["function"]
+    disk_mib = function["disk_mib"]
+    enough = function["memory_mib_without_files"]
+    assert function["predicted_peak_bytes"] < 128 << 20
+    assert disk_mib == pytest.approx(sum(function["held_bytes"].values()) / 2**20, abs=1)
+    assert re.search(f"disk.* {disk_mib} MiB.* {enough} ", printed(int1_series(128), "--estimate"))
+    assert "disk_mib" not in plan(int1_series(enough), "--estimate")["function"]
 
 
 def test_second_buffer_shortens_the_estimate(bucket, plan, wired):
