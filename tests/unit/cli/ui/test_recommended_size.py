@@ -1,8 +1,8 @@
 """``plan`` recommends a function size on Lambda, and the round then gets what it was promised."""
 
 import json
-import shlex
 import re
+import shlex
 from dataclasses import replace
 
 import pytest
