@@ -43,7 +43,7 @@ def every_cut(exhaustive=False):
 SOON = Timing(ask_again=0.001)
 """Polls for a completed upload without delay."""
 
-NO_PAUSES = Pauses(first=0.0, longest=0.0, retry_after_hold=0.0, batch_results=0.0)
+NO_PAUSES = Pauses(first=0.0, longest=0.0, retry_after_parking=0.0, batch_results=0.0)
 """Retries without delay, and reconciles after every invocation."""
 
 AT_ONCE = replace(NO_PAUSES, batch_results=60.0)

@@ -57,7 +57,7 @@ from gradsharding_reducer.task import Outcome, ReduceResult, ReduceTask
 
 log = logging.getLogger(__name__)
 
-_MAX_ATTEMPTS_WHILE_HELD = 1000
+_MAX_ATTEMPTS_DURING_PLATFORM_HOLD = 1000
 """Tests for a repair are billed, so a round records them until it has this many attempts."""
 
 Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
@@ -156,10 +156,10 @@ class Dispatcher:
             source_gone={
                 i: state.gone
                 for i, state in self._states.items()
-                if state.held is Outcome.SOURCE_GONE
+                if state.parked is Outcome.SOURCE_GONE
             },
             upload_gone=frozenset(
-                i for i, state in self._states.items() if state.held is Outcome.CANCELLED
+                i for i, state in self._states.items() if state.parked is Outcome.CANCELLED
             ),
             given_up={
                 i: GivenUp(state.missing, state.failure)
@@ -182,7 +182,7 @@ class Dispatcher:
     ) -> None:
         """Invoke every shard that has missing parts and is not running.
 
-        ``release`` lists held shards that may run again. ``ends`` comes from the snapshot on which
+        ``release`` lists parked shards that may run again. ``ends`` comes from the snapshot on which
         ``missing`` is based. A shard whose invocation has ended since may have finished, so it is
         neither retried nor failed until the next reconciliation has read its record.
         """
@@ -212,10 +212,10 @@ class Dispatcher:
             if shard in release:
                 state = replace(
                     state,
-                    held=None,
+                    parked=None,
                     gone=None,
                     tries=state.tries + 1,
-                    not_before=now + pauses.retry_after_hold,
+                    not_before=now + pauses.retry_after_parking,
                 )
             if where != state.missing:
                 self._last_progress = now
@@ -238,7 +238,7 @@ class Dispatcher:
             self._states[shard] = state
             if state.failure is not before.failure:
                 self.changed.set()  # only a reconciliation can end the round
-            if shard not in self._tasks and state.held is None and state.failure is None:
+            if shard not in self._tasks and state.parked is None and state.failure is None:
                 self._tasks[shard] = asyncio.create_task(
                     self._call(plan, digest, shard, parts, sizing)
                 )
@@ -320,7 +320,7 @@ class Dispatcher:
         """Whether the round only waits for other rounds to free a slot of a working function."""
         return bool(self._queueing) and not self._underway and not _blocks(self._platform.trouble)
 
-    def hold(self) -> None:
+    def cancel_queued(self) -> None:
         """Cancel queued invocations. Running ones finish, and their results count."""
         self._wanted = frozenset()
         for task in self._tasks.values():
@@ -412,7 +412,7 @@ class Dispatcher:
             return False
         has_parts = isinstance(end, ReduceResult) and bool(end.parts)
         if self._tests_repair and not has_parts:
-            return len(self._attempts) < _MAX_ATTEMPTS_WHILE_HELD
+            return len(self._attempts) < _MAX_ATTEMPTS_DURING_PLATFORM_HOLD
         return True
 
     async def _invoke(self, task: ReduceTask) -> ReduceResult:

@@ -26,7 +26,7 @@ from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.execution.waker import Waker
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import FunctionSpec, Platform, Wakes
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.forecast import Forecast
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context
@@ -110,7 +110,7 @@ class RoundDriver:
         dispatcher = self.dispatcher
         self.begin_reconciliation()
         if intent is Intent.SUSPEND:
-            dispatcher.hold()
+            dispatcher.cancel_queued()
         calls = dispatcher.snapshot()
         step = await self._reconcile(calls, intent)
         self._is_collecting = step.until is not None
@@ -212,7 +212,7 @@ class RoundDriver:
 
         def report(error: StoreError) -> None:
             if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
-                blocker = (Reason.STORE_DENIED, str(error).removesuffix("."))
+                blocker = Blocker(Reason.STORE_DENIED, str(error).removesuffix("."))
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
             elif isinstance(error, WriteFailed):
                 _outage_log.warning("waiting for the store: %s", error)

@@ -38,7 +38,7 @@ class Pauses:
     longest: float = 30.0
     """Maximum backoff before jitter, unless the platform requests more."""
 
-    retry_after_hold: float = 1.0
+    retry_after_parking: float = 1.0
     """Delay before retrying a shard whose source or upload turned out to exist."""
 
     busy: float = 600.0
@@ -82,7 +82,7 @@ class ShardState:
     waits: int = 0
     """Consecutive Throttled or Unreachable results."""
     not_before: float = 0.0
-    held: Outcome | None = None
+    parked: Outcome | None = None
     """SourceGone or Cancelled: do not retry until a reconciliation has checked the cause."""
     gone: int | None = None
     """The participant that SourceGone named."""
@@ -132,12 +132,12 @@ def after(
             return replace(state, tries=state.tries + 1, denied=0, waits=0)
         case ReduceResult(outcome=Outcome.SOURCE_GONE):
             return replace(
-                state, held=Outcome.SOURCE_GONE, gone=end.refusal.source if end.refusal else None
+                state, parked=Outcome.SOURCE_GONE, gone=end.refusal.source if end.refusal else None
             )
         case ReduceResult(outcome=Outcome.CANCELLED) if (
             end.refusal and end.refusal.url is UrlKind.PART
         ):
-            return replace(state, held=Outcome.CANCELLED)
+            return replace(state, parked=Outcome.CANCELLED)
         case ReduceResult(outcome=Outcome.DENIED):
             if state.denied:
                 return replace(state, failure=_denial(end.refusal))

@@ -215,7 +215,7 @@ async def _clean_store(
             while (done := await _remove(reconciler, guard, body)).observed.finished is None:
                 if done.observed.blocker and guard.excludes_leftovers(body):
                     return True
-                blocker = done.observed.blocker[1] if done.observed.blocker else ""
+                blocker = done.observed.blocker.message if done.observed.blocker else ""
                 await reconciler.wait(done.delay)
     except TimeoutError:
         _report_leftovers(reconciler, body, blocker or f"timed out after {seconds:.0f} s")

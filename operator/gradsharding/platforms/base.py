@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from gradsharding.api.platforms import Capabilities
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ReduceResult, ReduceTask
 
@@ -54,8 +54,9 @@ class FunctionSpec:
 
 
 WaitReason = tuple[Reason, str]
-"""A reason code and a message for the user. The reason is ``Reducing`` for a wait that needs no
-action. Any other reason blocks the round, and fails it if it persists."""
+"""A ``Blocker``, or a plain tuple of a reason code and a message for the user. The reason is
+``Reducing`` for a wait that needs no action. Any other reason blocks the round, and fails it if it
+persists."""
 
 MAX_MESSAGE_CHARACTERS = 900
 
@@ -70,9 +71,9 @@ def one_line(text: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:
     return line if len(line) <= limit else f"{line[: limit - 3]}..."
 
 
-def not_starting(message: str) -> WaitReason | None:
+def not_starting(message: str) -> Blocker | None:
     """Return a FunctionsNotStarting report, or None if the message is empty."""
-    return (Reason.FUNCTIONS_NOT_STARTING, one_line(message)) if message else None
+    return Blocker(Reason.FUNCTIONS_NOT_STARTING, one_line(message)) if message else None
 
 
 T = TypeVar("T")

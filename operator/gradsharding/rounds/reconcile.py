@@ -42,7 +42,7 @@ from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import check_patch
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason import AnyReason, Blocker, Reason
 from gradsharding.rounds.collection.base_model import (
     BaseInputs,
     are_pinned,
@@ -97,6 +97,7 @@ from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, Timing
 from gradsharding.rounds.timer import CollectionTimer
+from gradsharding.rounds.wait_policy import WaitPolicy
 from gradsharding.store import Bucket
 from gradsharding_reducer.task import ContractError
 
@@ -113,17 +114,11 @@ block nor raise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RoundOptions:
-    """How a process runs a round.
+class RoundOptions(WaitPolicy):
+    """How a process runs a round, in addition to what it waits for.
 
     Attributes:
         started: Start of the active and collection deadlines, in Unix seconds.
-        keeps_deadline: Store the collection deadline, and prefer a stored one to ``started``. A
-            round that this process finds overdue without a quorum gets a new one.
-        keeps_result: Do not discard a manifest whose output is gone. Another runner of the series
-            may have finished the round, and pruned its model since.
-        awaits_platform: Wait for an unusable platform instead of failing.
-        awaits_store: Wait while the functions cannot use the store, or it takes no updates.
         leaves_cleanup: The caller cleans up a round that ends as Succeeded, so that it can
             announce the next round first.
         wait: If False, treat the collection deadline as reached.
@@ -132,24 +127,17 @@ class RoundOptions:
         unusable: Returns the ETags of updates that an earlier run could not use. The round waits
             for their replacements until the deadline.
         members: Replaces ``spec.members`` if they can change while the round collects.
-        awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
-            from its quorum.
         monotonic: Reveals jumps of ``clock``, which count as a restart of the process.
         check_store: Called before the first plan; raises StoreUnsupported.
         price: Computes the cost of the round, whether it succeeds or fails.
     """
 
     started: float
-    keeps_deadline: bool = False
-    keeps_result: bool = False
-    awaits_platform: bool = False
-    awaits_store: bool = False
     leaves_cleanup: bool = False
     wait: bool = True
     rerun: bool = False
     unusable: Callable[[], Collection[str]] = tuple
     members: CurrentMembers | None = None
-    awaits_silent: Callable[[], bool] = lambda: False
     monotonic: Callable[[], float] | None = None
     check_store: Callable[[Bucket, str], None] = lambda _bucket, _prefix: None
     price: Price = lambda _document: None
@@ -195,7 +183,7 @@ class Round:
         self._replacements = Replacements(options.unusable)
         self._completing = Completing(self.context)
         self._lost_digests = LostDigests(self.context)
-        self._hold = PlatformHold(
+        self._platform_hold = PlatformHold(
             self.context, awaits_platform=options.awaits_platform, awaits_store=options.awaits_store
         )
         self._write_probe = WriteProbe(self.context)
@@ -221,7 +209,6 @@ class Round:
             is_stored=options.keeps_deadline,
             monotonic=options.monotonic,
         )
-        self._deadline = self._timer.deadline
 
     @property
     def has_new_members(self) -> bool:
@@ -362,11 +349,9 @@ class Round:
             if terminal_failure is not None:
                 return fail(context, observation, terminal_failure, collected=self._collected)
         if listing.planned:
-            return self._hold.with_blocker(self._resume(observation))
+            return self._platform_hold.with_blocker(self._resume(observation))
         if intent is Intent.SUSPEND:
-            if self._exchange is not None:
-                self._exchange.restart()
-            self._deadline.discard(listing)
+            self._timer.suspend(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
         if self._write_probe.is_due and not self._has_all_updates(early):
@@ -380,11 +365,10 @@ class Round:
         if step.until is None:
             return step
         self._is_waiting = self._exchange is None
-        if self._options.keeps_deadline:
-            self._deadline.save()
+        self._timer.save()
         if self._options.awaits_store:
             step = self._write_probe.follow(step)
-        return replace(step, deadline=self._deadline.until)
+        return replace(step, deadline=self._timer.until)
 
     def _has_all_updates(self, early: _ListedUpdates | None) -> bool:
         """Return whether no site needs to write. The updates may have used up their bucket's quota."""
@@ -572,7 +556,7 @@ class Round:
             for key, upload in plan.uploads.items():
                 context.output.abort_upload(key, upload)
             return revise(context, observation, plan, decided.drop, decided.measured)
-        if held := self._hold.wait(observation, revision):
+        if held := self._platform_hold.wait(observation, revision):
             return held
         if decided is None:
             return reduce(context, observation, revision)
@@ -598,7 +582,7 @@ class Round:
             self._timer.take_over(begun, lambda: len(self._list_updates().accepted))
             self._peeks = UpdatePeeks(context, self._list_updates)  # its times may be obsolete
         if self._exchange is not None and base is not None:
-            deadline = self._deadline.until if self._options.wait else begun
+            deadline = self._timer.until if self._options.wait else begun
             renew = self._timer.renew if self._options.awaits_silent() else None
             poll = Poll(
                 base.layout, members or (), begun, deadline, lambda: self.has_new_members, renew
@@ -610,7 +594,7 @@ class Round:
         context = self.context
         collected = listed.collected
         begun = listed.begun
-        until = self._deadline.until
+        until = self._timer.until
         self._collected = collected
         limits = context.spec.updates
         accepted = len(collected.accepted)
@@ -633,8 +617,8 @@ class Round:
 
     def _wait(self, listed: _ListedUpdates, awaited: list[str]) -> Step:
         collected = listed.collected
-        until = self._deadline.until
-        started = min(self.started, self._deadline.started)  # the clock may have stepped back
+        until = self._timer.until
+        started = min(self.started, self._timer.started)  # the clock may have stepped back
         self._peeks.follow(collected, awaited, started=started, begun=listed.begun)
         self.peek_delay = self._peeks.peek_delay
         delay = self._waiting_delay(collected, listed.begun, until)
@@ -650,9 +634,9 @@ class Round:
         is_silent = self._silence(collected) is not None
         may_widen = spec.has_reserve and (is_silent or not spec.widenings)
         if may_widen and failure.reason is Reason.QUORUM_NOT_MET:
-            until = self._deadline.until
+            until = self._timer.until
             step = waiting_step(spec.updates, collected, [], until, context.timing.longest)
-            return replace(step, blocker=(Reason.AWAITING_SAMPLE, failure.message))
+            return replace(step, blocker=Blocker(Reason.AWAITING_SAMPLE, failure.message))
         if is_silent:
             self._timer.renew()
             return self._wait(listed, self._replacements.awaited(collected))
@@ -666,7 +650,7 @@ class Round:
     def _with_silence(self, step: Step, silence: Silence | None) -> Step:
         """Report the silent sites, once they have made the round miss a deadline."""
         # A sample's first growth is routine, but only silence makes it grow again.
-        is_overdue = self._deadline.renewals > 0 or self.context.spec.widenings > 1
+        is_overdue = self._timer.renewals > 0 or self.context.spec.widenings > 1
         if silence is None or not is_overdue:
             return step
         return replace(step, blocker=silence.blocker(step.message))

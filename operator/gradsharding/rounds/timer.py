@@ -1,5 +1,7 @@
 """Move a round's collection deadline, so that trouble which passes takes no time from its sites.
 
+Nothing else moves it: a round and its runner report what happened, and read the result.
+
 - While the store fails, the deadline stands still. In a series, it also does during a hang.
 - A runner that was absent renews a deadline that has passed without a quorum. It was absent if it
   has just started, if its clock has jumped, or if it was frozen until after the deadline.
@@ -48,9 +50,10 @@ class CollectionTimer:
         self._monotonic = monotonic
         self._exchange = exchange
         self._seconds = context.spec.updates.deadline_seconds
-        self.deadline = Deadline(context.output, context.keys, self._seconds, started)
+        self._deadline = Deadline(context.output, context.keys, self._seconds, started)
         self.was_absent = is_stored
         """Whether the round may have been without a runner, so that ``take_over`` is due."""
+        self._is_stored = is_stored
         self._must_load = is_stored
         # A single round may share its prefix with so many objects that every listing is slow.
         self._hang_seconds = HANG_SECONDS if is_stored else inf
@@ -65,6 +68,21 @@ class CollectionTimer:
         self._next_due = inf
         self._was_frozen = False
         self._clock_offset = 0.0 if monotonic is None else self._clock() - monotonic()
+
+    @property
+    def until(self) -> float:
+        """The deadline, in Unix seconds."""
+        return self._deadline.until
+
+    @property
+    def started(self) -> float:
+        """The Unix time at which the round last got its full time."""
+        return self._deadline.started
+
+    @property
+    def renewals(self) -> int:
+        """The number of deadlines that silent members have made the round miss."""
+        return self._deadline.renewals
 
     @property
     def has_news(self) -> bool:
@@ -107,9 +125,9 @@ class CollectionTimer:
         """Apply a resumption, a stored deadline, and the outages so far. Raises StoreError."""
         if started != self._started:  # resuming restarted the collection
             self._started = started
-            self.deadline.restart(started)
+            self._deadline.restart(started)
         if self._must_load:
-            self.deadline.load(listing)
+            self._deadline.load(listing)
             self._must_load = False
         now = self._measure()
         lost = self._hung_seconds
@@ -117,29 +135,40 @@ class CollectionTimer:
             lost += max(0.0, now - self._outage_since)
         self._hung_seconds = 0.0
         self._outage_since = None
-        self.deadline.extend(lost)
+        self._deadline.extend(lost)
         if self._exchange is not None:
             self._exchange.postpone(lost)
         if self._follows_outage:
-            self.deadline.restart(now)
+            self._deadline.restart(now)
             self._follows_outage = False
 
     def take_over(self, now: float, count_updates: Callable[[], int]) -> None:
         """Keep the runner's absence from failing the round. Raises StoreError."""
         if self._needs_new_deadline(now, count_updates):
-            self.deadline.restart(now)
+            self._deadline.restart(now)
         if self._exchange is not None:
             self._exchange.restart()
         self.was_absent = False
 
     def renew(self) -> float:
         """Give silent members another deadline, and return it."""
-        self.deadline.renew(self._measure())
+        self._deadline.renew(self._measure())
         self._hung_seconds = 0.0
-        return self.deadline.until
+        return self._deadline.until
+
+    def suspend(self, listing: Listing) -> None:
+        """Forget the deadlines, which begin again when the round resumes. Raises StoreError."""
+        if self._exchange is not None:
+            self._exchange.restart()
+        self._deadline.discard(listing)
+
+    def save(self) -> None:
+        """Store the deadline of a series' round, if it has moved. Raises StoreError."""
+        if self._is_stored:
+            self._deadline.save()
 
     def _needs_new_deadline(self, now: float, count_updates: Callable[[], int]) -> bool:
-        left = self.deadline.until - now
+        left = self._deadline.until - now
         if left > self._seconds + JUMP_SECONDS:  # the clock has stepped back since it was set
             return True
         # The sites of a secure round are promised half of the time for training.

@@ -21,6 +21,7 @@ from gradsharding.platforms.registry import measured_cost
 from gradsharding.rounds.reconcile import CurrentMembers, Round, RoundOptions
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
+from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND, TRIAL, WaitPolicy
 from gradsharding.sdk.session.arguments import check_callback, require_posix, secret_for
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
@@ -188,12 +189,12 @@ async def run_on_platform(
     """
     if spec.suspend:
         raise ResourceError("spec.suspend is true: set it to false to start the round")
+    policy = replace(_wait_policy(opened, outage_seconds), awaits_silent=awaits_silent)
+    if is_method_replaced:
+        policy = replace(policy, awaits_platform=False)
     options = RoundOptions(
+        **policy.as_options(),
         started=time.time() if opened is None else opened,
-        keeps_deadline=opened is not None,
-        keeps_result=opened is not None,
-        awaits_platform=opened is not None and not is_method_replaced,
-        awaits_store=outage_seconds > 0,
         leaves_cleanup=leaves_cleanup,
         wait=wait,
         rerun=True,
@@ -203,7 +204,6 @@ async def run_on_platform(
         timing=timing,
         unusable=lambda: unusable,
         members=members,
-        awaits_silent=awaits_silent,
         monotonic=time.monotonic,
     )
     round_ = Round(spec, cli_uid(spec), updates, output, options)
@@ -231,3 +231,10 @@ async def run_on_platform(
         return await driver.run(observe, outage_seconds=outage_seconds)
     finally:
         monitor.stop()
+
+
+def _wait_policy(opened: float | None, outage_seconds: float) -> WaitPolicy:
+    awaits_store = outage_seconds > 0
+    if opened is None:
+        return replace(SINGLE_ROUND, awaits_store=awaits_store)
+    return SERIES if awaits_store else TRIAL

@@ -56,7 +56,9 @@ _EXIT_CLEANUP_SECONDS = 5.0
 """Limits the cleanup when a run is stopped, so that a hanging store cannot delay Ctrl-C."""
 
 _SUSPENDED = "spec.suspend is true: set it to false to start the series"
-_HELD = "The round keeps its updates and retries. If you edit spec.template, restart this run"
+_PLATFORM_HOLD_ADVICE = (
+    "The round keeps its updates and retries. If you edit spec.template, restart this run"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,7 +297,7 @@ class SeriesRun:
         reason, cause = step.blocker or (None, "")
         is_silent = reason is Reason.MEMBERS_SILENT
         if reason is not round_.blocked_by or (is_silent and step.deadline != self._deadline):
-            message = f"{cause}. {_HELD}" if reason and not is_silent else cause
+            message = f"{cause}. {_PLATFORM_HOLD_ADVICE}" if reason and not is_silent else cause
             round_ = replace(round_, blocked_by=reason, message=message)
             self._changed.set()
         if step.deadline not in (None, self._deadline):

@@ -95,7 +95,7 @@ class Resize:
 
 
 @dataclass(frozen=True, slots=True)
-class Hold:
+class Defer:
     """Do not start the round with this number.
 
     ``cause`` says that the model which the series went back to is missing. If it is None, the
@@ -118,7 +118,7 @@ class Finish:
     """End the series, because its last round is done."""
 
 
-Action = CreateRound | RetryRound | Wait | Abandon | Reconnect | Resize | Hold | Fail | Finish
+Action = CreateRound | RetryRound | Wait | Abandon | Reconnect | Resize | Defer | Fail | Finish
 
 _CONNECTION_ERRORS = (
     Reason.SECRET_UNUSABLE,
@@ -151,15 +151,15 @@ def next_action(
         return Wait(owned[running[0]])
     if progress.missing_model is not None:
         number = series.last_round if progress.current is None else progress.current
-        return Hold(number, progress.missing_model)
+        return Defer(number, progress.missing_model)
     if progress.current is None:
         return Finish()
     tries = recorded[1] if recorded[0] == progress.current else 1
     round_ = owned.get(progress.current)
     if round_ is None:
-        return Hold(progress.current) if series.suspend else CreateRound(progress.current, tries)
+        return Defer(progress.current) if series.suspend else CreateRound(progress.current, tries)
     if series.suspend:
-        return Hold(progress.current)
+        return Defer(progress.current)
     if round_.end is not RoundEnd.FAILED:  # it succeeded, but its output has been deleted
         return RetryRound(round_, tries)
     if round_.tries < series.tries or tries > round_.tries:

@@ -15,7 +15,7 @@ from gradsharding.documents.invitation import Revocation
 from gradsharding.errors import ResourceError
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.session.round_choice import current_round, newest_committed
-from gradsharding.series.actions import Abandon, CreateRound, Hold, OwnedRound, next_action
+from gradsharding.series.actions import Abandon, CreateRound, Defer, OwnedRound, next_action
 from gradsharding.series.going_back.obsolete_updates import POLL_SECONDS
 from gradsharding.series.history import round_spec
 from gradsharding.series.restart_record import read_restarts, restarts_key
@@ -243,10 +243,10 @@ def test_lost_model_holds_the_series_and_stops_pruning(world):
     session = started(world, fedadam(retention={"rounds": 2}, best=LOSS), 5, 1, 5, 5, 5, 5)
     before = keys(world)
     discard(session, 4)
-    held = action(session)
-    assert isinstance(held, Hold)
-    assert model_key(3) in held.cause
-    assert "round 1 (discard round 2), the initial model (discard round 1)" in held.cause
+    deferred = action(session)
+    assert isinstance(deferred, Defer)
+    assert model_key(3) in deferred.cause
+    assert "round 1 (discard round 2), the initial model (discard round 1)" in deferred.cause
     world.step(session)
     assert pointer(world).state is AGGREGATING
     assert before <= keys(world)
@@ -342,7 +342,7 @@ def test_suspended_series_closes_the_abandoned_round(world):
     invitation = world.invite("north")
     session = started(world, fedadam(), 1, 1)
     discard(session, 2, suspend=True)
-    assert action(session) == Hold(4)
+    assert action(session) == Defer(4)
     abandoned = OwnedRound(3, "uid", 1, None, is_collecting=True)
     assert world.step(session, abandoned).command == DeleteRound(abandoned)
     assert (pointer(world).state, pointer(world).model.key) == (AGGREGATING, model_key(1))

@@ -221,7 +221,7 @@ def test_suspended_round_starts_no_duplicate(bucket):
     @asynccontextmanager
     async def suspend(dispatcher):
         await asyncio.sleep(1)
-        dispatcher.hold()
+        dispatcher.cancel_queued()
         yield
 
     _, calls = dispatch(bucket, Timed(bucket.origin, STRAGGLES), suspend)

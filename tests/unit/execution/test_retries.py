@@ -97,12 +97,14 @@ def test_denials_between_successes_do_not_add_up():
 
 def test_gone_source_and_gone_upload_hold_the_shard():
     assert judge(ShardState(), response(Outcome.SOURCE_GONE, UrlKind.SOURCE, source=2)).gone == 2
-    assert judge(ShardState(), response(Outcome.CANCELLED, UrlKind.PART)).held is Outcome.CANCELLED
+    assert (
+        judge(ShardState(), response(Outcome.CANCELLED, UrlKind.PART)).parked is Outcome.CANCELLED
+    )
 
 
 def test_stopped_function_is_retried_without_counting():
     state = judge(ShardState(), response(Outcome.CANCELLED))
-    assert (state.held, state.tries, state.waits) == (None, 0, 1)
+    assert (state.parked, state.tries, state.waits) == (None, 0, 1)
 
 
 @pytest.mark.parametrize(

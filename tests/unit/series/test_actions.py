@@ -12,9 +12,9 @@ from gradsharding.api.series import parse_series
 from gradsharding.reason import Reason
 from gradsharding.series.actions import (
     CreateRound,
+    Defer,
     Fail,
     Finish,
-    Hold,
     OwnedRound,
     Reconnect,
     Resize,
@@ -53,9 +53,9 @@ CLEANING = replace(owned(1), is_committed=True)
         ({}, AT_2, [], NOTHING, CreateRound(2, 1)),
         ({}, AT_2, [owned(1, SUCCEEDED)], (1, 3), CreateRound(2, 1)),
         ({}, AT_2, [owned(2)], NOTHING, Wait(owned(2))),
-        ({"suspend": True}, AT_2, [], NOTHING, Hold(2)),
+        ({"suspend": True}, AT_2, [], NOTHING, Defer(2)),
         ({"suspend": True}, AT_2, [owned(2)], NOTHING, Wait(owned(2))),
-        ({"suspend": True}, AT_2, [owned(2, FAILED)], NOTHING, Hold(2)),
+        ({"suspend": True}, AT_2, [owned(2, FAILED)], NOTHING, Defer(2)),
         ({}, AT_2, [owned(2, FAILED)], NOTHING, Fail(owned(2, FAILED))),
         ({"onRoundFailure": "Skip"}, AT_2, [owned(2, FAILED)], NOTHING, Fail(owned(2, FAILED))),
         (RETRY, AT_2, [owned(2, FAILED)], (2, 1), RetryRound(owned(2, FAILED), 2)),

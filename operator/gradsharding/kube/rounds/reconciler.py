@@ -24,7 +24,7 @@ from gradsharding.kube.rounds.status import (
     POINTER,
     RoundObservation,
     awaits_silent,
-    blocked_by,
+    blocker_in,
     collecting_since,
     find_condition,
     owner_of,
@@ -38,8 +38,7 @@ from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import FIRST, store_of
 from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.planning.plan import Plan
-from gradsharding.platforms.base import WaitReason
-from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason import AnyReason, Blocker, Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.rules.cleanup import remove_late
@@ -62,10 +61,7 @@ MembersDue = Callable[[Mapping[str, Any]], Awaitable[list[Any] | None]]
 _STORE_ERRORS = {Reason.STORE_DENIED: "refused", Reason.STORE_UNREACHABLE: "unreachable"}
 """The label under which the metric of store errors counts each reason."""
 
-_OUTAGES = (*_STORE_ERRORS, Reason.SECRET_UNUSABLE, Reason.ENDPOINT_REFUSED)
-"""The reasons whose time does not count against the collection deadline."""
-
-_HELD = (
+_PLATFORM_HOLD_ADVICE = (
     "The round keeps its updates and retries. If you edit the series' template, delete this "
     "AggregationRound to apply the edit"
 )
@@ -182,12 +178,12 @@ class RoundReconciler:
         except RoundFailed as error:
             return self._ended(spec.digest(), error.reason, error.message)
         except (SecretUnusable, StoreError) as error:
-            reason = blocking_reason(error)
-            if reason in _STORE_ERRORS:
-                self._metrics.store_errors.labels(_STORE_ERRORS[reason]).inc()
-            elif reason in _OUTAGES and self._driver is not None:  # the round itself saw no error
+            blocker = Blocker(blocking_reason(error), str(error))
+            if blocker.reason in _STORE_ERRORS:
+                self._metrics.store_errors.labels(_STORE_ERRORS[blocker.reason]).inc()
+            elif blocker.pauses_deadline and self._driver is not None:  # the round saw no error
                 self._driver.round.note_outage(self._factory.clock())
-            return self._blocked(spec, status, reason, error, intent)
+            return self._blocked(spec, status, blocker, intent)
 
     async def _current_members(
         self, body: Mapping[str, Any], spec: RoundSpec, status: Mapping[str, Any], intent: Intent
@@ -214,7 +210,7 @@ class RoundReconciler:
 
     def _awaiting_series(self, message: str) -> Reconciliation:
         phase = self._observed.phase if self._observed else RoundPhase.COLLECTING
-        observed = RoundObservation(phase, blocker=(Reason.AWAITING_SERIES, message))
+        observed = RoundObservation(phase, blocker=Blocker(Reason.AWAITING_SERIES, message))
         return Reconciliation(observed, self._backoff.after(message))
 
     def _postponed(self, cause: object) -> Reconciliation:
@@ -233,7 +229,8 @@ class RoundReconciler:
             # Count the reconciliation even though it never reached the store.
             self._metrics.passes.observe(self._monotonic() - self._last_pass)
             raise
-        if driver is not previous and blocked_by(status) in _OUTAGES:
+        earlier = blocker_in(status)
+        if driver is not previous and earlier is not None and earlier.pauses_deadline:
             driver.round.note_earlier_outage()
         if intent is Intent.RUN:
             now = self._factory.clock()
@@ -334,7 +331,7 @@ class RoundReconciler:
     def is_blocked_by_silence(self) -> bool:
         """Whether silent sites keep the round waiting past a deadline."""
         blocker = self._observed.blocker if self._observed else None
-        return blocker is not None and blocker[0] is Reason.MEMBERS_SILENT
+        return blocker is not None and blocker.reason is Reason.MEMBERS_SILENT
 
     @property
     def active(self) -> int:
@@ -380,22 +377,23 @@ class RoundReconciler:
         self._metrics.attempts(calls.attempts[self._reported :], self.method)
         self._report_attempts(self.identity, calls.attempts[self._reported :])
         self._reported = len(calls.attempts)
-        blocker: WaitReason | None = None
+        blocker: Blocker | None = None
         message = step.message or _measuring_message(step.plan)
         if step.phase is not RoundPhase.ENDING and calls.running:
             last = calls.attempts[-1] if calls.attempts else None
             if last is not None and step.plan and last.revision == step.plan.revision:
                 message = describe_retry(last) or message
-            blocker = driver.platform.trouble
-            if blocker is not None and blocker[0] == Reason.REDUCING:
-                message = blocker[1]
+            trouble = driver.platform.trouble
+            blocker = None if trouble is None else Blocker(*trouble)
+            if blocker is not None and blocker.reason == Reason.REDUCING:
+                message = blocker.message
                 blocker = None
         if blocker is None and step.blocker is not None:
-            reason, cause = step.blocker
-            is_collecting = step.phase is RoundPhase.COLLECTING
-            blocker = (reason, cause if is_collecting else f"{cause}. {_HELD}")
+            blocker = step.blocker
+            if step.phase is not RoundPhase.COLLECTING:
+                blocker = Blocker(blocker.reason, f"{blocker.message}. {_PLATFORM_HOLD_ADVICE}")
         if driver.dispatcher.store_error is not None and not calls.running:
-            blocker = (Reason.STORE_DENIED, str(driver.dispatcher.store_error))
+            blocker = Blocker(Reason.STORE_DENIED, str(driver.dispatcher.store_error))
         return RoundObservation(
             phase=step.phase,
             counts=step.counts,
@@ -442,12 +440,7 @@ class RoundReconciler:
         )
 
     def _blocked(
-        self,
-        spec: RoundSpec,
-        status: Mapping[str, Any],
-        reason: Reason,
-        error: GradsShardingError,
-        intent: Intent,
+        self, spec: RoundSpec, status: Mapping[str, Any], blocker: Blocker, intent: Intent
     ) -> Reconciliation:
         """Report a recoverable error and schedule a retry.
 
@@ -468,7 +461,8 @@ class RoundReconciler:
             and intent is not Intent.DELETE
         ):
             message = (
-                f"the round exceeded spec.activeDeadlineSeconds ({limit} s); last error: {error}"
+                f"the round exceeded spec.activeDeadlineSeconds ({limit} s); last error: "
+                f"{blocker.message}"
             )
             return self._ended(spec.digest(), Reason.DEADLINE_EXCEEDED, message, phase)
         return Reconciliation(
@@ -476,9 +470,9 @@ class RoundReconciler:
                 phase,
                 active=self.active,
                 suspended=intent is Intent.SUSPEND,
-                blocker=(reason, str(error)),
+                blocker=blocker,
             ),
-            self._backoff.after((reason, str(error))),
+            self._backoff.after(blocker),
         )
 
 

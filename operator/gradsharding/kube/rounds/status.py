@@ -9,7 +9,7 @@ from typing import Any
 from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import AnyReason, Group, Reason
+from gradsharding.reason import AnyReason, Blocker, Group, Reason
 from gradsharding.rounds.report import report
 from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RejectedUpdate
@@ -50,7 +50,7 @@ _ACTIVITIES = {
 
 @dataclass(frozen=True, slots=True)
 class RoundObservation:
-    """The result of one reconciliation. ``blocker`` is a reason and an actionable message."""
+    """The result of one reconciliation."""
 
     phase: RoundPhase
     counts: Counts = field(default_factory=Counts)
@@ -60,7 +60,7 @@ class RoundObservation:
     active: int = 0
     retried: int = 0
     suspended: bool = False
-    blocker: tuple[Reason, str] | None = None
+    blocker: Blocker | None = None
     finished: Finished | None = None
     warnings: tuple[ModelWarning, ...] = ()
     rejection: str = ""
@@ -312,10 +312,17 @@ def find_condition(status: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
     return next((entry for entry in status.get("conditions", []) if entry["type"] == kind), {})
 
 
+def blocker_in(status: Mapping[str, Any]) -> Blocker | None:
+    """Return what blocks a running round, or None."""
+    found = find_condition(status, "Succeeded")
+    reason = _BLOCKING.get(found["reason"]) if found.get("status") == "Unknown" else None
+    return None if reason is None else Blocker(reason, found.get("message", ""))
+
+
 def blocked_by(status: Mapping[str, Any]) -> Reason | None:
     """Return the reason why a running round is blocked, or None."""
-    found = find_condition(status, "Succeeded")
-    return _BLOCKING.get(found["reason"]) if found.get("status") == "Unknown" else None
+    blocker = blocker_in(status)
+    return None if blocker is None else blocker.reason
 
 
 def _is_collecting(states: set[tuple[str, str, str]]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NoReturn
 
@@ -26,6 +26,7 @@ from gradsharding.platforms.registry import measured_cost
 from gradsharding.rounds.reconcile import CurrentMembers, Round, RoundOptions
 from gradsharding.rounds.results import unusable_updates
 from gradsharding.rounds.state.timing import Timing
+from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND
 from gradsharding.store import Bucket
 from gradsharding.store.credentials import Provider
 from gradsharding.store.wire.checked_pool import CheckHost
@@ -191,11 +192,11 @@ class DriverFactory:
             platform = Refused(declared(spec.function.platform), refusal)
         updates = buckets[spec.updates.bucket]
         output = buckets[spec.output.bucket]
+        policy = SERIES if identity.is_in_series else SINGLE_ROUND
+        policy = replace(policy, awaits_silent=awaits_silent)
         options = RoundOptions(
+            **policy.as_options(),
             started=identity.created,
-            keeps_deadline=identity.is_in_series,
-            awaits_platform=identity.is_in_series,
-            awaits_store=identity.is_in_series,
             check_store=self.check_store,
             clock=self.clock,
             price=measured_cost,
@@ -203,7 +204,6 @@ class DriverFactory:
             timing=self.timing,
             unusable=partial(unusable_updates, output, spec) if identity.has_pointer else tuple,
             members=members,
-            awaits_silent=awaits_silent,
             # A restart of the operator does not renew the deadline of a single round either.
             monotonic=self.monotonic if identity.is_in_series else None,
         )

@@ -15,12 +15,12 @@ from typing import Any
 from kubernetes.aio.client import ApiException
 
 from gradsharding.kubernetes_api import API_ERRORS
-from gradsharding.platforms.base import NodeLost, WaitReason, not_starting, one_line
+from gradsharding.platforms.base import NodeLost, not_starting, one_line
 from gradsharding.platforms.knative.api import Json, KnativeApi
 from gradsharding.platforms.knative.lost_pods import LostPods
 from gradsharding.platforms.knative.pods import cannot_pull, progress, ready, why_not_running
 from gradsharding.platforms.knative.timing import KnativeTiming
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 
 _REJECTED = re.compile(r"is forbidden|denied (the )?request|failed calling webhook")
 """Matches the API server's messages for a request that admission control rejected."""
@@ -204,7 +204,7 @@ class PodWait:
         """Whether the function has been without pods for longer than a normal cold start."""
         return now - self._had_pods >= self._timing.cold_start
 
-    def report(self, found: Inspection, is_queued: bool, now: float) -> WaitReason | None:
+    def report(self, found: Inspection, is_queued: bool, now: float) -> Blocker | None:
         """Describe the wait. ``is_queued`` means that other rounds hold all slots."""
         if found.ready:
             self._had_pods = now
@@ -231,7 +231,7 @@ class PodWait:
             message = f"running on fewer pods than requested{detail}"
         else:
             return None
-        return Reason.REDUCING, one_line(message)
+        return Blocker(Reason.REDUCING, one_line(message))
 
 
 def condition(resource: Json, kind: str) -> Json:

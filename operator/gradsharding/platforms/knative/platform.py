@@ -44,7 +44,7 @@ from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.platforms.reducer_errors import failure_type
 from gradsharding.platforms.slots import Slots
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding_reducer.custom.check_documents import check_request
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
@@ -114,7 +114,7 @@ class KnativePlatform:
             async with self._watched():
                 self._url = await self._address(service)
         except PullSecretMissing as error:
-            self.trouble = (Reason.PULL_SECRET_MISSING, str(error))
+            self.trouble = Blocker(Reason.PULL_SECRET_MISSING, str(error))
             raise Unreachable(str(error)) from None
         except ApiException as error:
             why = volume_refusal(error, function) or refused(error)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from gradsharding.api.sections import UpdatesSpec
 from gradsharding.formats.names import is_piece
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members
@@ -20,7 +20,7 @@ class Silence:
 
     names: tuple[str, ...] = ()
 
-    def blocker(self, progress: str) -> tuple[Reason, str]:
+    def blocker(self, progress: str) -> Blocker:
         """Explain a renewed deadline, given the round's usual status message."""
         who = f"these members are silent: {describe_members(self.names)}"
         if not self.names:
@@ -29,7 +29,7 @@ class Silence:
             f"the round keeps its updates and has a new deadline, because {who}. Check the sites "
             f"and their route to the store, or set spec.onSilentMembers to Fail ({progress})"
         )
-        return Reason.MEMBERS_SILENT, message
+        return Blocker(Reason.MEMBERS_SILENT, message)
 
 
 def find_silence(limits: UpdatesSpec, collected: Collected) -> Silence | None:

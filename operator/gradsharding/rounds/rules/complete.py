@@ -9,7 +9,7 @@ from typing import NamedTuple
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.equal_parts import are_equal, part_sizes
 from gradsharding.planning.plan import Plan
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.collection.base_model import occupied_key
 from gradsharding.rounds.rules.context import Context, Observation, Revision, fail, state_exists
 from gradsharding.rounds.rules.revise import UPLOADS_LOST, call, given_up, revise, upload_lost
@@ -312,7 +312,7 @@ class Completing:
             f"the store {context.output.origin} keeps failing to complete a multipart upload: check "
             "whether it is full, and read its log and that of any proxy"
         )
-        blocker = (Reason.STORE_UNREACHABLE, cause)
+        blocker = Blocker(Reason.STORE_UNREACHABLE, cause)
         return Step(RoundPhase.COMPLETING, context.timing.longest, blocker=blocker)
 
     def _discard_records(self, observation: Observation, revision: Revision, key: str) -> Step:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from gradsharding.api.platforms import PLATFORMS
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Reason
+from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
 from gradsharding.rounds.state.step import RoundPhase, Step, StoreTrouble
@@ -38,7 +38,7 @@ class PlatformHold:
         self._awaits_platform = awaits_platform
         self._awaits_store = awaits_store
         self._retry_at: float | None = None
-        self._blocker: tuple[Reason, str] | None = None
+        self._blocker: Blocker | None = None
         self._blocked_at = ("", 0)
         """The plan's digest and its number of finished parts when the blocker was last seen."""
         self._pause_factor = 1
@@ -87,13 +87,14 @@ class PlatformHold:
         shards = observation.calls.given_up
         failed_shard = next(shard for shard in shards if shards[shard].why is failure)
         if not isinstance(failure, StoreTrouble):
-            self._blocker = (Reason(failure.reason), failure.message)
+            self._blocker = Blocker(Reason(failure.reason), failure.message)
             self._testing_shard = failed_shard if failure.reason is Reason.DISK_UNUSABLE else None
             return
         is_denied = failure.reason is Reason.STORE_DENIED
         reason = Reason.STORE_DENIED if is_denied else Reason.STORE_UNREACHABLE
         origin = self._context.output.origin
-        self._blocker = (reason, f"the functions cannot use the store {origin}: {failure.cause}")
+        message = f"the functions cannot use the store {origin}: {failure.cause}"
+        self._blocker = Blocker(reason, message)
         self._testing_shard = failed_shard
 
     def with_blocker(self, step: Step) -> Step:

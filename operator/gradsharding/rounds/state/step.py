@@ -9,7 +9,7 @@ from gradsharding.errors import RoundFailed
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason import AnyReason, Blocker, Reason
 from gradsharding.rounds.state.outcome import Attempt
 from gradsharding.rounds.state.rejections import RejectedUpdate
 from gradsharding.store import ObjectInfo
@@ -131,13 +131,13 @@ class Step:
     sizing: Sizing | None = None
     """The plan's read sizing, lowered if the memory limit has changed since planning."""
     release: frozenset[int] = frozenset()
-    """Held shards that may run again, because their reason to wait no longer applies."""
+    """Parked shards that may run again, because their reason to wait no longer applies."""
     may_duplicate: bool = field(default=True, kw_only=True)
     """Whether two invocations of a shard leave the same ETags, so that a straggler may run twice."""
     reset_retries: bool = False
     """Reset the retry state of all shards, after rejected parts or a wait for the platform."""
-    blocker: tuple[Reason, str] | None = field(default=None, kw_only=True)
-    """The reason to wait for the platform, or for the series to add members to the sample."""
+    blocker: Blocker | None = field(default=None, kw_only=True)
+    """Why the round waits for longer than usual: for the platform, the store or more sites."""
     tests_repair: bool = field(default=False, kw_only=True)
     """Whether the round waits for its store or a disk, so that an invocation is only a test."""
     committed: ObjectInfo | None = field(default=None, kw_only=True)

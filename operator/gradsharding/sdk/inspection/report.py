@@ -27,7 +27,7 @@ from gradsharding.sdk.series import pointer_bucket
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.round_choice import any_round
 from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.actions import Hold
+from gradsharding.series.actions import Defer
 from gradsharding.series.history import committed
 from gradsharding.series.housekeeping.retention import is_commit_pruned
 from gradsharding.series.outcomes import RoundOutcomes
@@ -36,7 +36,7 @@ from gradsharding.series.ranking.ranker import Ranker
 from gradsharding.series.ranking.value import Best
 from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import with_restarts
-from gradsharding.series.stepping.position import held
+from gradsharding.series.stepping.position import deferred
 
 RoundState = Literal["Succeeded", "Failed", "Skipped", "Open", "Missing", "Abandoned"]
 
@@ -419,7 +419,7 @@ class SeriesReader:
             has_started = read_record(self._output, series.output_key(number)) is not None
         if has_started:
             return None
-        return f"{held(Hold(number)).message}. Set it to false to continue"
+        return f"{deferred(Defer(number)).message}. Set it to false to continue"
 
     def _restart_warnings(self) -> dict[str, str]:
         """Warn if the final model is not what ``spec.discardedRounds`` asks for."""

@@ -6,7 +6,7 @@ from gradsharding.api.restarts import Restart
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
-from gradsharding.series.actions import Hold, OwnedRound, RetryRound
+from gradsharding.series.actions import Defer, OwnedRound, RetryRound
 from gradsharding.series.housekeeping.maintenance import SeriesStanding
 from gradsharding.series.progress import SeriesProgress
 
@@ -100,17 +100,19 @@ def widening(round_: OwnedRound) -> SeriesPosition:
     )
 
 
-def held(hold: Hold) -> SeriesPosition:
+def deferred(defer: Defer) -> SeriesPosition:
     """Describe a series that is paused, or whose model is missing."""
-    if hold.cause is not None:
-        return SeriesPosition(Reason.MODEL_MISSING, hold.cause, number=hold.number, event="Warning")
-    message = f"round {hold.number} will not start while spec.suspend is true"
-    return SeriesPosition(Reason.SUSPENDED, message, number=hold.number)
+    if defer.cause is not None:
+        return SeriesPosition(
+            Reason.MODEL_MISSING, defer.cause, number=defer.number, event="Warning"
+        )
+    message = f"round {defer.number} will not start while spec.suspend is true"
+    return SeriesPosition(Reason.SUSPENDED, message, number=defer.number)
 
 
-def held_beside_rival(hold: Hold, opened: int) -> SeriesPosition:
-    """Describe a held series whose sites still train, because another runner has opened a round."""
-    position = held(hold)
+def deferred_beside_rival(defer: Defer, opened: int) -> SeriesPosition:
+    """Describe a paused series whose sites still train, because another runner opened a round."""
+    position = deferred(defer)
     message = (
         f"{position.message}. Another runner has opened round {opened}, so sites may train until "
         "its deadline: stop that runner, or give both the same spec"

@@ -41,9 +41,9 @@ from gradsharding.series.actions import (
     Abandon,
     Action,
     CreateRound,
+    Defer,
     Fail,
     Finish,
-    Hold,
     OwnedRound,
     Reconnect,
     Resize,
@@ -247,8 +247,8 @@ class SeriesStepper:
                 return Decision(position, RETRY_SECONDS, DeleteRound(running))
             case Resize(running):
                 return Decision(positions.resizing(running), RETRY_SECONDS, DeleteRound(running))
-            case Hold():
-                return self._hold(action, rounds)
+            case Defer():
+                return self._defer(action, rounds)
             case Fail(failed):
                 return self._end(positions.stopped(failed), rounds)
             case Finish():
@@ -391,30 +391,30 @@ class SeriesStepper:
     def _keys(self, round_: OwnedRound) -> Keys:
         return Keys(self.session.series.output_key(round_.number), round_.uid)
 
-    def _hold(self, hold: Hold, rounds: Rounds) -> Decision:
+    def _defer(self, defer: Defer, rounds: Rounds) -> Decision:
         session = self.session
-        delay = IDLE_SECONDS if hold.cause is None else _MISSING_MODEL_SECONDS
+        delay = IDLE_SECONDS if defer.cause is None else _MISSING_MODEL_SECONDS
         rival_seconds = session.rival_expires - session.clock()
-        if not self._must_stay_open(hold, rounds):
+        if not self._must_stay_open(defer, rounds):
             self._close(rounds)
         session.maintain()
-        position = positions.held(hold)
+        position = positions.deferred(defer)
         stored = session.pointer.stored
         if stored is not None and session.has_rival and rival_seconds > 0:
             delay = min(delay, rival_seconds)
             if stored.state is SeriesState.COLLECTING:
-                position = positions.held_beside_rival(hold, stored.round)
+                position = positions.deferred_beside_rival(defer, stored.round)
         return Decision(position, delay)
 
-    def _must_stay_open(self, hold: Hold, rounds: Rounds) -> bool:
+    def _must_stay_open(self, defer: Defer, rounds: Rounds) -> bool:
         """Return whether a pause has met a secure round that is announced, but was never run.
 
         Closing it would make its sites leave, and they never enter a round twice.
         """
         stored = self.session.pointer.stored
-        if self.session.series.secure is None or stored is None or hold.cause is not None:
+        if self.session.series.secure is None or stored is None or defer.cause is not None:
             return False
-        return hold.number not in rounds and stored.collects(hold.number)
+        return defer.number not in rounds and stored.collects(defer.number)
 
     def _close_past_round(self, rounds: Rounds) -> None:
         """Close the pointer if it still invites updates for a past round, or has a dropped one."""

@@ -1,0 +1,27 @@
+"""Why a round waits, in the form in which platforms, rounds and runners pass it on."""
+
+from typing import NamedTuple
+
+from gradsharding.reason.catalogue import Reason
+
+_OUTAGES = frozenset(
+    {Reason.STORE_DENIED, Reason.STORE_UNREACHABLE, Reason.SECRET_UNUSABLE, Reason.ENDPOINT_REFUSED}
+)
+
+
+class Blocker(NamedTuple):
+    """The reason for a wait, and a message that tells the user how to end it.
+
+    It is a tuple, because users' own platforms report a plain ``(reason, message)``.
+    """
+
+    reason: Reason
+    message: str
+
+    @property
+    def pauses_deadline(self) -> bool:
+        """Whether the sites may be unable to deliver, so that the wait must take none of their time.
+
+        It follows from the reason, which is all that a restarted operator finds in a status.
+        """
+        return self.reason in _OUTAGES

@@ -1,0 +1,40 @@
+"""What a round waits for instead of failing, which depends on who would repair the trouble."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, fields
+from typing import Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WaitPolicy:
+    """The waits of one round. By default, it is a single round, whose caller can run it again.
+
+    Attributes:
+        keeps_deadline: Store the collection deadline, and prefer a stored one to the round's start.
+            A round that this process finds overdue without a quorum gets a new one.
+        keeps_result: Do not discard a manifest whose output is gone. Another runner of the series
+            may have finished the round, and pruned its model since.
+        awaits_platform: Wait for an unusable platform instead of failing.
+        awaits_store: Wait while the functions cannot use the store, or it takes no updates.
+        awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
+            from its quorum. It is a function, because the user may edit that during the round.
+    """
+
+    keeps_deadline: bool = False
+    keeps_result: bool = False
+    awaits_platform: bool = False
+    awaits_store: bool = False
+    awaits_silent: Callable[[], bool] = lambda: False
+
+    def as_options(self) -> dict[str, Any]:
+        """Return the policy as arguments of ``RoundOptions``."""
+        return {field.name: getattr(self, field.name) for field in fields(WaitPolicy)}
+
+
+SINGLE_ROUND = WaitPolicy()
+
+TRIAL = WaitPolicy(keeps_deadline=True, keeps_result=True, awaits_platform=True)
+"""Nobody would repair the store of a trial, or bring its sites back."""
+
+SERIES = WaitPolicy(keeps_deadline=True, keeps_result=True, awaits_platform=True, awaits_store=True)
+"""An outage may cost a series time, but never a round. Its spec supplies ``awaits_silent``."""
