@@ -11,6 +11,7 @@ from support.patch_kit import BASE, STATE, patch_spec
 from support.real_models import kimi_k2
 from support.round_kit import OUTPUT, PREFIX, make_round, run
 from support.stepped_series import model_key, update_key
+from support.sweeps import soak
 
 from gradsharding.client import load
 from gradsharding.client.objects.receiving import Source
@@ -102,10 +103,15 @@ def test_only_a_header_beyond_an_updates_may_have_more_brackets():
         parse(HEADER_LIMIT)
 
 
+@pytest.mark.parametrize(
+    ("count", "prefix"),
+    [(9000, 150 * "model."), soak(70_000, "base_model.language_model.")],
+    ids=["long-names", "kimi"],
+)
 @pytest.mark.slow
-def test_round_of_70_000_tensors_writes_what_sites_and_the_next_round_read(tmp_path):
+def test_round_writes_long_headers_that_sites_and_the_next_round_read(tmp_path, count, prefix):
     """The prefix of the names makes up for the digits that small shapes lack."""
-    names = [f"base_model.language_model.{name}" for name, _ in kimi_k2().layout.tensors]
+    names = [prefix + name for name, _ in kimi_k2().layout.tensors[:count]]
     shapes = {name: (4096 if number % 100 == 0 else 2,) for number, name in enumerate(names)}
     header = safetensors.write_packed([(name, "F32", shapes[name]) for name in names], {})
     elements = sum(length for (length,) in shapes.values())
