@@ -349,7 +349,8 @@ class Reason(StrEnum):
     FUNCTION_NOT_FOUND = "FunctionNotFound", aws_lambda(
         "The function does not exist in this region.", "Check the name and region, or deploy it.")
     FUNCTION_NOT_READY = "FunctionNotReady", aws_lambda(
-        "The function's creation or last update failed.", "See Lambda's error in the message.")
+        "The function's creation or last update failed, or Lambda cannot start it.",
+        "See Lambda's error in the message.")
     FUNCTION_TOO_SMALL = "FunctionTooSmall", aws_lambda(
         "The function has less memory or a shorter timeout than the round specifies, or too "
         "little ephemeral storage for the round's temporary files.",

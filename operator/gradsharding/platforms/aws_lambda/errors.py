@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from botocore import exceptions as aws
 
 from gradsharding.errors import RoundFailed
+from gradsharding.platforms.aws_lambda.start_errors import PERMANENT, TEMPORARY
 from gradsharding.platforms.base import (
     FunctionFailed,
     InvocationError,
@@ -45,18 +46,10 @@ THROTTLED = frozenset(
         "CodeSizeExceededException",
         "EC2ThrottledException",
         "ENILimitReachedException",
+        "ServiceQuotaExceededException",
         "SubnetIPAddressLimitReachedException",
     }
 )
-NOT_READY = frozenset(
-    {
-        "ResourceConflictException",
-        "ResourceNotReadyException",
-        "ENINotReadyException",
-        "SnapStartNotReadyException",
-    }
-)
-"""The function is being created, updated or reactivated, and will be ready soon."""
 
 
 class CredentialsFailed(aws.BotoCoreError):
@@ -129,6 +122,11 @@ def map_client_error(
             "policy can override it: use a region that the account allows, or ask the "
             "administrator of your AWS organization",
         )
+    if remedy := _remedy_for_function(error):
+        return RoundFailed(
+            Reason.FUNCTION_NOT_READY,
+            f"Lambda cannot start the function {function} {where} ({code}): {remedy}",
+        )
     if code in DENIED:
         return RoundFailed(
             Reason.ACCESS_DENIED,
@@ -142,6 +140,15 @@ def map_client_error(
             f"gradsharding lambda deploy --function {function}{f' --region {region}' if region else ''}",
         )
     return None
+
+
+def _remedy_for_function(error: aws.ClientError) -> str | None:
+    """Say how to fix a function that Lambda will not start, or return None for any other error."""
+    code = _code(error)
+    # Only the text tells this denial from one that concerns the caller's own permissions.
+    if code in DENIED and "cannot be assumed by Lambda" in str(error):
+        return "check that the function's role exists and trusts lambda.amazonaws.com"
+    return PERMANENT.get(code)
 
 
 def unreachable_error(error: Exception) -> InvocationError | RoundFailed:
@@ -178,8 +185,11 @@ def _client_error(error: aws.ClientError) -> InvocationError | RoundFailed:
         )
         throttled.request_id = request
         return throttled
-    if code in NOT_READY:
-        return Unreachable(f"the function is not ready ({code})", request, prepare_anew=True)
+    if code in TEMPORARY:
+        detail = f"the function is not ready ({code})"
+        if remedy := TEMPORARY[code]:
+            detail += f": if that persists, {remedy}"
+        return Unreachable(detail, request, prepare_anew=True)
     if status >= 500 or status == 0:
         return Unreachable(f"Lambda returned {status} {code}", request)
     return FunctionFailed(f"Lambda rejected the invocation: {status} {code}", request)
