@@ -9,6 +9,7 @@ from support.patch_kit import BASE, STATE, fill, patch_spec
 from support.round_kit import Clock, make_round, run
 
 from gradsharding.custom_methods.method_file import declare
+from gradsharding.planning.sizing.memory import memory_for
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import FunctionFailed, OutOfMemory, StoreFailed, TimedOut
 from gradsharding.platforms.outdated import ReleaseCheck
@@ -80,6 +81,20 @@ def test_blocks_are_shortened_only_where_the_link_is_the_limit(
     planned = replace(plan.sizing, range_bytes=8 << 20, is_streamed=is_streamed)
     expected = replace(planned, range_bytes=block_mib << 20, has_second_buffer=True)
     assert plan.with_second_buffer(planned, memory_mib) == expected
+
+
+def test_it_never_takes_the_safety_margin(bucket):
+    round_ = make_round(bucket, wait=False, spec=patch_spec(patch="Int1", function_shards=1))
+    steps = (round_.reconcile(Calls()) for _ in range(5))
+    plan = next(step.plan for step in steps if step.plan)
+    planned = replace(plan.sizing, part_bytes=64 << 20)
+    doubled = replace(planned, has_second_buffer=True)
+    peak = plan.tasks.footprint(plan.task_bytes).predict_peak(doubled)
+    enough_mib = memory_for(peak)
+    tight_mib = enough_mib - 1
+    assert peak < tight_mib << 20, "only the margin may be missing"
+    assert plan.with_second_buffer(planned, tight_mib) == planned
+    assert plan.with_second_buffer(planned, enough_mib) == doubled
 
 
 def test_retry_after_a_store_failure_keeps_it(bucket):
