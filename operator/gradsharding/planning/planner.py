@@ -26,6 +26,7 @@ from gradsharding.api.platforms import declared
 from gradsharding.api.shares import min_participants
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed
+from gradsharding.formats import MODEL_HEADER_LIMIT
 from gradsharding.formats.names import client_of
 from gradsharding.planning.choice import among, chosen, with_measured
 from gradsharding.planning.equal_parts import with_equal_parts
@@ -333,6 +334,7 @@ def _sized(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
     platform = declared(function.platform).capabilities
     _check_dtypes(plan.aggregation, plan.layout, has_patch=plan.patch is not None)
     plan = replace(plan, header_length=0) if plan.measuring else plan.with_header_lengths()
+    _check_headers(plan)
     if plan.patch_layout is not None:
         # The patch's minimum part size dictates the parts, and the memory must fit them. In any
         # other round it is the reverse.
@@ -405,6 +407,17 @@ def _with_shards(plan: Plan, shards: int, spec: RoundSpec, tuning: Tuning) -> Pl
         plan = _fit_enlarged_parts(plan, spec, tuning)
     _check_part_limit(plan)
     return plan
+
+
+def _check_headers(plan: Plan) -> None:
+    """Raise RoundFailed for an output whose header no site would read."""
+    longest = max([plan.header_length, *(output.header_length for output in plan.companions)])
+    if longest > MODEL_HEADER_LIMIT:
+        raise refusal.NoRemedy(
+            Reason.MODEL_TOO_LARGE,
+            f"an output would have a header of {longest / memory.MIB:.1f} MiB, over the limit of "
+            f"{MODEL_HEADER_LIMIT >> 20} MiB: use fewer tensors or shorter names",
+        )
 
 
 def _check_part_limit(plan: Plan) -> None:

@@ -242,7 +242,7 @@ class Reason(StrEnum):
     METHOD_NEEDS_MEMORY = "MethodNeedsMemory", failure(
         "The [method](../concepts/methods.md) needs 64 KiB of every update in memory at once, "
         "or the [parts of its outputs](limits.md#patches), which does not fit.",
-        "Increase `memoryMiB` to the value in the message, or use fewer updates.")
+        "Increase `memoryMiB` or `timeoutSeconds` to the value in the message, or use fewer updates.")
     BASE_UNUSABLE = "BaseUnusable", failure(
         "The `aggregation.base` model is missing, unreadable, changed during the round, has "
         "invalid values, is an encoded update or a patch, or has no tensor that `updates.tensors` "
@@ -272,8 +272,11 @@ class Reason(StrEnum):
         "in `ModularSum`.",
         "Send a dtype listed in the message, or choose another method.")
     MODEL_TOO_LARGE = "ModelTooLarge", failure(
-        "The model needs more than 10,000 parts of the size that fits in a function.",
-        "Increase `memoryMiB` to the value in the message.")
+        "A part of the model fits neither in a function's memory nor, within the timeout, in a "
+        "temporary file. Or an output would exceed a [limit](limits.md#model-size) on its parts or "
+        "its header.",
+        "Increase `memoryMiB` or `timeoutSeconds` to the value in the message, or aggregate fewer "
+        "tensors.")
     TIMEOUT_TOO_SHORT = "TimeoutTooShort", failure(
         "Reading one part of every update would take more than half of `timeoutSeconds`.",
         "Increase it to the value in the message. If 900 is not enough, use fewer updates.")

@@ -9,7 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
-from gradsharding.formats import UpdateHeader, format_of, safetensors
+from gradsharding.formats import MODEL_HEADER_LIMIT, UpdateHeader, format_of, safetensors
 from gradsharding.formats.checkpoint import digest, joined, parse_index
 from gradsharding.formats.metadata.content import floating_only
 from gradsharding.formats.metadata.encoding import as_update
@@ -20,7 +20,6 @@ from gradsharding.planning.outputs.output_header import PLAN_TAG, output_metadat
 from gradsharding.planning.outputs.split import OutputFile, index_text
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.update_reader import UpdateReader
-from gradsharding.rounds.state.output import MAX_HEADER
 from gradsharding.store import Bucket, ObjectInfo
 from gradsharding.verification.encoded import EncodedUpdate
 from gradsharding.verification.manifest import CommittedRound, UsedUpdate
@@ -43,7 +42,7 @@ def output_header(round_: CommittedRound, info: ObjectInfo) -> UpdateHeader:
     output = round_.output
     try:
         reader = UpdateReader(output, [UpdateObject(info.key, info.etag)])
-        header = reader.header(0, info.size, MAX_HEADER, format_=safetensors)
+        header = reader.header(0, info.size, MODEL_HEADER_LIMIT, format_=safetensors)
     except ObjectGone:
         raise output_changed(output, info) from None
     except UpdateError as error:
@@ -184,7 +183,7 @@ def _open(bucket: Bucket, participant: UsedUpdate) -> tuple[UpdateReader, Update
             raise update_gone(participant, info is None)
         sizes.append(info.size)
     reader = UpdateReader(bucket, participant.objects)
-    headers = [reader.header(number, size, MAX_HEADER) for number, size in enumerate(sizes)]
+    headers = [reader.header(number, size, MODEL_HEADER_LIMIT) for number, size in enumerate(sizes)]
     return reader, joined([*map(as_update, headers)] if participant.is_encoded else headers)
 
 

@@ -171,3 +171,10 @@ def test_part_above_the_limit_of_s3_is_rejected():
     with pytest.raises(RoundFailed, match=r"6\.0 GiB") as raised:
         around_frozen_layers(6 << 30, timeoutSeconds=900)
     assert raised.value.reason == Reason.MODEL_TOO_LARGE
+
+
+def test_patch_whose_header_no_site_would_read_is_rejected():
+    layout = TensorLayout.of([("x" * (23 << 20), "F32", (5000,))])
+    with pytest.raises(RoundFailed, match=r"header of 69\.0 MiB") as raised:
+        plan_in_128_mib(layout, clients(layout, 2, "int8"), "Int8", "FedAvg")
+    assert raised.value.reason == Reason.MODEL_TOO_LARGE

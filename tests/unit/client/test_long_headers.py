@@ -26,7 +26,6 @@ from gradsharding.formats.names import INDEX_NAME
 from gradsharding.model_files.compressing import DeltaRules, encode_delta
 from gradsharding.model_files.locating import locate, read_header
 from gradsharding.planning.outputs.output_header import padded
-from gradsharding.rounds.state.output import MAX_HEADER
 from gradsharding.verification.verify import verify
 
 TENSORS = [("w", "F32", (2,))]
@@ -36,10 +35,6 @@ LONG = HEADER_LIMIT + 8
 
 def model_file(header_length):
     return padded(safetensors.write_packed(TENSORS, {}), header_length) + DATA
-
-
-def test_sites_and_rounds_have_the_same_limit_for_outputs():
-    assert MODEL_HEADER_LIMIT == MAX_HEADER
 
 
 def test_patch_with_a_long_header_applies_to_a_model_with_a_long_header(tmp_path):

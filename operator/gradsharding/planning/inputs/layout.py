@@ -233,7 +233,7 @@ def placed(relative: tuple[Extent, ...], header: UpdateHeader) -> tuple[Extent, 
     return tuple(found)
 
 
-def pieces(layout: TensorLayout, tensors: tuple[TensorEntry, ...]) -> tuple[Extent, ...]:
+def pieces(layout: TensorLayout, tensors: Sequence[TensorEntry]) -> tuple[Extent, ...]:
     """Return the ``extents`` with offsets relative to the start of the update's data."""
     found = {tensor.name: tensor for tensor in tensors}
     if not _is_exact(layout, found):

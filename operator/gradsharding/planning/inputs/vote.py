@@ -111,18 +111,20 @@ def canonical_layout(headers: Mapping[str, UpdateHeader]) -> TensorLayout | Disa
     if not headers:
         raise ValueError("at least one header is required")
     # Headers that share one tensors tuple, as a Collector's do, are compared only once.
-    shared: dict[int, tuple[tuple[TensorEntry, ...], list[str]]] = {}
+    shared: dict[int, tuple[Sequence[TensorEntry], list[str]]] = {}
     for key in sorted(headers):  # code points sort as their UTF-8 bytes do
         tensors = headers[key].tensors
         shared.setdefault(id(tensors), (tensors, []))[1].append(key)
     votes: dict[frozenset[TensorKind], Counter[Order]] = {}
     variants: dict[frozenset[TensorKind], Counter[Order]] = {}
     keys: dict[frozenset[TensorKind], list[str]] = {}
+    # Many orders of a large model would otherwise each hold a copy of every tensor's kind.
+    known: dict[TensorKind, TensorKind] = {}
     for tensors, clients in shared.values():
-        own = tuple(tensor[:3] for tensor in tensors)
         if len(shared) == 1:
-            return TensorLayout.of(own)
-        order = comparable(own)
+            return TensorLayout.of(tensor[:3] for tensor in tensors)
+        own = tuple(known.setdefault(tensor[:3], tensor[:3]) for tensor in tensors)
+        order = tuple(known.setdefault(kind, kind) for kind in comparable(own))
         kinds = frozenset(order)
         votes.setdefault(kinds, Counter())[order] += len(clients)
         variants.setdefault(kinds, Counter())[own] += len(clients)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
-from gradsharding.formats import UpdateHeader
+from gradsharding.formats import MODEL_HEADER_LIMIT, UpdateHeader
 from gradsharding.formats.metadata.encoding import not_a_model
 from gradsharding.formats.selection import check_selected
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, extents, passthrough
@@ -25,7 +25,7 @@ from gradsharding.planning.outputs.base_model import (
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.rounds.state.keys import Keys
-from gradsharding.rounds.state.output import MAX_HEADER, auxiliary_keys, read_output
+from gradsharding.rounds.state.output import auxiliary_keys, read_output
 from gradsharding.rounds.state.overlap import read_each
 from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.store import Bucket, ObjectInfo
@@ -193,7 +193,7 @@ def _read_header(bucket: Bucket, info: ObjectInfo, reason: Reason) -> UpdateHead
     where = f"{bucket.name}/{info.key}"
     try:
         reader = UpdateReader(bucket, [UpdateObject(info.key, info.etag, info.version_id)])
-        header = reader.header(0, info.size, MAX_HEADER)
+        header = reader.header(0, info.size, MODEL_HEADER_LIMIT)
     except ObjectGone:
         raise RoundFailed(
             reason, f"{where} changed while it was being read: run the round again"

@@ -13,7 +13,14 @@ from typing import Any
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
-from gradsharding.formats import UpdateHeader, format_of, npy, quoted, safetensors
+from gradsharding.formats import (
+    MODEL_HEADER_LIMIT,
+    UpdateHeader,
+    format_of,
+    npy,
+    quoted,
+    safetensors,
+)
 from gradsharding.formats.differences import unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
@@ -24,7 +31,6 @@ from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collection.candidates import read_meaning
 from gradsharding.rounds.collection.collected import Rejection, Update
 from gradsharding.rounds.collection.update_reader import UpdateReader
-from gradsharding.rounds.state.output import MAX_HEADER
 from gradsharding.store import Bucket
 
 
@@ -149,7 +155,7 @@ class ExpectedModel:
             if info is None:
                 return None
             reader = UpdateReader(self._bucket, [UpdateObject(info.key, info.etag)])
-            return reader.header(0, info.size, MAX_HEADER)
+            return reader.header(0, info.size, MODEL_HEADER_LIMIT)
         except (ObjectGone, StoreRefused, UpdateError):
             return None
 

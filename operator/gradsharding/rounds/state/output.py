@@ -3,18 +3,15 @@
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ObjectGone, StoreRefused
-from gradsharding.formats import FRONT_BYTES
+from gradsharding.formats import FRONT_BYTES, MODEL_HEADER_LIMIT
 from gradsharding.planning.outputs.output_header import PLAN_TAG
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.store import Bucket, ObjectInfo
 from gradsharding.store.s3.multipart import joined_etag
-
-MAX_HEADER = 64 << 20
-"""An output with a larger header has another writer. A round's output header holds at most an
-update's header (16 MiB) plus the round's metadata."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +66,11 @@ def _plan_tag(bucket: Bucket, info: ObjectInfo) -> tuple[str, int, str] | None:
     try:
         text = bucket.read(info.key, 0, min(FRONT_BYTES, info.size), info.etag)
         start, length = (0, info.size) if is_index else (8, int.from_bytes(text[:8], "little"))
-        if not 2 <= length <= min(info.size - start, MAX_HEADER):
-            return None
+        if not 2 <= length <= min(info.size - start, MODEL_HEADER_LIMIT):
+            return None  # no round writes a larger header
         if start + length > len(text):
             text = bucket.read(info.key, 0, start + length, info.etag)
-        document = json.loads(text[start : start + length])
+        document = json.loads(text[start : start + length], object_hook=_without_tensors)
         metadata = document["metadata" if is_index else "__metadata__"]
         uid, revision, digest = metadata[PLAN_TAG].split("/")
         return uid, int(revision), digest
@@ -81,3 +78,8 @@ def _plan_tag(bucket: Bucket, info: ObjectInfo) -> tuple[str, int, str] | None:
         raise
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None  # not safetensors, or no plan tag: another writer's object either way
+
+
+def _without_tensors(parsed: dict[str, Any]) -> dict[str, Any] | None:
+    """Drop each tensor's entry as soon as it is parsed. Together they far exceed their text."""
+    return None if isinstance(parsed.get("data_offsets"), list) else parsed

@@ -6,12 +6,11 @@ from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.client.series.lineage import MAX_ROUNDS
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
-from gradsharding.formats import UpdateHeader
+from gradsharding.formats import MODEL_HEADER_LIMIT, UpdateHeader
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.planning.estimates.traffic import sampled_download
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.rounds.collection.update_reader import UpdateReader
-from gradsharding.rounds.state.output import MAX_HEADER
 from gradsharding.sdk.inspection.plan_document import (
     Recommendation,
 )
@@ -94,6 +93,6 @@ def _read_model(spec: RoundSpec, output: Bucket) -> tuple[int, UpdateHeader] | N
         return None
     reader = UpdateReader(output, [UpdateObject(info.key, info.etag, info.version_id)])
     try:
-        return info.size, reader.header(0, info.size, MAX_HEADER)
+        return info.size, reader.header(0, info.size, MODEL_HEADER_LIMIT)
     except (ObjectGone, UpdateError):  # the plan itself reports what is wrong with the model
         return None
