@@ -53,6 +53,7 @@ from gradsharding.platforms.base import (
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.outcome import Attempt, attempt_of
 from gradsharding.rounds.state.step import Calls, GivenUp, Step
+from gradsharding.store.clock import monotonic_for
 from gradsharding_reducer.task import Outcome, ReduceResult, ReduceTask
 
 log = logging.getLogger(__name__)
@@ -85,7 +86,10 @@ def _may_need_one_buffer(end: ReduceResult | Exception) -> bool:
 
 
 class Dispatcher:
-    """The invocations of one round. Runs in one event loop, except for ``sign``."""
+    """The invocations of one round. Runs in one event loop, except for ``sign``.
+
+    ``clock`` gives the Unix times of the attempts. All timers use the monotonic clock.
+    """
 
     def __init__(
         self,
@@ -100,6 +104,7 @@ class Dispatcher:
         self._sign = sign
         self._limits = limits
         self._clock = clock
+        self._monotonic = monotonic_for(clock)
         self._slots = asyncio.Semaphore(limits.max_concurrency)
         self._preparing = asyncio.Lock()
         self._prepared = ""
@@ -124,12 +129,12 @@ class Dispatcher:
         self._may_duplicate = True
         self._may_add_buffer = True
         self._buffer_lacked_memory = False
-        self._last_progress = self._last_requested = clock()
+        self._last_progress = self._last_requested = self._monotonic()
         self._missing = 0
         """Number of shards with missing parts in the last reconciliation."""
         self._blocked_until = inf
         """The time at which the round fails if the platform still cannot start a function."""
-        self._reconciliation_began = clock()
+        self._reconciliation_began = self._monotonic()
         self._known_wait_reason = platform.trouble
         self.store_error: StoreError | None = None
         self.changed = asyncio.Event()
@@ -141,7 +146,7 @@ class Dispatcher:
     def begin_reconciliation(self) -> None:
         """Clear pending wake-ups, since the starting reconciliation sees all changes so far."""
         self.changed.clear()
-        self._reconciliation_began = self._clock()
+        self._reconciliation_began = self._monotonic()
         self._known_wait_reason = self._platform.trouble
         if self._wake_timer is not None:
             self._wake_timer.cancel()
@@ -186,7 +191,7 @@ class Dispatcher:
         ``missing`` is based. A shard whose invocation has ended since may have finished, so it is
         neither retried nor failed until the next reconciliation has read its record.
         """
-        now = self._clock()
+        now = self._monotonic()
         pauses = self._limits.pauses
         if digest != self._digest:
             self._reset()
@@ -305,7 +310,7 @@ class Dispatcher:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.changed.wait()
-        is_overdue = self._reconciliation_began < self._blocked_until <= self._clock()
+        is_overdue = self._reconciliation_began < self._blocked_until <= self._monotonic()
         if is_overdue or self._has_new_wait_reason():
             self.changed.set()
 
@@ -358,7 +363,7 @@ class Dispatcher:
         started = 0.0
         sizing = plan.lowered(max_sizing, state.step) or max_sizing
         try:
-            await asyncio.sleep(max(0.0, state.not_before - self._clock()))
+            await asyncio.sleep(max(0.0, state.not_before - self._monotonic()))
             await self._prepare(plan, digest)
             async with self._slots, self._turn(plan.round):
                 started = self._clock()
@@ -401,7 +406,7 @@ class Dispatcher:
             if self._tests_repair and isinstance(end, StoreFailed | DiskFailed):
                 limits = replace(limits, backoff_limit=1)  # the round schedules the next test
             self._states[shard] = after(
-                state, end, max_sizing, limits, self._clock(), jitter, plan.lowered, function
+                state, end, max_sizing, limits, self._monotonic(), jitter, plan.lowered, function
             )
 
     def _should_record(self, end: ReduceResult | Exception, sizing: memory.Sizing) -> bool:
@@ -419,10 +424,10 @@ class Dispatcher:
         number = self._invocation_counts.get(task.shard, 0) + 1
         self._invocation_counts[task.shard] = number
         pace = self._pace  # a new plan may replace it meanwhile
-        started = self._clock()
+        started = self._monotonic()
         result = await self._platform.invoke(task, number)
         if result.outcome is Outcome.DONE:
-            pace.add(self._clock() - started, input_bytes(task))
+            pace.add(self._monotonic() - started, input_bytes(task))
         return result
 
     async def _invoke_with_duplicate(
@@ -435,7 +440,8 @@ class Dispatcher:
             return await self._invoke(task)
         if not (platform.stops_on_cancel or self._limits.sweeps_late_writes):
             return await self._invoke(task)  # the loser's record could outlast the cleanup
-        started = self._clock()
+        started = self._monotonic()
+        started_at = self._clock()
 
         async def duplicate(entrant: Entrant) -> ReduceResult:
             await self._until_straggling(platform, task, started)
@@ -447,7 +453,7 @@ class Dispatcher:
                 return await entrant.run(partial(self._invoke, again), self._clock)
 
         def record(loser: Entrant, end: End) -> None:
-            attempt = self._attempt(plan, shard, parts, sizing, loser.started or started, end)
+            attempt = self._attempt(plan, shard, parts, sizing, loser.started or started_at, end)
             if isinstance(end, Exception) and loser.finished is not None:
                 attempt = replace(attempt, finished=loser.finished)  # it failed long before
             self._attempts.append(attempt)
@@ -464,7 +470,7 @@ class Dispatcher:
         while True:
             patience = self._pace.patience(size, unfinished=len(self._tasks))
             is_allowed = self._may_duplicate and task.shard in self._wanted
-            is_overdue = is_allowed and self._clock() - started > patience
+            is_overdue = is_allowed and self._monotonic() - started > patience
             if is_overdue and self._has_room() and platform.has_spare_capacity(patience):
                 return
             await asyncio.sleep(pauses.straggler_poll)

@@ -188,7 +188,7 @@ def wire(
         )
 
     def make_series(body: Mapping[str, Any]) -> SeriesReconciler:
-        shielding = ShieldingCheck(wiring.check_shielding, wiring.clock)
+        shielding = ShieldingCheck(wiring.check_shielding, wiring.monotonic)
         return SeriesReconciler(
             body, series_api, factory, wiring.timing, metrics, _post, secrets_api, shielding
         )

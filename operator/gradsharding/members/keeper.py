@@ -64,7 +64,7 @@ from gradsharding.members.signing import Signer, credentials_warnings
 from gradsharding.reason import WarningCode
 from gradsharding.store import Bucket
 from gradsharding.store.arrivals import Arrivals
-from gradsharding.store.clock import JUMP_SECONDS
+from gradsharding.store.clock import JUMP_SECONDS, monotonic_for
 
 _log = logging.getLogger(__name__)
 
@@ -130,6 +130,7 @@ class AccessKeeper:
         unfrozen: Callable[[], Sequence[int]],
         clock: Callable[[], float] = time.time,
         *,
+        monotonic: Callable[[], float] | None = None,
         fills_secrets: bool = False,
         unscored: Unscored = lambda _member: {},
         deadlines: Callable[[], Mapping[str, int]] = dict,
@@ -143,6 +144,7 @@ class AccessKeeper:
         self._backlogs = Backlogs(self._output, unscored)
         self._deadlines = deadlines
         self._clock = clock
+        self._monotonic = monotonic or monotonic_for(clock)
         self._public_endpoint = series.round(series.first_round, None).store.public_endpoint
         self.failures: dict[str, Exception] = {}
         """Why the last ``announce`` or ``renew`` could not keep a member's document current."""
@@ -153,7 +155,7 @@ class AccessKeeper:
         """The members that this runner invites by itself."""
         self.deliveries: Mapping[str, Delivery] = {}
         """Their invitations, as of the last pass. It is replaced, so any thread may read it."""
-        self.receipts = Receipts(self._updates, clock)
+        self.receipts = Receipts(self._updates, clock, self._monotonic)
         self.expired = ExpiredMembers(self._updates, self._home, series.pointer.key, scored_since)
         self.credentials_warnings: tuple[ModelWarning, ...] = ()
         """About the credentials of the last ``announce`` or ``renew``, if anyone is invited."""
@@ -169,6 +171,8 @@ class AccessKeeper:
         self._signal: str | None = None
         """The ETag of the signal, as of the last pass."""
         self._pass_due = 0.0
+        self._renewal_due = math.inf
+        """A Unix time, unlike ``_pass_due``, because URLs also expire while the machine sleeps."""
         self._pass_pause = POLL_SECONDS
         self.update(series)
 
@@ -186,7 +190,7 @@ class AccessKeeper:
 
     def request_pass(self, seconds: float = 0.0) -> None:
         """Make ``is_due`` true within this time, and again soon afterwards."""
-        self._pass_due = min(self._pass_due, self._clock() + seconds)
+        self._pass_due = min(self._pass_due, self._monotonic() + seconds)
         self._pass_pause = POLL_SECONDS
 
     def has_new_key(self) -> bool:
@@ -195,7 +199,7 @@ class AccessKeeper:
 
     def is_due(self) -> bool:
         """Return whether ``renew`` may have anything to do, usually with one read."""
-        if self._clock() >= self._pass_due or self.has_new_key():
+        if self._seconds_until_pass() <= 0 or self.has_new_key():
             return True
         if self.receipts.watch.poll():
             self._pass_due = 0.0  # the next poll would not report this change again
@@ -216,9 +220,12 @@ class AccessKeeper:
 
     def delay(self, pointer: Pointer | None) -> float:
         """Return the seconds until ``is_due`` should be asked again."""
-        due = min(self._pass_due, self.receipts.watch.next_poll)
-        until_due = max(0.0, due - self._clock())
+        until_listing = self.receipts.watch.next_poll - self._monotonic()
+        until_due = max(0.0, min(self._seconds_until_pass(), until_listing))
         return min(self.poll_seconds(pointer), until_due)
+
+    def _seconds_until_pass(self) -> float:
+        return min(self._pass_due - self._monotonic(), self._renewal_due - self._clock())
 
     def _schedule_pass(self, pointer: Pointer | None, due: Sequence[float]) -> None:
         """Schedule the next pass, given the times at which the documents are ``due``."""
@@ -233,7 +240,8 @@ class AccessKeeper:
         # Documents fall due moments apart, but one pass should serve them all.
         earliest = min(due, default=math.inf)
         batch = [due_at for due_at in due if due_at <= earliest + _BATCH_SECONDS]
-        self._pass_due = min(self._clock() + pause, max(batch, default=math.inf))
+        self._renewal_due = max(batch, default=math.inf)
+        self._pass_due = self._monotonic() + pause
         self._signal = self._documents.etags.get(self._documents.signal_key)
 
     def has_invitations(self) -> bool:

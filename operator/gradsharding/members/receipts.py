@@ -79,12 +79,14 @@ class Receipts:
     Every method may raise StoreError.
     """
 
-    def __init__(self, updates: Bucket, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, updates: Bucket, clock: Callable[[], float], monotonic: Callable[[], float]
+    ) -> None:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
         self._has_warned = False
-        self.watch = UpdateWatch(updates, clock)
+        self.watch = UpdateWatch(updates, monotonic)
         self.rejections: RoundRejections | None = None
         """The last report of the collecting round, or None if this process has had none."""
 

@@ -21,14 +21,14 @@ WATCH_SECONDS = 30.0
 class UpdateWatch:
     """Watches the updates of one series. Between polls, threads may handle different members."""
 
-    def __init__(self, updates: Bucket, clock: Callable[[], float]) -> None:
+    def __init__(self, updates: Bucket, monotonic: Callable[[], float]) -> None:
         self._updates = updates
-        self._clock = clock
+        self._monotonic = monotonic
         self._prefixes: dict[str, str] = {}
         """The prefix of each watched key's round."""
         self._versions: dict[str, tuple[str, str]] = {}
         """Each update's ETag and time. Sending the same bytes again also uses up an upload."""
-        self._listed_at = clock()
+        self._listed_at = monotonic()
         self.changed: set[str] = set()
         """The keys whose update has changed. Whoever has dealt with one removes it."""
 
@@ -51,9 +51,9 @@ class UpdateWatch:
 
     def poll(self) -> bool:
         """List the updates if that is due, and return whether any has changed. Raises StoreError."""
-        if self._clock() < self.next_poll:
+        if self._monotonic() < self.next_poll:
             return False
-        self._listed_at = self._clock()
+        self._listed_at = self._monotonic()
         try:
             versions = self._list()
         except StoreRefused as error:  # it must not hold up renewals and revocations

@@ -18,7 +18,7 @@ from gradsharding.rounds.state.overlap import read_both
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.pointer.writer import PointerWriter
 from gradsharding.store import Bucket
-from gradsharding.store.clock import store_clock
+from gradsharding.store.clock import monotonic_for, store_clock
 
 
 class MemberServices:
@@ -34,17 +34,18 @@ class MemberServices:
         *,
         fills_secrets: bool = False,
     ) -> None:
+        self._monotonic = monotonic_for(clock)
         # A site keeps the invitation that expires last, so its time must not follow a wrong clock.
         clock = store_clock(pointer, clock)
         self._series = series
         self._output = output
-        self._clock = clock
         self._evaluations = EvaluationKeeper(series, pointer, clock)
         self._keeper = AccessKeeper(
             series,
             (updates, output, pointer),
             lambda: self._evaluations.open_models,
             clock,
+            monotonic=self._monotonic,
             fills_secrets=fills_secrets,
             unscored=self._evaluations.unscored_by,
             deadlines=self._evaluations.deadlines,
@@ -65,7 +66,7 @@ class MemberServices:
     def request_renewal(self, seconds: float = 0.0) -> None:
         """Make ``renew`` read the pointer and list the documents within this time. No requests."""
         self._keeper.request_pass(seconds)
-        self._due = min(self._due, self._clock() + seconds)
+        self._due = min(self._due, self._monotonic() + seconds)
 
     def pass_on(self, rejections: RoundRejections | None) -> None:
         """Make the next ``renew`` tell members what the collecting round rejects. No requests."""
@@ -87,7 +88,7 @@ class MemberServices:
 
     def renew(self) -> float:
         """Renew, revoke and freeze if that is due, and return the seconds until it is due again."""
-        if self._clock() >= self._due or self._keeper.has_new_key():
+        if self._monotonic() >= self._due or self._keeper.has_new_key():
             with self.crediting_outages():
                 needs_pass = self._keeper.is_due()
                 may_freeze = needs_pass or self._evaluations.is_due()
@@ -97,8 +98,8 @@ class MemberServices:
                 self._keeper.renew(self._reader.stored)
             pointer = self._reader.stored
             delay = min(self._evaluations.delay(pointer), self._keeper.delay(pointer))
-            self._due = self._clock() + delay
-        return max(0.0, self._due - self._clock())
+            self._due = self._monotonic() + delay
+        return max(0.0, self._due - self._monotonic())
 
     def crediting_outages(self) -> AbstractContextManager[None]:
         """Extend the evaluations' deadlines while the enclosed request fails or hangs."""
@@ -215,7 +216,7 @@ class MemberServices:
                 self.request_renewal()  # ``invite`` may have signed for no pointer meanwhile
             return is_written
         self._keeper.announce(new)
-        self._due = min(self._due, self._clock() + self._keeper.delay(new))
+        self._due = min(self._due, self._monotonic() + self._keeper.delay(new))
         if new.has_ended:
             self.request_renewal()  # the end of the series may now depend on the evaluations
         return put()

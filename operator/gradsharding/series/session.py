@@ -41,7 +41,7 @@ from gradsharding.series.skipped_rounds import announced_round, unrepeated_warni
 from gradsharding.series.spec_warnings import spec_warnings
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
-from gradsharding.store.clock import JUMP_SECONDS, skew_warnings
+from gradsharding.store.clock import JUMP_SECONDS, monotonic_for, skew_warnings
 
 if TYPE_CHECKING:
     from gradsharding.series.access import MemberServices
@@ -91,6 +91,7 @@ class SeriesSession:
         self.view = self._snapshot.as_bucket()
         """The output bucket as a step reads it; see ``reading_ahead``."""
         self.clock = clock
+        self.monotonic = monotonic_for(clock)
         self.pointer = PointerWriter(series, pointer)
         self.standing: SeriesStanding | None = None
         """The result of the last ``maintain``."""
@@ -99,7 +100,7 @@ class SeriesSession:
         self.has_rival = False
         """Whether another runner wrote the pointer after this one's start, last edit and last write."""
         self.rival_expires = 0.0
-        """The Unix time after which that runner is presumed dead, unless it writes again."""
+        """The monotonic time after which that runner is presumed dead, unless it writes again."""
         self._has_new_spec = True
         """Whether the pointer has yet to be read after the start or the last edit."""
         self._updates = updates
@@ -109,7 +110,7 @@ class SeriesSession:
         self._expected: list[Pointer | None] = []
         """The pointer that was last read or written, and any whose write got no response."""
         self._discards = Discards(output, limits)
-        self._obsolete = ObsoleteUpdates(updates, clock)
+        self._obsolete = ObsoleteUpdates(updates, self.monotonic)
         self._stop: EarlyStop | None = None
         self._initial_model: tuple[int | None, tuple[ModelWarning, ...]] = (None, ())
         """The last successful round when the initial model was checked, and the warnings."""
@@ -124,15 +125,13 @@ class SeriesSession:
     def check_clock(self) -> bool:
         """Start afresh if the clock has stepped back, and return whether it has. No requests.
 
-        Renewals are scheduled in Unix time, so they would otherwise pause for the step's length.
+        The members' services remember Unix times, which they compare with those in the documents.
         """
         now = self.clock()
         elapsed = now - self._last_time
         self._last_time = now
         if elapsed >= -JUMP_SECONDS:
             return False
-        self.rival_expires += elapsed
-        self._obsolete = ObsoleteUpdates(self._updates, self.clock)
         self._access = None
         self._adopt(self.series)
         return True
@@ -202,7 +201,7 @@ class SeriesSession:
         if stored is None or stored in expected:
             return False
         self.has_rival = not has_new_spec
-        self.rival_expires = self._next_write_due(stored) + RIVAL_GRACE_SECONDS
+        self.rival_expires = self.monotonic() + self._next_write_in(stored) + RIVAL_GRACE_SECONDS
         self._progress = None
         self.request_renewal()
         return True
@@ -221,12 +220,11 @@ class SeriesSession:
         finally:
             self._snapshot.discard()
 
-    def _next_write_due(self, stored: Pointer) -> float:
-        """Return when the runner that wrote a pointer should write again. It sends no heartbeat."""
-        now = self.clock()
+    def _next_write_in(self, stored: Pointer) -> float:
+        """Return the seconds until a pointer's runner should write again. It sends no heartbeat."""
         if stored.deadline is not None:
-            return max(now, stored.deadline)
-        return now + self.series.round(self.series.first_round, None).updates.deadline_seconds
+            return max(0.0, stored.deadline - self.clock())
+        return self.series.round(self.series.first_round, None).updates.deadline_seconds
 
     def is_pointer_outdated(self) -> bool:
         """Return whether someone else has changed the pointer, or the model of an open round."""

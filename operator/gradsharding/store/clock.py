@@ -1,5 +1,6 @@
-"""Compare this machine's clock with the store's, as the last response showed it. No requests."""
+"""This machine's clocks, and the store's as the last response showed it. No requests."""
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -11,6 +12,14 @@ JUMP_SECONDS = 5.0
 """Smaller steps of a clock are ignored."""
 
 SKEW_FIX = "synchronize both clocks, for example with NTP"
+
+
+def monotonic_for(clock: Callable[[], float]) -> Callable[[], float]:
+    """Return the clock for timers that are not stored, given the one for Unix times.
+
+    A caller that has replaced the system's clock expects its own to drive the timers too.
+    """
+    return time.monotonic if clock == time.time else clock
 
 
 def _store_lead(bucket: Bucket) -> float:

@@ -5,6 +5,8 @@ from collections import deque
 from collections.abc import Callable
 from numbers import Real
 
+from gradsharding.store.clock import monotonic_for
+
 OVERLAP_SHARE = 0.4
 """The steps before a merge follow an outdated model. A whole round of them can ruin the accuracy."""
 
@@ -25,6 +27,7 @@ class Pace:
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self.saving_seconds = 0.0
         self._clock = clock
+        self._monotonic = monotonic_for(clock)
         self._last_step: float | None = None
         self._step_seconds = deque([0.0], maxlen=2)
         self._steps = 0
@@ -43,7 +46,7 @@ class Pace:
 
     def record_step(self) -> None:
         """Record that a step has just ended."""
-        now = self._clock()
+        now = self._monotonic()
         if self._last_step is not None:
             self._step_seconds.append(now - self._last_step)
         self._last_step = now

@@ -63,7 +63,7 @@ class Stepped:
         self.platform = platform
         self.dispatcher = make_dispatcher(self.round, platform, pauses=pauses)
         if clock is not None:
-            self.dispatcher._clock = clock
+            self.dispatcher._clock = self.dispatcher._monotonic = clock
             self.dispatcher._last_progress = self.dispatcher._last_asked = clock.now
 
     async def observe(self, intent=Intent.RUN):

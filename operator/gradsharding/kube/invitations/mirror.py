@@ -25,6 +25,7 @@ from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.members.delivery import Delivery
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.state.timing import Cadence
+from gradsharding.store.clock import monotonic_for
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ _NO_POINTER = "the series has no spec.pointer, which invitations need: add one"
 
 @dataclass(slots=True)
 class _Target:
-    """The last known state of one member's Secret. Times are in Unix seconds."""
+    """The last known state of one member's Secret. Times are on the monotonic clock."""
 
     name: str
     backoff: Cadence
@@ -49,8 +50,8 @@ class _Target:
     due: float = 0.0
     """When to read it even if its copy is current."""
 
-    def is_due(self, delivery: Delivery, now: float) -> bool:
-        is_outdated = self.copy is not None and self.copy.is_outdated(delivery, now)
+    def is_due(self, delivery: Delivery, unix_time: float, now: float) -> bool:
+        is_outdated = self.copy is not None and self.copy.is_outdated(delivery, unix_time)
         return is_outdated or now >= self.due
 
 
@@ -70,6 +71,7 @@ class SecretMirror:
         self._confirm_spec = confirm_spec
         self._timing = timing
         self._clock = clock
+        self._monotonic = monotonic_for(clock)
         self._series: SeriesSpec | None = None
         self._targets: dict[str, _Target] = {}
         self._is_confirmed = False
@@ -85,7 +87,7 @@ class SecretMirror:
         self._targets = {member: self._target_for(member, name) for member, name in names.items()}
         max_age = _stretched(self._timing.secret_age, len(names))
         for target in self._targets.values():
-            if is_edited or self._clock() >= target.read_at + max_age:
+            if is_edited or self._monotonic() >= target.read_at + max_age:
                 target.due = 0.0
 
     def _target_for(self, member: str, name: str) -> _Target:
@@ -99,18 +101,18 @@ class SecretMirror:
 
         Makes no request while they are current. Errors of ``confirm_spec`` propagate.
         """
-        started = self._clock()
+        started = self._monotonic()
         self._is_confirmed = False
         members = [member for member in self._targets if member in deliveries]
         for member in sorted(members, key=lambda member: self._targets[member].read_at):
             target = self._targets[member]
-            if not target.is_due(deliveries[member], started):
+            if not target.is_due(deliveries[member], self._clock(), started):
                 continue
-            if self._clock() > started + _TURN_SECONDS:
+            if self._monotonic() > started + _TURN_SECONDS:
                 return 0.0
             await self._serve(target, deliveries[member])
         due = min((self._targets[member].due for member in members), default=math.inf)
-        return max(0.0, due - self._clock())
+        return max(0.0, due - self._monotonic())
 
     def warnings(self) -> tuple[ModelWarning, ...]:
         """Name the Secrets that could not be written, by cause. No requests."""
@@ -135,11 +137,13 @@ class SecretMirror:
             target.copy = None
             target.problem = str(error)
             failing = sum(1 for other in self._targets.values() if other.problem)
-            target.due = self._clock() + _stretched(target.backoff.after(target.problem), failing)
+            target.due = self._monotonic() + _stretched(
+                target.backoff.after(target.problem), failing
+            )
         else:
             target.problem = ""
             target.due = math.inf
-        target.read_at = self._clock()
+        target.read_at = self._monotonic()
 
     async def _update(self, name: str, delivery: Delivery) -> Copy:
         """Patch a Secret if necessary, and return what it holds. Raises Unusable."""

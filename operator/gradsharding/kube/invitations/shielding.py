@@ -20,19 +20,19 @@ RETRY_SECONDS = 600.0
 class ShieldingCheck:
     """Checks each connection and key once. Only a check that did not pass is repeated."""
 
-    def __init__(self, check: CheckShielding, clock: Callable[[], float]) -> None:
+    def __init__(self, check: CheckShielding, monotonic: Callable[[], float]) -> None:
         self.warnings: tuple[ModelWarning, ...] = ()
         self._check = check
-        self._clock = clock
+        self._monotonic = monotonic
         self._checked: tuple[Bucket, int] | None = None
         self._due = 0.0
 
     async def run_if_due(self, series: SeriesSpec, output: Bucket, rotations: int) -> None:
         """Update ``warnings``. ``rotations`` counts the changes of the bucket's keys."""
-        if (output, rotations) == self._checked and self._clock() < self._due:
+        if (output, rotations) == self._checked and self._monotonic() < self._due:
             return
         self._checked = (output, rotations)
-        self._due = self._clock() + RETRY_SECONDS
+        self._due = self._monotonic() + RETRY_SECONDS
         folder = f"{series.output_key(series.first_round)}.doctor/"
         try:
             self.warnings = await in_thread(lambda: self._check(output, folder))

@@ -26,9 +26,9 @@ def obsolete_rounds(series: SeriesSpec, number: int) -> list[int]:
 class ObsoleteUpdates:
     """Lists the updates from before a restart. Makes no request for other rounds. Not thread-safe."""
 
-    def __init__(self, updates: Bucket, clock: Callable[[], float]) -> None:
+    def __init__(self, updates: Bucket, monotonic: Callable[[], float]) -> None:
         self._updates = updates
-        self._clock = clock
+        self._monotonic = monotonic
         self._rounds: list[int] = []
         self._etags: tuple[str, ...] = ()
         self._due = 0.0
@@ -36,10 +36,10 @@ class ObsoleteUpdates:
     def etags(self, series: SeriesSpec, number: int) -> tuple[str, ...]:
         """Return the ETags that a restart keeps out of a round. Raises StoreError."""
         rounds = obsolete_rounds(series, number)
-        if rounds != self._rounds or self._clock() >= self._due:
+        if rounds != self._rounds or self._monotonic() >= self._due:
             self._etags = self._list(series, rounds)
             self._rounds = rounds
-            self._due = self._clock() + POLL_SECONDS
+            self._due = self._monotonic() + POLL_SECONDS
         return self._etags
 
     def _list(self, series: SeriesSpec, rounds: list[int]) -> tuple[str, ...]:

@@ -50,6 +50,7 @@ from gradsharding.series.actions import (
     RetryRound,
     Wait,
     attempt_to_record,
+    must_lower_quorum,
     next_action,
 )
 from gradsharding.series.going_back import obsolete_updates
@@ -171,7 +172,7 @@ class SeriesStepper:
             renewal = session.renew_access(rejections)
             if session.members_snapshot() != self._members:
                 return None
-            now = session.clock()
+            now = session.monotonic()
             if now >= self._pointer_due:
                 self._pointer_due = now + POINTER_SECONDS
                 if session.is_pointer_outdated():
@@ -197,7 +198,7 @@ class SeriesStepper:
         session = self.session
         progress = session.observe([number for number in rounds if rounds[number].end is None])
         self._members = session.members_snapshot()
-        self._pointer_due = session.clock() + POINTER_SECONDS
+        self._pointer_due = session.monotonic() + POINTER_SECONDS
         action = next_action(session.series, progress, rounds, recorded)
         decision = self._take(action, rounds)
         rejections = action.running.rejections if isinstance(action, Wait) else None
@@ -307,6 +308,8 @@ class SeriesStepper:
         if running.blocked_by is Reason.MEMBERS_SILENT and progress.current is None:
             # An edit has ended the series before this round, which might never end by itself.
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
+        if self._must_lower_quorum(running):
+            return Decision(positions.lowering_quorum(running), RETRY_SECONDS, DeleteRound(running))
         if self._awaits_sample(running) and not has_closed(session.view, self._keys(running)):
             return self._widen(running)
         if number > session.series.last_round and not running.is_collecting:
@@ -321,6 +324,13 @@ class SeriesStepper:
             # It keeps its updates, and starts again once enough members are sampled and have access.
             return Decision(None, RETRY_SECONDS, DeleteRound(running))
         return self._announce(running)
+
+    def _must_lower_quorum(self, running: OwnedRound) -> bool:
+        session = self.session
+        is_current = running.number == session.progress.current
+        if not is_current or not must_lower_quorum(session.series, running):
+            return False
+        return not has_closed(session.view, self._keys(running))
 
     def _awaits_sample(self, running: OwnedRound) -> bool:
         if running.blocked_by is not Reason.MEMBERS_SILENT:
@@ -394,7 +404,7 @@ class SeriesStepper:
     def _defer(self, defer: Defer, rounds: Rounds) -> Decision:
         session = self.session
         delay = IDLE_SECONDS if defer.cause is None else _MISSING_MODEL_SECONDS
-        rival_seconds = session.rival_expires - session.clock()
+        rival_seconds = session.rival_expires - session.monotonic()
         if not self._must_stay_open(defer, rounds):
             self._close(rounds)
         session.maintain()
@@ -434,7 +444,7 @@ class SeriesStepper:
         last_ended = series.last_round if progress.current is None else progress.current - 1
         if stored is None:
             return
-        if self._is_overtaken(last_ended, rounds) and session.clock() < session.rival_expires:
+        if self._is_overtaken(last_ended, rounds) and session.monotonic() < session.rival_expires:
             return
         dropped_models = {series.output_key(number) for number in progress.dropped}
         has_dropped_model = stored.model is not None and stored.model.key in dropped_models

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+import time
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Protocol
@@ -95,9 +96,10 @@ class RefreshingProvider:
         self._interval = interval
         self._poll = poll
         self._clock = clock
+        self._monotonic = time.monotonic if clock is _now else lambda: clock().timestamp()
         self._lock = threading.Lock()
         self._cached = fetch()
-        self._attempted = clock()
+        self._note_attempt()
         self._failed = False
 
     def retrieve(self, lifetime: timedelta = timedelta(0)) -> Credentials:
@@ -121,12 +123,12 @@ class RefreshingProvider:
     def _is_due(self, lifetime: timedelta) -> bool:
         now = self._clock()
         expiration = self._cached.expiration
-        elapsed = now - self._attempted
+        has_paused = self._monotonic() >= self._pause_ends
         if expiration is None:
-            return self._poll and elapsed >= self._interval
-        if elapsed >= expiration - now or expiration <= now:
+            return self._poll and has_paused
+        if now - self._attempted >= expiration - now or expiration <= now:
             return True
-        return elapsed >= self._interval and (self._failed or self._expires_within(lifetime))
+        return has_paused and (self._failed or self._expires_within(lifetime))
 
     def _refresh(self) -> None:
         try:
@@ -138,7 +140,11 @@ class RefreshingProvider:
             if not self._failed:
                 _log.warning("Credential refresh failed; keeping the current ones. %s", error)
             self._failed = True
+        self._note_attempt()
+
+    def _note_attempt(self) -> None:
         self._attempted = self._clock()
+        self._pause_ends = self._monotonic() + self._interval.total_seconds()
 
 
 def credentials_for(provider: Provider, lifetime: timedelta) -> Credentials:
