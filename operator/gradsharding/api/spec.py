@@ -139,6 +139,11 @@ class RoundSpec:
         """Map each state vector to its key under the prefix: the optimizer's, then the residual."""
         return state_keys(self.aggregation, self.output, prefix)
 
+    @property
+    def least_updates(self) -> int:
+        """The size of the round's quorum: ``minCount``, or a secure round's higher threshold."""
+        return max(self.updates.min_count, self.secure.roster.threshold if self.secure else 0)
+
     def digest(self) -> str:
         """Return the spec digest: 64 hex digits that identify what is computed and where it goes."""
         manifest = self.to_manifest()["spec"]

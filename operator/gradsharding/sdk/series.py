@@ -33,7 +33,7 @@ from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.results import RoundResult, SeriesResult
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.edits import members_of
+from gradsharding.series.edits import awaits_silent_in, members_of
 from gradsharding.series.session import SeriesSession
 from gradsharding.store import Bucket
 
@@ -144,6 +144,10 @@ def execute_series(
                 on_step(step)
                 observer.watch(step, calls)
 
+            def awaits_silent() -> bool:
+                # Like its store, the sites of a trial have nobody to bring them back.
+                return runtime.awaits_store and awaits_silent_in(series_run.series, spec)
+
             opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, pool)
             return await run_on_platform(
                 spec,
@@ -160,8 +164,7 @@ def execute_series(
                 members=lambda: members_of(series_run.series, spec),
                 opened=series_run.opened,
                 leaves_cleanup=True,
-                # Like its store, the sites of a trial have nobody to bring them back.
-                awaits_silent=lambda: runtime.awaits_store and series_run.series.awaits_silent,
+                awaits_silent=awaits_silent,
                 is_method_replaced=is_method_replaced(spec, series_run.series),
                 keeps_failure=not series_run.may_discard_failure,
                 outage_seconds=series_run.outage_seconds,

@@ -14,6 +14,7 @@ from gradsharding.api.spec import RoundSpec
 from gradsharding.reason import Reason
 from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RoundRejections
+from gradsharding.series.edits import lowers_quorum, members_of
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 
 
@@ -200,6 +201,20 @@ def _must_resize(series: SeriesSpec, progress: SeriesProgress, round_: OwnedRoun
     wanted = series.round(round_.number, None).function.memory_mib
     would_start_again = round_.number == progress.current and not series.suspend
     return wanted != round_.spec.function.memory_mib and would_start_again
+
+
+def must_lower_quorum(series: SeriesSpec, round_: OwnedRound) -> bool:
+    """Return whether to replace a round that is stuck below a ``minCount`` that has been lowered.
+
+    Its successor, to which the edit would usually apply, might never start.
+    """
+    spec = round_.spec
+    if spec is None or spec.secure is not None or not round_.is_collecting or series.suspend:
+        return False
+    members = members_of(series, spec)
+    lacks_members = members is not None and len(members) < spec.updates.min_count
+    is_stuck = lacks_members or round_.blocked_by is Reason.MEMBERS_SILENT
+    return is_stuck and lowers_quorum(series, spec)
 
 
 def _connection(spec: RoundSpec) -> tuple[str | None, ...]:

@@ -48,3 +48,18 @@ def members_of(series: SeriesSpec, round_: RoundSpec) -> tuple[Member, ...] | No
     if series.members is None or round_.updates.max_count is not None:
         return round_.members
     return in_sample(series.trainers or (), round_.sample)
+
+
+def lowers_quorum(series: SeriesSpec, round_: RoundSpec) -> bool:
+    """Return whether a round that started now would need fewer updates than this one."""
+    return series.round(series.first_round, None).least_updates < round_.least_updates
+
+
+def awaits_silent_in(series: SeriesSpec, round_: RoundSpec | None) -> bool:
+    """Return whether a collecting round renews its deadline for silent members.
+
+    A secure round never lowers its quorum, so it must end for a lower one to apply.
+    """
+    if not series.awaits_silent:
+        return False
+    return round_ is None or round_.secure is None or not lowers_quorum(series, round_)

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.api.series import FAIL, SeriesSpec, parse_series
+from gradsharding.api.series import FAIL, WAIT, SeriesSpec, parse_series
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed, StoreError, StoreRefused
 from gradsharding.execution.functions import check_usable
 from gradsharding.kube.invitations.mirror import SecretMirror
@@ -56,7 +56,7 @@ from gradsharding.rounds.state.warnings import warnings_in
 from gradsharding.series.actions import (
     rounds_to_delete,
 )
-from gradsharding.series.edits import needs_new_connection
+from gradsharding.series.edits import awaits_silent_in, needs_new_connection
 from gradsharding.series.session import SeriesBlocked, SeriesSession
 from gradsharding.series.stepping.position import SeriesPosition
 from gradsharding.series.stepping.step import (
@@ -487,11 +487,14 @@ class SeriesReconciler:
             raise SeriesBlocked(message) from None
 
     async def _hand_over_policy(self, spec: SeriesSpec, round_: RoundObject) -> None:
-        """Pass on an edit of ``onSilentMembers``. Raises SeriesBlocked or Conflict."""
-        if not round_.is_collecting or awaits_silent(round_.body) == spec.awaits_silent:
+        """Tell a round whether to await silent members. Raises SeriesBlocked or Conflict."""
+        if not round_.is_collecting:
+            return
+        should_wait = awaits_silent_in(spec, round_.spec)
+        if awaits_silent(round_.body) == should_wait:
             return
         try:
-            await self._api.annotate(round_.body, ON_SILENT_MEMBERS, spec.on_silent_members or FAIL)
+            await self._api.annotate(round_.body, ON_SILENT_MEMBERS, WAIT if should_wait else FAIL)
         except Unacceptable as error:
             message = f"the API server rejected an annotation of round {round_.number}: {error}"
             raise SeriesBlocked(message) from None

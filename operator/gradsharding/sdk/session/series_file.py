@@ -11,7 +11,12 @@ from gradsharding.api.series import SeriesSpec, load_series
 from gradsharding.errors import ResourceError
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.sdk.session.resources import Resource, read_text
-from gradsharding.series.edits import check_edit, needs_new_connection, on_same_connection
+from gradsharding.series.edits import (
+    check_edit,
+    lowers_quorum,
+    needs_new_connection,
+    on_same_connection,
+)
 
 SETTLE_SECONDS = 1.0
 """The time for which an edit must stay unchanged. An editor may remove the file or write only a
@@ -128,6 +133,8 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         changes.append(f"maxRequestMiB is now {new.max_request_mib or 'unset'}")
     if new.template != old.template:
         changes.append("the new template applies from the next round")
+        if lowers_quorum(new, old.round(old.first_round, None)):
+            changes.append("the lower quorum also ends a wait for silent members")
     if replace(old, trainer_settings=new.trainer_settings) != old:
         changes.append("the new trainerSettings apply from the next round")
     if new.discarded_rounds != old.discarded_rounds:

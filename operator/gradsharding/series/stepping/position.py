@@ -89,6 +89,17 @@ def resizing(round_: OwnedRound) -> SeriesPosition:
     )
 
 
+def lowering_quorum(round_: OwnedRound) -> SeriesPosition:
+    """Describe a series that replaces its waiting round because ``minCount`` was lowered."""
+    message = (
+        f"restarting round {round_.number} with the lower spec.template.updates.minCount; it keeps "
+        "its updates"
+    )
+    return SeriesPosition(
+        Reason.COLLECTING, message, number=round_.number, tries=round_.tries, event="Normal"
+    )
+
+
 def widening(round_: OwnedRound) -> SeriesPosition:
     """Describe a series that replaces its round with one that has a larger sample."""
     message = (

@@ -58,3 +58,12 @@ def test_silent_sample_grows_until_a_member_delivers(world, eager):
     training.patch(members=members("1234"))
     training.until("Finished")
     assert training.get()["status"]["succeeded"] == 1
+
+
+def test_lowering_min_count_closes_the_waiting_round_with_its_update(world, eager):
+    training = start(world, members=members("12"), rounds=1)
+    upload(world.bucket, "1.safetensors", tensors(1), prefix="digits/1/updates/")
+    training.until("MembersSilent")
+    training.patch(template={"updates": {"minCount": 1}})
+    training.until("Finished")
+    assert training.get()["status"]["succeeded"] == 1
