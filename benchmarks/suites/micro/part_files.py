@@ -34,8 +34,6 @@ BUCKET = "bench"
 OUTPUTS = "outputs"
 METHODS = ("FedAvg", "FedAdam")
 SMALL_MIB = 128
-HEADROOM_MIB = 64
-"""Added to the least memory without files, which would allow only the shortest reads."""
 
 
 class Run(NamedTuple):
@@ -110,7 +108,7 @@ def compare(rounds: Rounds, repeats: int) -> dict[str, Any]:
     function = rounds.small_function()
     if "disk_mib" not in function:
         raise SystemExit(f"The parts fit in {SMALL_MIB} MiB: raise --mib.")
-    large_mib = function["memory_mib_without_files"] + HEADROOM_MIB
+    large_mib = function["memory_mib_without_files"]
     pairs = [(rounds.run(SMALL_MIB), rounds.run(large_mib)) for _ in range(repeats)]
     if any(small.digests != large.digests for small, large in pairs):
         raise SystemExit("The rounds wrote different models.")

@@ -416,8 +416,9 @@ class Plan(StoredPlan):
 
     @property
     def memory_mib_without_files(self) -> int:
-        """The least memory cap with which a function needs no temporary file."""
-        return self.tasks.footprint(self.task_bytes).least_memory(self.sizing.part_bytes)
+        """The memory cap to advise instead of a temporary file. It leaves room for long reads."""
+        least = self.tasks.footprint(self.task_bytes).least_memory(self.sizing.part_bytes)
+        return least + memory.HEADROOM_MIB
 
     def with_second_buffer(self, sizing: memory.Sizing, memory_mib: int) -> memory.Sizing:
         """Add a second part buffer for a task of several parts, if it helps and fits."""

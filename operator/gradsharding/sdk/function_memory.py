@@ -21,12 +21,11 @@ from gradsharding.planning.outputs.base_model import (
 )
 from gradsharding.planning.outputs.patch import PatchLayout
 from gradsharding.planning.planner import PlanRequest, first_plan
+from gradsharding.planning.sizing.memory import HEADROOM_MIB
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding_reducer.task import RESIDUAL, Extent
 
 _STEP_MIB = 128
-_HEADROOM_MIB = 64
-"""The least memory that fits would allow only the shortest reads, and no further member."""
 
 _IN_MEMORY = Tuning(allows_files=False)
 """A new series should not depend on a disk, which a platform may lack or forbid."""
@@ -65,7 +64,7 @@ def choose_function_size(
             f"rounds of this model cannot run with {series.compression}: {problem.message}. "
             "Change --compression."
         )
-    index = bisect_left(sizes[:-1], True, key=lambda size: failure(size - _HEADROOM_MIB) is None)
+    index = bisect_left(sizes[:-1], True, key=lambda size: failure(size - HEADROOM_MIB) is None)
     memory_mib = sizes[index]
     # A function must finish a whole part of every update within one invocation.
     default = spec.function.timeout_seconds

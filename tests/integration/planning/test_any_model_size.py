@@ -121,10 +121,15 @@ def int1_with_adam(**function):
 
 def test_more_memory_frees_a_planned_round_from_the_disk():
     plan = int1_with_adam()
-    assert (plan.disk_mib(128), plan.memory_mib_without_files) == (432, 528)
+    assert (plan.disk_mib(128), plan.memory_mib_without_files) == (432, 592)
     assert plan.disk_mib(520) == 432
     assert plan.disk_mib(528) == 0
     assert not plan.fitted(528).has_parts_in_files
+
+
+def test_advised_memory_keeps_the_reads_long():
+    plan = int1_with_adam()
+    assert plan.fitted(plan.memory_mib_without_files).range_bytes == plan.sizing.range_bytes
 
 
 def test_less_memory_does_not_move_a_planned_round_to_the_disk():

@@ -108,6 +108,10 @@ LADDERS = {
 }  # fmt: skip
 """Ladders by method shape. If the ranges of all updates are held, prefetching adds little."""
 
+HEADROOM_MIB = 64
+"""Added to advice. The least memory that fits would allow only the shortest reads, and no further
+member."""
+
 MIN_MEMORY_MIB = 96
 MAX_MEMORY_MIB = max_memory_mib()
 MAX_TIMEOUT_SECONDS = max_timeout_seconds()
