@@ -55,7 +55,7 @@ from gradsharding.rounds.collection.collected import Collected, Replacements
 from gradsharding.rounds.collection.collection_status import listing_state, waiting_step
 from gradsharding.rounds.collection.config_files import config_files, copy_config
 from gradsharding.rounds.collection.propose import propose, quorum_failure
-from gradsharding.rounds.collection.silence import Silence, find_silence
+from gradsharding.rounds.collection.silence import Silence, find_silence, secure_silence
 from gradsharding.rounds.forecast import Forecast, KnownInputs, plain_forecast, secure_forecast
 from gradsharding.rounds.peeks import UpdatePeeks
 from gradsharding.rounds.results import is_final, manifest_damage
@@ -354,8 +354,8 @@ class Round:
             self._timer.suspend(listing)
             # Resuming triggers a reconciliation, so the long delay is harmless.
             return Step(RoundPhase.COLLECTING, delay=context.timing.longest, message="suspended")
-        if self._write_probe.is_due and not self._has_all_updates(early):
-            self._check_writes()
+        if self._write_probe.is_due:
+            self._check_writes(early or self._list_early())
         self._timer.update(listing, self.started)
         if self._timer.was_absent:
             early = None  # its time may be from before a jump of the clock
@@ -370,27 +370,44 @@ class Round:
             step = self._write_probe.follow(step)
         return replace(step, deadline=self._timer.until)
 
-    def _has_all_updates(self, early: _ListedUpdates | None) -> bool:
+    def _check_writes(self, listed: _ListedUpdates | None) -> None:
+        """Move the deadline if the store takes no updates. Raises StoreError to stop the round."""
+        collected = None if listed is None else listed.collected
+        if collected is not None and self._has_all_updates(collected):
+            return
+        begun = self.context.clock()
+        try:
+            self._write_probe.check(collected, expects_updates=not self._has_survivors)
+        except StoreError as error:
+            if collected is None or not self._can_do_without_updates(collected):
+                self.note_outage(begun - self._write_probe.unnoticed_seconds)
+                raise
+            self._write_probe.tolerate(error)
+            self._timer.extend_once()
+
+    def _has_all_updates(self, collected: Collected) -> bool:
         """Return whether no site needs to write. The updates may have used up their bucket's quota."""
         if self._exchange is not None:
             return False
-        listed = early or self._list_early()
-        if listed is None:
-            return False
-        collected = listed.collected
         needed = closing_count(self.context.spec, collected)
         if needed is None or self._replacements.awaited(collected):
             return False
         return len(collected.accepted) >= needed
 
-    def _check_writes(self) -> None:
-        """Raise StoreError, and stop the deadline, if the store is found to take no updates."""
-        begun = self.context.clock()
-        try:
-            self._write_probe.check(self._collected)
-        except StoreError:
-            self.note_outage(begun - self._write_probe.unnoticed_seconds)
-            raise
+    def _can_do_without_updates(self, collected: Collected) -> bool:
+        """Return whether closing could succeed although the updates' bucket takes no more.
+
+        A bucket that the model shares has no room for that either, so waiting costs nothing.
+        """
+        context = self.context
+        if context.updates.name == context.output.name or self._has_survivors:
+            return False
+        return len(collected.accepted) >= context.spec.least_updates
+
+    @property
+    def _has_survivors(self) -> bool:
+        """Whether a secure round has its updates, and needs only short messages from their sites."""
+        return self._exchange is not None and bool(self._exchange.board.transcript.survivors)
 
     # Rules 0 and 1: the round has ended
 
@@ -583,7 +600,9 @@ class Round:
             self._peeks = UpdatePeeks(context, self._list_updates)  # its times may be obsolete
         if self._exchange is not None and base is not None:
             deadline = self._timer.until if self._options.wait else begun
-            renew = self._timer.renew if self._options.awaits_silent() else None
+            renew = None
+            if self._options.awaits_silent():
+                renew = partial(self._renew_for_keys, self._exchange)
             poll = Poll(
                 base.layout, members or (), begun, deadline, lambda: self.has_new_members, renew
             )
@@ -631,14 +650,13 @@ class Round:
         spec = context.spec
         collected = listed.collected
         failure = quorum_failure(spec, collected)
-        is_silent = self._silence(collected) is not None
-        may_widen = spec.has_reserve and (is_silent or not spec.widenings)
+        silence = self._silence(collected)
+        may_widen = spec.has_reserve and (silence is not None or not spec.widenings)
         if may_widen and failure.reason is Reason.QUORUM_NOT_MET:
             until = self._timer.until
             step = waiting_step(spec.updates, collected, [], until, context.timing.longest)
             return replace(step, blocker=Blocker(Reason.AWAITING_SAMPLE, failure.message))
-        if is_silent:
-            self._timer.renew()
+        if silence is not None and self._timer.renew(silence):
             return self._wait(listed, self._replacements.awaited(collected))
         return fail(context, observation, failure, collected=collected)
 
@@ -653,7 +671,16 @@ class Round:
         is_overdue = self._timer.renewals > 0 or self.context.spec.widenings > 1
         if silence is None or not is_overdue:
             return step
-        return replace(step, blocker=silence.blocker(step.message))
+        return replace(step, blocker=silence.blocker(step.message, self._timer.limited_renewals))
+
+    def _secure_silence(self, exchange: SecureCollection) -> Silence | None:
+        return secure_silence(self.context.spec, self._listed_members or (), exchange.silence)
+
+    def _renew_for_keys(self, exchange: SecureCollection) -> float:
+        """Return the new deadline, or the old one, which ends the phase, after the last renewal."""
+        if (silence := self._secure_silence(exchange)) is not None:
+            self._timer.renew(silence)
+        return self._timer.until
 
     def _waiting_delay(self, collected: Collected, begun: float, until: float) -> float:
         timing = self.context.timing
@@ -677,7 +704,7 @@ class Round:
         self._collected = exchange.collected
         if isinstance(result, Step):
             self.peek_delay = exchange.peek_delay if result.delay else inf
-            return self._with_silence(result, exchange.silence)
+            return self._with_silence(result, self._secure_silence(exchange))
         assert self._collected is not None
         return self._plan(self._collected, observation, result)
 

@@ -7,6 +7,7 @@ Nothing else moves it: a round and its runner report what happened, and read the
   has just started, if its clock has jumped, or if it was frozen until after the deadline.
 - After a step back of the clock, no more than the round's full time is left.
 - A series may renew the deadline for silent members: see ``rounds/collection/silence.py``.
+- A round that has its quorum gives a full bucket of updates one more deadline, and no longer.
 """
 
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from contextlib import contextmanager
 from math import inf
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.rounds.collection.silence import MAX_LIMITED_RENEWALS, Silence
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.secure.exchange import SecureCollection
 from gradsharding.rounds.state.deadline import Deadline
@@ -85,6 +87,11 @@ class CollectionTimer:
         return self._deadline.renewals
 
     @property
+    def limited_renewals(self) -> int:
+        """The number of those that count toward ``MAX_LIMITED_RENEWALS``."""
+        return self._deadline.limited_renewals
+
+    @property
     def has_news(self) -> bool:
         """Whether the next reconciliation may move the deadline."""
         return self.was_absent or self._hung_seconds > 0
@@ -150,11 +157,17 @@ class CollectionTimer:
             self._exchange.restart()
         self.was_absent = False
 
-    def renew(self) -> float:
-        """Give silent members another deadline, and return it."""
-        self._deadline.renew(self._measure())
+    def renew(self, silence: Silence) -> bool:
+        """Give silent members another deadline. Returns False if they have had their last."""
+        if silence.is_limited and self.limited_renewals >= MAX_LIMITED_RENEWALS:
+            return False
+        self._deadline.renew(self._measure(), is_limited=silence.is_limited)
         self._hung_seconds = 0.0
-        return self._deadline.until
+        return True
+
+    def extend_once(self) -> None:
+        """Give the other sites of a round that has its quorum one more deadline in all."""
+        self._deadline.extend_to(self._seconds)
 
     def suspend(self, listing: Listing) -> None:
         """Forget the deadlines, which begin again when the round resumes. Raises StoreError."""
@@ -177,9 +190,7 @@ class CollectionTimer:
             return True
         if left > 0:
             return False
-        spec = self._spec
-        threshold = spec.secure.roster.threshold if spec.secure else 0
-        return count_updates() < max(spec.updates.min_count, threshold)
+        return count_updates() < self._spec.least_updates
 
     def _measure(self) -> float:
         """Record a hang of the requests since the last call, and return the current time."""

@@ -1,6 +1,8 @@
 """Rounds of a series with ``onSilentMembers: Wait``."""
 
 from dataclasses import replace
+from functools import partial
+from math import inf
 
 import pytest
 from support.access_world import series
@@ -11,9 +13,10 @@ from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collected import Attendance, Collected, Rejection
+from gradsharding.rounds.collection.eligibility import Lateness
 from gradsharding.rounds.collection.silence import Silence, find_silence
 from gradsharding.rounds.state.step import Calls
-from gradsharding.secure.phases import Phase
+from gradsharding.secure.phases import Phase, message_key
 from gradsharding.series.spec_warnings import spec_warnings
 
 SECONDS = 60
@@ -154,3 +157,56 @@ def test_setting_changes_no_digest():
 )
 def test_series_that_skips_is_warned_until_it_chooses(fields, codes):
     assert [warning.code for warning in spec_warnings(series(**fields))] == codes
+
+
+def count_renewals(new_round, clock):
+    """Miss deadlines, each with a new process, until the round fails."""
+    for renewals in range(10):
+        round_ = new_round()
+        if miss_deadline(round_, clock).blocker is None:
+            assert round_.reconcile(Calls()).finished.reason == Reason.QUORUM_NOT_MET
+            return renewals
+    return inf
+
+
+@pytest.mark.parametrize(
+    ("fields", "responses", "renewals"),
+    [
+        ({"members": MEMBERS}, {"a": "update", "b": "notice"}, 3),
+        ({"members": MEMBERS}, {"a": "update", "b": "damaged"}, 3),
+        ({"updates_maxCount": 3}, {"a": "update", "b": "notice"}, 3),
+        ({"members": MEMBERS}, {"a": "notice"}, inf),
+        ({"members": MEMBERS}, {"a": "update", "b": "piece"}, inf),
+        ({"members": MEMBERS}, {"a": "update", "stranger": "damaged"}, inf),
+    ],
+)
+def test_wait_is_limited_once_enough_sites_respond(bucket, clock, fields, responses, renewals):
+    respond(bucket, **responses)
+    new_round = partial(make_round, bucket, clock=clock, spec=spec(**fields), **WAITING)
+    assert count_renewals(new_round, clock) == renewals
+
+
+def test_earlier_outage_does_not_use_up_the_limited_renewals(bucket, clock):
+    new_round = partial(make_round, bucket, clock=clock, spec=spec(members=MEMBERS), **WAITING)
+    assert count_renewals(new_round, clock) == inf
+    respond(bucket, a="update", b="notice")
+    assert count_renewals(new_round, clock) == 3
+
+
+def test_rejected_late_update_limits_the_wait_for_its_member():
+    late = [Rejection(f"earlier/{name}.safetensors", "etag", "damaged") for name in "ab"]
+    attendance = Attendance(("a", "b"), awaited=("a", "b"), absent=())
+    prefixes = dict.fromkeys(["earlier/", PREFIX], Lateness())
+    collected = Collected(2, None, (), tuple(late), attendance=attendance, lateness=prefixes)
+    assert find_silence(spec().updates, collected) == Silence(("a", "b"), is_limited=True)
+
+
+def test_secure_wait_is_limited_once_enough_sites_respond(bucket, clock):
+    roster = make_roster("abcd", threshold=3)
+    sites = Sites(bucket, roster)
+    coordinator = Coordinator(bucket, secure_spec(roster), clock, **WAITING)
+    sites.act("ab")
+    bucket.put(message_key(PREFIX, Phase.KEYS, "c"), b"damaged")
+    for _ in range(4):
+        clock.now = coordinator.poll().until
+    assert coordinator.poll().finished.reason == Reason.QUORUM_NOT_MET

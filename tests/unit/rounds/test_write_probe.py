@@ -1,13 +1,21 @@
 """A collecting round tells a store that takes no updates from sites that send none."""
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
-from support.round_kit import OUTPUT, PREFIX, Clock, make_round, spec, tensors, upload
+from support.round_kit import PREFIX, SMALL, Clock, make_round, run, spec, tensors, upload
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
 from gradsharding.errors import StoreNotWritable, StoreRefused, StoreUnreachable
+from gradsharding.reason import Reason
+from gradsharding.rounds.collection.collected import Collected
+from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.rules.write_probe import WriteProbe
 from gradsharding.rounds.state.step import Calls, RoundPhase
+from gradsharding.rounds.wait_policy import SERIES
 from gradsharding.secure.phases import Phase
 from gradsharding.store.wire.error_mapping import WriteFailed
 
@@ -57,7 +65,7 @@ def test_round_neither_closes_nor_fails_while_the_store_is_full(bucket, min_coun
             round_.reconcile(Calls())
     parts.error = None
     assert round_.reconcile(Calls()).until == clock.now + 60
-    assert not bucket.list_uploads(OUTPUT)
+    assert not unfinished_keys(bucket)
 
 
 @pytest.mark.parametrize(("awaits_store", "probes"), [(True, 4), (False, 0)])
@@ -127,3 +135,123 @@ def test_only_the_last_probe_is_large_and_it_fits_the_uplink(bucket, mib_per_sec
         assert step.deadline == round_.started + 60
         clock.now += step.delay
     assert sent_mib == [1, 1, 1, 1, last_mib]
+
+
+def round_with_own_bucket(bucket, names, **changes):
+    """Return a round of three places whose updates have their own bucket, its clock and that bucket."""
+    updates = bucket.store.bucket("inbox")
+    for name in names:
+        upload(updates, f"{name}.safetensors", tensors(0))
+    clock = Clock()
+    limits = spec(updates_bucket="inbox", updates_minCount=2, updates_maxCount=3, **changes)
+    options = RoundOptions(**SERIES.as_options(), started=clock.now, clock=clock, tuning=SMALL)
+    round_ = Round(limits, "uid", updates, bucket, options)
+    round_.reconcile(Calls())
+    return round_, clock, updates
+
+
+def test_probe_tests_the_bucket_of_the_updates(bucket):
+    round_, clock, updates = round_with_own_bucket(bucket, "a")
+    Parts(updates).error = FULL
+    output_parts = Parts(bucket)
+    for seconds in (60, 3600):
+        clock.now += seconds
+        with pytest.raises(StoreNotWritable):
+            round_.reconcile(Calls())
+    assert not output_parts.sizes
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"), [(FULL, Reason.STORE_DENIED), (WriteFailed(""), Reason.STORE_UNREACHABLE)]
+)
+def test_quorum_that_fills_its_own_bucket_closes_after_one_more_deadline(bucket, error, reason):
+    round_, clock, updates = round_with_own_bucket(bucket, "a")
+    upload(updates, "b.safetensors", tensors(1))
+    Parts(updates).error = error
+    clock.now += 15
+    while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
+        assert (step.blocker.reason, step.deadline) == (reason, round_.started + 120)
+        clock.now += step.delay
+    assert (step.phase, clock.now) == (RoundPhase.REDUCING, round_.started + 120)
+
+
+def test_repair_within_that_deadline_admits_the_other_sites(bucket):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab")
+    parts = Parts(updates)
+    parts.error = FULL
+    clock.now += 60
+    assert round_.reconcile(Calls()).blocker is not None
+    parts.error = None
+    clock.now += 20
+    step = round_.reconcile(Calls())
+    assert (step.blocker, step.deadline) == (None, round_.started + 120)
+
+
+def test_secure_round_needs_no_room_for_an_update_once_it_has_its_survivors(bucket):
+    roster = make_roster("abcd")
+    sites = Sites(bucket, roster)
+    coordinator = Coordinator(bucket, secure_spec(roster), awaits_store=True)
+    coordinator.run(sites, until=list(Phase)[3])
+    parts = Parts(bucket)
+    coordinator.clock.now += DEADLINE / 4
+    sites.act("abcd")
+    coordinator.poll()
+    assert parts.sizes == [1024]
+
+
+@pytest.mark.parametrize("has_update", [False, True])
+def test_probe_is_no_larger_than_a_compressed_update(bucket, has_update):
+    bucket.put("model.safetensors", bytes(MIB))
+    limits = spec()
+    limits = replace(
+        limits,
+        updates=replace(limits.updates, model=SimpleNamespace(key="model.safetensors")),
+        output=replace(limits.output, patch="Int8"),
+    )
+    update = SimpleNamespace(update=SimpleNamespace(size=1000))
+    collected = Collected(1, None, (update,) if has_update else (), ())
+    parts = Parts(bucket)
+    context = replace(make_round(bucket).context, spec=limits)
+    WriteProbe(context).check(collected, expects_updates=True)
+    assert parts.sizes == [1000 if has_update else pytest.approx(MIB / 4, rel=0.15)]
+
+
+def fail_aborts(bucket, error):
+    def abort_upload(_key, _upload):
+        raise error
+
+    bucket.abort_upload = abort_upload
+
+
+def unfinished_keys(bucket):
+    return [upload.key for upload in bucket.store.content(bucket.name).uploads.values()]
+
+
+def test_denied_abort_warns_once_and_ends_the_probes(bucket, platform, caplog):
+    bucket.store.credentials = replace(bucket.store.credentials, access_key="may-not-abort")
+    fail_aborts(bucket, StoreRefused("denied", "AccessDenied"))
+    for _ in range(2):  # as in consecutive rounds
+        round_, clock = waiting_round(bucket)
+        for _ in range(3):
+            clock.now += 15
+            round_.reconcile(Calls())
+    clock.now += 15
+    assert run(round_, platform).succeeded
+    assert unfinished_keys(bucket) == [f"{round_.context.keys.folder}write-check"]
+    assert caplog.text.count("s3:AbortMultipartUpload") == 1
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("error", [StoreUnreachable("503"), StoreRefused("", "ExpiredToken")])
+def test_next_probe_aborts_what_an_outage_left(bucket, error, restarts):
+    round_, clock = waiting_round(bucket)
+    fail_aborts(bucket, error)
+    clock.now += 15
+    round_.reconcile(Calls())
+    assert unfinished_keys(bucket)
+    del bucket.abort_upload
+    if restarts:
+        round_, clock = waiting_round(bucket)
+    clock.now += 15
+    round_.reconcile(Calls())
+    assert not unfinished_keys(bucket)

@@ -2,16 +2,25 @@
 
 A site that sat out, or whose update was rejected, has reached the store. More time would not change
 its response, so it is not silent.
+
+While fewer than ``minCount`` sites have responded, an outage that the runner cannot see may be the
+cause, so the wait has no limit. Once that many have, the sites that are present could fill the next
+round's quorum. A member that has left for good must not keep them idle, so the wait is limited.
 """
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
+from gradsharding.api.members import Member
 from gradsharding.api.sections import UpdatesSpec
+from gradsharding.api.spec import RoundSpec
 from gradsharding.formats.names import is_piece
 from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members
+
+MAX_LIMITED_RENEWALS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,15 +28,21 @@ class Silence:
     """The silent sites that could complete a quorum. A round without members knows no names."""
 
     names: tuple[str, ...] = ()
+    is_limited: bool = False
+    """Whether enough sites for a quorum have responded, although not all with a usable update."""
 
-    def blocker(self, progress: str) -> Blocker:
+    def blocker(self, progress: str, limited_renewals: int) -> Blocker:
         """Explain a renewed deadline, given the round's usual status message."""
         who = f"these members are silent: {describe_members(self.names)}"
         if not self.names:
             who = "too few sites have sent anything"
+        limit = ""
+        if self.is_limited:
+            left = max(0, MAX_LIMITED_RENEWALS - limited_renewals)
+            limit = f"Enough sites for a later round have responded, so renewals left: {left}. "
         message = (
-            f"the round keeps its updates and has a new deadline, because {who}. Check the sites "
-            f"and their route to the store, or set spec.onSilentMembers to Fail ({progress})"
+            f"the round keeps its updates and has a new deadline, because {who}. {limit}Check the "
+            f"sites and their route to the store, or set spec.onSilentMembers to Fail ({progress})"
         )
         return Blocker(Reason.MEMBERS_SILENT, message)
 
@@ -37,18 +52,34 @@ def find_silence(limits: UpdatesSpec, collected: Collected) -> Silence | None:
     missing = limits.min_count - len(collected.accepted)
     if missing <= 0:
         return None
-    answered = [entry.key for entry in collected.rejected if _is_response(entry, limits.prefix)]
+    finished = [entry.key for entry in collected.rejected if _is_finished(entry)]
+    # A rejected late update shows that its site is present, but the site may still send a new one.
+    answered = [key for key in finished if key.startswith(limits.prefix)]
     attendance = collected.attendance
     if attendance is not None:
-        names = RoundMembers(attendance.awaited, (limits.prefix,)).without(answered)
-        return Silence(names) if len(names) >= missing else None
+        prefixes = tuple(collected.lateness) or (limits.prefix,)
+        awaited = RoundMembers(attendance.awaited, prefixes)
+        names = awaited.without(answered)
+        present = len(attendance.members) - len(awaited.without(finished))
+        return Silence(names, present >= limits.min_count) if len(names) >= missing else None
     responses = len(collected.accepted) + len(answered)
     if limits.max_count is None:  # any number of sites may exist, but at least minCount do
         return Silence() if responses < limits.min_count else None
-    return Silence() if limits.max_count - responses >= missing else None
+    if limits.max_count - responses < missing:
+        return None
+    return Silence(is_limited=responses >= limits.min_count)
 
 
-def _is_response(rejection: Rejection, prefix: str) -> bool:
-    """Exclude uploads that are unfinished, and late ones, which answer an earlier round."""
-    is_unfinished = is_piece(rejection.key) or rejection.reason == CHANGED_WHILE_READ
-    return rejection.key.startswith(prefix) and not is_unfinished
+def secure_silence(
+    spec: RoundSpec, members: Sequence[Member], silence: Silence | None
+) -> Silence | None:
+    """Limit the wait for a secure round's keys, if enough ``members`` of its roster responded."""
+    if silence is None or spec.secure is None:
+        return silence
+    invited = {member.name for member in members}.intersection(spec.secure.roster.names)
+    present = invited.difference(silence.names)
+    return replace(silence, is_limited=len(present) >= spec.least_updates)
+
+
+def _is_finished(rejection: Rejection) -> bool:
+    return not is_piece(rejection.key) and rejection.reason != CHANGED_WHILE_READ

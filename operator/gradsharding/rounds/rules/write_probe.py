@@ -7,18 +7,24 @@ Healthy rounds wait too, so the periodic probes are small. Only before the round
 does it write as much as a site sends at once.
 """
 
+import logging
 from contextlib import suppress
 from dataclasses import replace
 from math import inf
 
 from gradsharding.errors import StoreError, StoreNotWritable, StoreRefused, StoreUnreachable
+from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.step import Step
 from gradsharding.store.wire.error_mapping import WriteFailed
+from gradsharding_reducer.task import stored_bytes
+
+_log = logging.getLogger("gradsharding.store.preflight")  # the CLI displays this one
 
 _PROBES_PER_DEADLINE = 4
 _MIN_INTERVAL_SECONDS = 10.0
+_MESSAGE_BYTES = 1 << 10
 _SMALL_BYTES = 1 << 20
 _MAX_BYTES = 64 << 20
 """A site's usual four parts in flight."""
@@ -32,6 +38,13 @@ _LEAD_SECONDS = 1.0
 _RETRY_SECONDS = 60.0
 """The time in which a waiting site notices a repair and uploads: twice its longest pause."""
 
+_F32_BYTES = 4
+_DENIED_CODES = ("AccessDenied", "HTTP403")
+
+_may_not_abort: set[tuple[str, str, str]] = set()
+"""The origins, buckets and access keys whose probes would stay. It outlasts a round, or each round
+of a series would warn again and leave another upload behind."""
+
 
 class WriteProbe:
     """Tests the store a few times while a round waits for sites, and before it stops waiting."""
@@ -44,10 +57,16 @@ class WriteProbe:
         self._passed_at = self._created
         self._due = inf
         self._closing = inf
+        self._blocker: Blocker | None = None
+        self._may_have_leftovers = True  # an earlier process may have died during a probe
+        # Not the output's own key: a round cannot finish before it has aborted the uploads there.
+        self._key = f"{context.keys.folder}write-check"
+        if context.updates.name != context.output.name:
+            self._key = f"{context.spec.updates.prefix}.write-check"
 
     @property
     def is_due(self) -> bool:
-        """Whether to call ``check``. It stays true until a probe passes."""
+        """Whether to call ``check``. It stays true until a probe passes or is tolerated."""
         return self._context.clock() >= self._due
 
     @property
@@ -66,27 +85,47 @@ class WriteProbe:
         self._closing = step.until - _LEAD_SECONDS
         self._due = min(periodic, self._closing) if self._passed_at < self._closing else periodic
         left = max(0.0, periodic - now)
-        return replace(step, delay=min(step.delay, left))
+        return replace(step, delay=min(step.delay, left), blocker=step.blocker or self._blocker)
 
-    def check(self, collected: Collected | None) -> None:
+    def check(self, collected: Collected | None, *, expects_updates: bool) -> None:
         """Probe the store. Raises StoreNotWritable or StoreUnreachable."""
         try:
-            self._probe(self._update_bytes(collected))
+            self._abort_leftovers()
+            self._probe(self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES)
         except StoreNotWritable:
             raise
         except StoreRefused:
             pass  # this process's permissions, or its gateway's limits, say nothing about the sites
+        self._blocker = None
+        self._schedule_next()
+
+    def tolerate(self, error: StoreError) -> None:
+        """Only report the error of ``check``, because the round can close without more updates."""
+        is_refused = isinstance(error, StoreRefused)
+        reason = Reason.STORE_DENIED if is_refused else Reason.STORE_UNREACHABLE
+        cause = str(error).removesuffix(".")
+        message = f"{cause}. The round has its quorum, and closes after at most one more deadline"
+        self._blocker = Blocker(reason, message)
+        self._schedule_next()
+
+    def _schedule_next(self) -> None:
         self._passed_at = self._context.clock()
         self._due = inf
 
+    def _identity(self) -> tuple[str, str, str]:
+        bucket = self._context.updates
+        return bucket.origin, bucket.name, bucket.signing_credentials().access_key
+
     def _update_bytes(self, collected: Collected | None) -> int:
-        """Estimate an update's size by the model, which the round has to write in any case."""
+        """Estimate an update's size. Too high an estimate would stop a round that has room."""
         spec = self._context.spec
+        sizes = [entry.update.size for entry in collected.accepted] if collected else []
         model = spec.aggregation.base or spec.updates.model
-        if model is not None and (stored := self._context.output.stat(model.key)):
-            return stored.size
-        accepted = collected.accepted if collected else ()
-        return min((entry.update.size for entry in accepted), default=1)
+        if model is None or (stored := self._context.output.stat(model.key)) is None:
+            return min(sizes, default=1)
+        if not sizes and spec.output.patch is not None:
+            return stored_bytes(spec.output.patch.lower(), stored.size // _F32_BYTES)
+        return min([stored.size, *sizes])
 
     def _probe(self, update_bytes: int) -> None:
         try:
@@ -103,16 +142,40 @@ class WriteProbe:
 
     def _write(self, size: int) -> float:
         """Write and discard a part, and return the seconds that the part took."""
+        if self._identity() in _may_not_abort:
+            return 0.0
         context = self._context
-        bucket = context.updates
-        key = context.keys.output  # the round's cleanup aborts any upload that is left there
-        if bucket.name != context.output.name:
-            key = f"{context.spec.updates.prefix}.write-check"
-        upload = bucket.create_upload(key)
+        upload = context.updates.create_upload(self._key)
         try:
             begun = context.clock()
-            bucket.put_part(key, upload, 1, bytes(size))
+            context.updates.put_part(self._key, upload, 1, bytes(size))
             return context.clock() - begun
         finally:
-            with suppress(StoreError):
-                bucket.abort_upload(key, upload)
+            self._abort(upload)
+
+    def _abort_leftovers(self) -> None:
+        if not self._may_have_leftovers or self._identity() in _may_not_abort:
+            return
+        self._may_have_leftovers = False
+        with suppress(StoreError):
+            for upload in self._context.updates.list_uploads(self._key):
+                self._abort(upload)
+
+    def _abort(self, upload: str) -> None:
+        try:
+            self._context.updates.abort_upload(self._key, upload)
+        except StoreError as error:
+            if isinstance(error, StoreRefused) and error.code in _DENIED_CODES:
+                self._stop_probing(error)
+            else:
+                self._may_have_leftovers = True
+
+    def _stop_probing(self, error: StoreRefused) -> None:
+        identity = self._identity()
+        if identity not in _may_not_abort:
+            _may_not_abort.add(identity)
+            _log.warning(
+                "rounds no longer test whether the store is full, because each test would leave an "
+                "unfinished upload. Grant s3:AbortMultipartUpload, and restart the runner. %s",
+                error,
+            )

@@ -23,7 +23,8 @@ _SECONDS = scalar(
     "a number of seconds", lambda value: type(value) in (int, float) and 0 <= value < _MAX_SECONDS
 )
 _SHAPE = record(
-    {"version": count, "started": _SECONDS, "outage_seconds": _SECONDS}, {"renewals": count}
+    {"version": count, "started": _SECONDS, "outage_seconds": _SECONDS},
+    {"renewals": count, "limited_renewals": count},
 )
 
 
@@ -35,6 +36,8 @@ class CollectionTime:
     outage_seconds: float = 0.0
     renewals: int = 0
     """The number of deadlines that silent members have made the round miss."""
+    limited_renewals: int = 0
+    """How many of those it has missed although ``minCount`` sites had responded."""
 
     def deadline(self, seconds: float) -> float:
         """Return the Unix time at which a round with this ``deadlineSeconds`` stops waiting."""
@@ -50,7 +53,10 @@ def read_collection_time(output: Bucket, keys: Keys) -> CollectionTime | None:
     if document["version"] != VERSION:
         return None
     return CollectionTime(
-        document["started"], document["outage_seconds"], document.get("renewals", 0)
+        document["started"],
+        document["outage_seconds"],
+        document.get("renewals", 0),
+        document.get("limited_renewals", 0),
     )
 
 
@@ -79,17 +85,27 @@ class Deadline:
         """The number of calls of ``renew``, including those of earlier processes."""
         return self._time.renewals
 
+    @property
+    def limited_renewals(self) -> int:
+        """The number of those calls with ``is_limited``."""
+        return self._time.limited_renewals
+
     def restart(self, started: float) -> None:
         """Give the round its full time again."""
-        self._time = CollectionTime(started, renewals=self.renewals)
+        self._time = replace(self._time, started=started, outage_seconds=0.0)
 
-    def renew(self, started: float) -> None:
+    def renew(self, started: float, *, is_limited: bool) -> None:
         """Give the round its full time again, because its members are silent."""
-        self._time = CollectionTime(started, renewals=self.renewals + 1)
+        limited_renewals = self.limited_renewals + int(is_limited)
+        self._time = CollectionTime(started, 0.0, self.renewals + 1, limited_renewals)
 
     def extend(self, seconds: float) -> None:
         """Add a time in which no site could upload."""
         self._time = replace(self._time, outage_seconds=self._time.outage_seconds + seconds)
+
+    def extend_to(self, seconds: float) -> None:
+        """Raise the sum of the extensions to ``seconds``. Repeating the call changes nothing."""
+        self._time = replace(self._time, outage_seconds=max(self._time.outage_seconds, seconds))
 
     def load(self, listing: Listing) -> None:
         """Adopt the deadline that an earlier process has stored, if any."""
@@ -101,8 +117,9 @@ class Deadline:
         """Store the deadline if it has changed. Raises StoreError."""
         if self._time != self._stored:
             document = {"version": VERSION, **asdict(self._time)}
-            if not self.renewals:
-                del document["renewals"]
+            for name in ("renewals", "limited_renewals"):
+                if not document[name]:
+                    del document[name]
             self._output.put(self._keys.deadline, canonical_json(document))
             self._stored = self._time
 
