@@ -43,7 +43,7 @@ class UpdatePeeks:
     def follow(
         self, collected: Collected, unusable: Sequence[str], *, started: float, begun: float
     ) -> None:
-        """Continue from the listing of a reconciliation that has ``begun`` at this time.
+        """Continue from the listing of a reconciliation that has ``begun`` at this Unix time.
 
         ``unusable`` has the keys of accepted updates that must be replaced, and ``started`` is the
         beginning of the collection.
@@ -52,11 +52,12 @@ class UpdatePeeks:
         self._unusable = unusable
         self._adopt(collected)
         self._reported = self._seen
-        self._reported_at = self._context.clock()
-        self._schedule(begun)
+        self._reported_at = self._context.monotonic()
+        self._schedule(took=self._context.clock() - begun)
 
-    def peek(self, begun: float) -> bool:
+    def peek(self) -> bool:
         """Return whether to reconcile now. Raises GradsShardingError."""
+        begun = self._context.monotonic()
         # A stream of updates changes the status no more often than the shortest interval.
         may_report = begun - self._reported_at >= self._context.timing.shortest
         if self._senders is None or begun >= self._listing_due:
@@ -66,7 +67,7 @@ class UpdatePeeks:
             if may_report or self._missing <= 1:
                 return True
             self._adopt(self._collect())
-        self._schedule(begun)
+        self._schedule(took=self._context.monotonic() - begun)
         return self._seen != self._reported and (self._missing <= 0 or may_report)
 
     @property
@@ -76,11 +77,11 @@ class UpdatePeeks:
         return inf if needed is None else needed - len(self._collected.accepted)
 
     def _adopt(self, collected: Collected) -> None:
-        now = self._context.clock()
+        age = self._context.clock() - self._started
         self._collected = collected
         self._seen = listing_state(collected)
         self._senders = self._awaited_keys(collected)
-        self._listing_due = now + self._context.timing.listing_pause(now - self._started)
+        self._listing_due = self._context.monotonic() + self._context.timing.listing_pause(age)
 
     def _awaited_keys(self, collected: Collected) -> list[KnownEtags] | None:
         """Return the keys of each awaited member, or None if only a listing finds the updates."""
@@ -99,13 +100,12 @@ class UpdatePeeks:
             senders.append({key: collected.etags.get(key) for key in keys})
         return senders
 
-    def _schedule(self, begun: float) -> None:
-        now = self._context.clock()
-        age = now - self._started
+    def _schedule(self, took: float) -> None:
+        age = self._context.clock() - self._started
         self.peek_delay = self._cadence.after(
             self._seen,
-            now=now,
-            took=now - begun,
+            now=self._context.monotonic(),
+            took=took,
             age=age,
             updates=self._collected.found,
             ignored=sum(self._collected.ignored.values()),

@@ -99,6 +99,7 @@ from gradsharding.rounds.state.timing import DEFAULT_TIMING, Cadence, Timing
 from gradsharding.rounds.timer import CollectionTimer
 from gradsharding.rounds.wait_policy import WaitPolicy
 from gradsharding.store import Bucket
+from gradsharding.store.clock import monotonic_for
 from gradsharding_reducer.task import ContractError
 
 MISSING_RECORD_POLLS = 3
@@ -163,6 +164,7 @@ class Round:
         keys = Keys(spec.output.key, uid, companion_keys(spec))
         store = RoundStore(output, keys)
         clock = options.clock
+        monotonic = options.monotonic or monotonic_for(clock)
         price = options.price
         tuning = options.tuning
         timing = options.timing
@@ -174,7 +176,7 @@ class Round:
         )
         absent = self._exchange.board.absent if self._exchange else {}
         self.context = Context(
-            spec, uid, updates, output, keys, store, clock, tuning, timing, price, absent
+            spec, uid, updates, output, keys, store, clock, monotonic, tuning, timing, price, absent
         )
         self.started = options.started
         """Start of the collection deadline. Resuming a suspended round moves it."""
@@ -264,12 +266,11 @@ class Round:
 
         It writes nothing and decides nothing. Errors are left for the reconciliation to report.
         """
-        begun = self.context.clock()
         self.peek_delay = inf
         peeks = self._exchange or self._peeks
         try:
             with self._timer.using_store():
-                is_due = self._timer.has_news or peeks.peek(begun)
+                is_due = self._timer.has_news or peeks.peek()
         except GradsShardingError:
             return True
         self.peek_delay = peeks.peek_delay
@@ -597,7 +598,6 @@ class Round:
         self._listed_members = members = self._current_members()
         if self._timer.was_absent:
             self._timer.take_over(begun, lambda: len(self._list_updates().accepted))
-            self._peeks = UpdatePeeks(context, self._list_updates)  # its times may be obsolete
         if self._exchange is not None and base is not None:
             deadline = self._timer.until if self._options.wait else begun
             renew = None
@@ -637,7 +637,7 @@ class Round:
     def _wait(self, listed: _ListedUpdates, awaited: list[str]) -> Step:
         collected = listed.collected
         until = self._timer.until
-        started = min(self.started, self._timer.started)  # the clock may have stepped back
+        started = min(self.started, self._timer.started)
         self._peeks.follow(collected, awaited, started=started, begun=listed.begun)
         self.peek_delay = self._peeks.peek_delay
         delay = self._waiting_delay(collected, listed.begun, until)

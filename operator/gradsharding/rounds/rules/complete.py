@@ -85,7 +85,7 @@ class Completing:
             self._rejected = 0
         self._keeps_upload = may_wait and upload_lost(context, plan) is not None
         if self._ambiguous_since is not None:
-            if context.clock() < self._ambiguous_since + context.timing.doubt:
+            if context.monotonic() < self._ambiguous_since + context.timing.doubt:
                 return self._waiting_step(self._waiting_message())
             self._ambiguous_since = None
             following = self._next_output(plan)
@@ -301,7 +301,7 @@ class Completing:
         return f"{message} (requested {self._unclear} times): check the store and proxy logs"
 
     def _await_output(self) -> Step:
-        self._ambiguous_since = self._context.clock()
+        self._ambiguous_since = self._context.monotonic()
         return self._waiting_step()
 
     def _waiting_step(self, message: str = "") -> Step:

@@ -39,6 +39,9 @@ class Context:
     keys: Keys
     round_store: RoundStore
     clock: Callable[[], float]
+    """Unix seconds, for what is stored or compared with a stored time."""
+    monotonic: Callable[[], float]
+    """The clock of all other timers."""
     tuning: Tuning
     timing: Timing
     price: Price

@@ -53,10 +53,12 @@ class WriteProbe:
         self._context = context
         deadline_seconds = context.spec.updates.deadline_seconds
         self._interval = max(deadline_seconds / _PROBES_PER_DEADLINE, _MIN_INTERVAL_SECONDS)
-        self._created = context.clock()
+        self._created = context.monotonic()
         self._passed_at = self._created
         self._due = inf
         self._closing = inf
+        """The Unix time from which a probe is the last one before the wait ends."""
+        self._needs_last_probe = False
         self._blocker: Blocker | None = None
         self._may_have_leftovers = True  # an earlier process may have died during a probe
         # Not the output's own key: a round cannot finish before it has aborted the uploads there.
@@ -67,7 +69,9 @@ class WriteProbe:
     @property
     def is_due(self) -> bool:
         """Whether to call ``check``. It stays true until a probe passes or is tolerated."""
-        return self._context.clock() >= self._due
+        if self._needs_last_probe and self._context.clock() >= self._closing:
+            return True
+        return self._context.monotonic() >= self._due
 
     @property
     def unnoticed_seconds(self) -> float:
@@ -77,14 +81,14 @@ class WriteProbe:
     def follow(self, step: Step) -> Step:
         """Schedule the next probe, and return the waiting ``step`` with a delay that meets it."""
         assert step.until is not None
-        now = self._context.clock()
-        self._passed_at = min(self._passed_at, now)  # the clock may have stepped back
+        now = self._context.monotonic()
         # A round can outlast many deadlines, and then probes less often.
         age = self._passed_at - self._created
-        periodic = self._passed_at + max(self._interval, age / _PROBES_PER_DEADLINE)
+        self._due = self._passed_at + max(self._interval, age / _PROBES_PER_DEADLINE)
         self._closing = step.until - _LEAD_SECONDS
-        self._due = min(periodic, self._closing) if self._passed_at < self._closing else periodic
-        left = max(0.0, periodic - now)
+        closes_in = self._closing - self._context.clock()
+        self._needs_last_probe = self._passed_at < now + closes_in
+        left = max(0.0, self._due - now)
         return replace(step, delay=min(step.delay, left), blocker=step.blocker or self._blocker)
 
     def check(self, collected: Collected | None, *, expects_updates: bool) -> None:
@@ -109,8 +113,9 @@ class WriteProbe:
         self._schedule_next()
 
     def _schedule_next(self) -> None:
-        self._passed_at = self._context.clock()
+        self._passed_at = self._context.monotonic()
         self._due = inf
+        self._needs_last_probe = False
 
     def _identity(self) -> tuple[str, str, str]:
         bucket = self._context.updates
@@ -147,9 +152,9 @@ class WriteProbe:
         context = self._context
         upload = context.updates.create_upload(self._key)
         try:
-            begun = context.clock()
+            begun = context.monotonic()
             context.updates.put_part(self._key, upload, 1, bytes(size))
-            return context.clock() - begun
+            return context.monotonic() - begun
         finally:
             self._abort(upload)
 

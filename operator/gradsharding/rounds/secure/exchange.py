@@ -98,11 +98,12 @@ class SecureCollection:
             self.board.adopt({info.key: info for info in self._list()})
         return self.board.transcript.phase in (Phase.KEYS, Phase.SHARES)
 
-    def peek(self, begun: float) -> bool:
+    def peek(self) -> bool:
         """Return whether to reconcile now. Raises StoreError.
 
         Many sites answer just after a phase has opened, so a listing then waits for the last one.
         """
+        begun = self._clock()
         if begun - self._opened_last >= AGE_RATIO * self._timing.shortest:
             has_arrival = self._arrivals.check_next(self._awaited)
             self._schedule_peek(begun)
