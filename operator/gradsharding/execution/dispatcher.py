@@ -51,6 +51,7 @@ from gradsharding.platforms.base import (
     WaitReason,
 )
 from gradsharding.reason import Reason
+from gradsharding.rounds.rules.unreadable_input import describe_input, with_input_named
 from gradsharding.rounds.state.outcome import Attempt, attempt_of
 from gradsharding.rounds.state.step import Calls, GivenUp, Step
 from gradsharding.store.clock import monotonic_for
@@ -380,6 +381,8 @@ class Dispatcher:
             end = error
             if isinstance(error, Unreachable) and error.prepare_anew:
                 self._prepared = ""
+            if isinstance(error, FunctionFailed):
+                error.detail = with_input_named(error.detail, plan)
         except Exception as error:
             log.exception("unexpected error in shard %d of revision %d", shard, plan.revision)
             end = FunctionFailed(f"unexpected {type(error).__name__} in the platform")
@@ -406,7 +409,15 @@ class Dispatcher:
             if self._tests_repair and isinstance(end, StoreFailed | DiskFailed):
                 limits = replace(limits, backoff_limit=1)  # the round schedules the next test
             self._states[shard] = after(
-                state, end, max_sizing, limits, self._monotonic(), jitter, plan.lowered, function
+                state,
+                end,
+                max_sizing,
+                limits,
+                self._monotonic(),
+                jitter,
+                plan.lowered,
+                function,
+                partial(describe_input, plan),
             )
 
     def _should_record(self, end: ReduceResult | Exception, sizing: memory.Sizing) -> bool:

@@ -113,11 +113,13 @@ def after(
     jitter: float,
     lowered: Callable[[memory.Sizing, int], memory.Sizing | None] = memory.lower,
     function: CustomFunction | None = None,
+    describe_input: Callable[[int], str] = "source {}".format,
 ) -> ShardState:
     """Return a shard's state after an invocation.
 
     ``jitter`` is in [0, 1). ``lowered`` reduces a sizing by some steps, like ``memory.lower``.
-    ``function`` is the user's function, if the invocation called one.
+    ``function`` is the user's function, if the invocation called one. ``describe_input`` names an
+    input, given its index.
     """
 
     def pause(number: int) -> float:
@@ -140,7 +142,7 @@ def after(
             return replace(state, parked=Outcome.CANCELLED)
         case ReduceResult(outcome=Outcome.DENIED):
             if state.denied:
-                return replace(state, failure=_denial(end.refusal))
+                return replace(state, failure=_denial(end.refusal, describe_input))
             return replace(state, denied=1)
         case OutOfMemory(remedy="") if function is not None:
             # Its arguments have a fixed size, so smaller read ranges would not make it need less.
@@ -183,14 +185,17 @@ def after(
             return replace(state, tries=tries, waits=0, not_before=pause(tries), failure=failure)
 
 
-def _denial(refusal: Refusal | None) -> RoundFailed:
+def _denial(refusal: Refusal | None, describe_input: Callable[[int], str]) -> RoundFailed:
     """Build the failure for a shard whose URLs were denied twice in a row."""
     url = refusal.url if refusal else None
     code = refusal.code if refusal else ""
     advice = "check the permissions of the credentials and this machine's clock"
     if is_full(None, code):
         advice = FULL_ADVICE
-    message = f"the store denied newly presigned {url or 'unknown'} URLs ({code}): {advice}"
+    denied = f"{url or 'unknown'} URLs"
+    if refusal is not None and refusal.source is not None:
+        denied += f" for {describe_input(refusal.source)}"
+    message = f"the store denied newly presigned {denied} ({code}): {advice}"
     # A site can make its own update unreadable, and must not be able to hold up a series that way.
     is_about_update = url is UrlKind.SOURCE and code not in _REJECTED_KEYS
     if refusal is None or refusal.status is None or is_about_update:

@@ -8,9 +8,11 @@ from dataclasses import replace
 
 from gradsharding.api.platforms import PLATFORMS
 from gradsharding.errors import RoundFailed
+from gradsharding.planning.plan import Plan
 from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
+from gradsharding.rounds.rules.unreadable_input import with_advice
 from gradsharding.rounds.state.step import RoundPhase, Step, StoreTrouble
 
 _DECLARED_GROUPS = {platform.unusable_reasons for platform in PLATFORMS.values()}
@@ -61,17 +63,15 @@ class PlatformHold:
         if failure is None or not self.holds(failure, observation):
             self._retry_at = None
             return None
-        self._note_cause(failure, observation)
+        self._note_cause(failure, observation, revision.plan)
         position = (revision.digest, len(revision.state.reported))
         if position != self._blocked_at or self._testing_shard is None:
             self._pause_factor = 1
         self._blocked_at = position
-        now = self._context.clock()
+        now = self._context.monotonic()
         if self._retry_at is None:
             self._retry_at = now + self._pause_factor * self._context.timing.longest
             self._pause_factor = min(2 * self._pause_factor, _MAX_PAUSE_FACTOR)
-        # The clock may have stepped back.
-        self._retry_at = min(self._retry_at, now + _MAX_PAUSE_FACTOR * self._context.timing.longest)
         return Step(
             RoundPhase.REDUCING,
             delay=max(0.0, self._retry_at - now),
@@ -83,7 +83,7 @@ class PlatformHold:
             blocker=self._blocker,
         )
 
-    def _note_cause(self, failure: RoundFailed, observation: Observation) -> None:
+    def _note_cause(self, failure: RoundFailed, observation: Observation, plan: Plan) -> None:
         shards = observation.calls.given_up
         failed_shard = next(shard for shard in shards if shards[shard].why is failure)
         if not isinstance(failure, StoreTrouble):
@@ -93,7 +93,8 @@ class PlatformHold:
         is_denied = failure.reason is Reason.STORE_DENIED
         reason = Reason.STORE_DENIED if is_denied else Reason.STORE_UNREACHABLE
         origin = self._context.output.origin
-        message = f"the functions cannot use the store {origin}: {failure.cause}"
+        cause = with_advice(failure.cause, self._context, plan)
+        message = f"the functions cannot use the store {origin}: {cause}"
         self._blocker = Blocker(reason, message)
         self._testing_shard = failed_shard
 

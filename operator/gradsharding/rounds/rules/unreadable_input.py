@@ -1,0 +1,72 @@
+"""Name the object that a function could not read, and say what would free its round. No I/O.
+
+A reducer has only signed URLs, so its messages give an input's index in the task. Deployed
+functions may be of an earlier release, so the index is taken from the text, which all share.
+"""
+
+import re
+
+from gradsharding.planning.inputs.participant import Participant
+from gradsharding.planning.plan import Plan
+from gradsharding.rounds.rules.context import Context
+
+_SOURCE = re.compile(r"reading source (\d{1,9})\b")
+
+_SIGN_OF_DAMAGE = re.compile(r"last error: (5\d\d|the body ended|TimeoutError)")
+"""Other failures, such as a refused connection or a certificate, cannot depend on the object."""
+
+_IF_DAMAGED = "If you cannot download it either, although you can other objects, it is damaged"
+
+
+def describe_input(plan: Plan, index: int) -> str:
+    """Name an input by its role and key, given its index in ``ReduceTask.read``."""
+    if index < len(plan.sources):
+        return f"the update {plan.sources[index].key!r}"
+    others = plan.base_model.read if plan.base_model else ()
+    position = index - len(plan.sources)
+    if position >= len(others):
+        return "an unknown input"
+    role = "the optimizer state" if position else "the base model"
+    return f"{role} {others[position].object.key!r}"
+
+
+def with_input_named(message: str, plan: Plan) -> str:
+    """Add the key of the input that a reducer's message is about, if it is about one."""
+
+    def name(found: re.Match[str]) -> str:
+        return f"{found[0]}, {describe_input(plan, int(found[1]))}"
+
+    return _SOURCE.sub(name, message, count=1)
+
+
+def with_advice(message: str, context: Context, plan: Plan) -> str:
+    """Add how to end the wait, if a single damaged input could explain a reducer's message.
+
+    An outage of the whole store looks the same, so the user must check before deleting anything.
+    """
+    found = _SOURCE.search(message)
+    if found is None or not _SIGN_OF_DAMAGE.search(message):
+        return message
+    index = int(found[1])
+    if index >= len(plan.sources):
+        advice = "repair it in the store. Do not delete it, because the round cannot do without it"
+    else:
+        advice = f"{_deletion(plan.sources[index])}, {_consequence(context, plan)}"
+    return f"{message}. {_IF_DAMAGED}: {advice}"
+
+
+def _deletion(update: Participant) -> str:
+    # The functions go on reading the other files, and a version that a delete marker hides.
+    if update.files:
+        has_versions = any(file.version_id for file in update.files)
+        return "delete all of its files" + (" and their versions" if has_versions else "")
+    if update.version_id:
+        return f"delete its version {update.version_id!r}"
+    return "delete it"
+
+
+def _consequence(context: Context, plan: Plan) -> str:
+    has_spare_update = len(plan.participants) > context.spec.updates.min_count
+    if context.exclude and has_spare_update:
+        return "and the round goes on without it"
+    return "which ends the wait but fails the round, so that spec.onRoundFailure applies"
