@@ -78,6 +78,11 @@ class RoundCounts:
         self._pending = None
         self.sat_out_round = pointer.round
 
+    def record_rejection(self) -> None:
+        """Record that a later round has rejected the pending update, so that it is not awaited."""
+        self._pending = None
+        self.left_out += self._is_counting
+
     def observe(self, pointer: Pointer, store: Access) -> str | None:
         """Count the rounds that have ended, and return why an update was not used, if so.
 

@@ -32,6 +32,27 @@ def is_about_notice(cause: str, number: int, participation: RoundCounts) -> bool
     return rejection_code(cause) is RejectionCode.SAT_OUT or participation.sat_out_round == number
 
 
+def give_up_late_update(
+    pointer: Pointer, access: SeriesAccess, participation: RoundCounts
+) -> str | None:
+    """Stop waiting for a late update that the collecting round has rejected, and say why.
+
+    The round may need this site, and would never end if each waited for the other. Training again
+    is safe even if the rejection is withdrawn, because a round uses one update of each member.
+    """
+    sent = participation.pending
+    if sent is None or sent.pointer.round >= pointer.round or not pointer.collects(pointer.round):
+        return None
+    cause = rejection_of(sent.pointer.round, access, participation)
+    if cause is None:
+        return None
+    participation.record_rejection()
+    return (
+        f"the late update for round {sent.pointer.round} is rejected: {cause.rstrip('.')}. "
+        f"This site trains again, for round {pointer.round}."
+    )
+
+
 def rejection_message(
     pointer: Pointer, access: SeriesAccess, participation: RoundCounts
 ) -> str | None:

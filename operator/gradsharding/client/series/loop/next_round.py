@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client.connection.waiting import Pause, Waiting
 from gradsharding.client.series.going_back import RestartHold
-from gradsharding.client.series.rejections import rejection_message
+from gradsharding.client.series.rejections import give_up_late_update, rejection_message
 
 if TYPE_CHECKING:
     from gradsharding.client.connection.waiting import Tell
@@ -94,6 +94,8 @@ class RoundFinder:
             not_sampled = f"{client} is not sampled for round {pointer.round}"
             self._last_wait.report(not_sampled)
             return Pause(not_sampled)
+        if given_up := give_up_late_update(pointer, self._access, self._participation):
+            self._last_wait.report(given_up)
         if rejected := rejection_message(pointer, self._access, self._participation):
             self._last_wait.report(rejected)
         if self._hold.applies(pointer, self._access.store):
