@@ -25,8 +25,8 @@ class SiteRound:
     """Turns each published object into the site's next message.
 
     Each step runs once, in order. A violation raises ProtocolError, or LeftOut if a phase closed
-    without this site, and no step runs after an error. The caller must never create a second
-    object for the same series and round: the site could then confirm two sets of survivors.
+    without this site, and no step runs after an error. Of all objects for the same series and round,
+    the caller may let only one go beyond ``keys``: the site could confirm two sets of survivors.
     """
 
     def __init__(self, identity: Identity, roster: Roster, round: int, member: str) -> None:  # noqa: A002
@@ -147,7 +147,8 @@ class SiteRound:
         if self._transcript.piece(phase, self._member, 0, len(self._sent)) != self._sent:
             raise ProtocolError(
                 f"the published {phase} message of {self._member} is not the one that this process "
-                "sent: check that no other process uses its identity"
+                "sent: unless the site has just restarted, check that no other process uses its "
+                "identity"
             )
 
     def _sign(self, body: bytes) -> bytes:

@@ -53,6 +53,7 @@ class EnteredRound:
         store: The bucket of the pointer, whose key is ``pointer_key``.
         pointer: The pointer with which the site entered. Later ones can only end the round.
         poll_seconds: The longest pause between reads. It is limited to 2 s, since others wait.
+        claim_shares: Returns whether this process is the one that may go beyond Keys.
     """
 
     def __init__(
@@ -63,10 +64,12 @@ class EnteredRound:
         pointer_key: str,
         pointer: Pointer,
         poll_seconds: float,
+        claim_shares: Callable[[], bool],
     ) -> None:
         self.pointer = pointer
         self.is_closed = False
         self._site = site
+        self._claim_shares = claim_shares
         self._member = member
         self._store = store
         self._pointer_key = pointer_key
@@ -138,9 +141,16 @@ class EnteredRound:
 
     def _share_keys(self, until: float) -> None:
         self._send(Phase.KEYS, self._site.keys, until)
-        self._send(
-            Phase.SHARES, lambda: self._site.shares(self._wait_for(Phase.KEYS, until)), until
-        )
+        self._send(Phase.SHARES, lambda: self._deal_shares(until), until)
+
+    def _deal_shares(self, until: float) -> bytes:
+        published_keys = self._wait_for(Phase.KEYS, until)
+        if not self._claim_shares():
+            number = self.pointer.round
+            raise LeftOut(
+                f"another process with this site's key has entered round {number} or later"
+            )
+        return self._site.shares(published_keys)
 
     def _send(self, phase: Phase, compute: Callable[[], bytes], until: float = inf) -> None:
         if phase not in self._messages:

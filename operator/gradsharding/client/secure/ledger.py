@@ -1,7 +1,11 @@
 """Record the highest round that a site has entered, and the roster that it accepted for it.
 
-A site that entered one round twice could confirm two sets of survivors. So unlike a cache, a
-damaged record is an error, and the record is on disk before the round's first message leaves.
+A site that dealt shares twice in one round could confirm two sets of survivors. So unlike a cache, a
+damaged record is an error, and the record is on disk before the message that it covers leaves.
+
+Until it deals shares, a site has sent only public keys, which are useless once their process has
+ended. A restarted site may therefore enter that round again. Of all the processes that entered a
+round, only the latest may deal shares, and none may enter after that.
 
 The records belong to the key, not to a path: they are next to the file that symbolic links lead to.
 Earlier releases kept them next to the link. Records there still count and are kept current, and they
@@ -10,6 +14,7 @@ are the only ones if the key's own folder is read-only, as that of a mounted Sec
 
 import json
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -25,6 +30,10 @@ class _Record(NamedTuple):
     roster: Roster
     is_confirmed: bool
     """Whether the site confirmed the survivors of the last round that it trained in."""
+    entrant: str | None = None
+    """Identifies the process that may still deal shares. None if no process may enter again."""
+    inputs: frozenset[str] = frozenset()
+    """Digests of what the site's trainers received in this round, before any shares were dealt."""
 
 
 class Ledger:
@@ -33,11 +42,16 @@ class Ledger:
     def __init__(self, identity: Path) -> None:
         self._own = _folder_of(identity.resolve())
         self._folders = list(dict.fromkeys([self._own, *map(_folder_of, _links(identity))]))
+        self._threads = threading.Lock()
+        """The thread of an entered round would otherwise look like another process."""
 
-    def enter(self, roster: Roster, number: int, *, trains: bool = True) -> int | None:
-        """Record a round. If it is not the highest so far, return that one instead.
+    def enter(
+        self, roster: Roster, number: int, *, trains: bool = True, entrant: str | None = None
+    ) -> int | None:
+        """Record a round. If the site may not enter it, return the highest so far instead.
 
-        A round in which the site ``trains`` counts as unconfirmed until ``confirm``.
+        A round in which the site ``trains`` counts as unconfirmed until ``confirm``. A unique
+        ``entrant`` can replace another one in the same round, until that calls ``claim_shares``.
 
         Raises:
             ResourceError: The record is damaged or cannot be written.
@@ -45,12 +59,40 @@ class Ledger:
         """
         with self._locked(roster) as paths:
             last = self._latest(roster)
+            is_replaceable = last is not None and last.round == number and last.entrant is not None
+            if last is not None and is_replaceable and entrant is not None:
+                _write(paths, last._replace(roster=roster, entrant=entrant))
+                return None
             if last is not None and number <= last.round:
                 _write(paths, last)  # merges the records of several paths
                 return last.round
             is_confirmed = not trains and last is not None and last.is_confirmed
-            _write(paths, _Record(number, roster, is_confirmed))
+            _write(paths, _Record(number, roster, is_confirmed, entrant))
         return None
+
+    def claim_shares(self, roster: Roster, entrant: str) -> bool:
+        """Return True once, and only for the latest entrant. Raises as ``enter`` does."""
+        with self._locked(roster) as paths:
+            last = self._latest(roster)
+            if last is None or last.entrant != entrant:
+                return False
+            _write(paths, last._replace(entrant=None))
+        return True
+
+    def add_input(self, roster: Roster, number: int, digest: str) -> None:
+        """Record what a trainer is about to get, for any later entrant. Raises as ``enter`` does."""
+        with self._locked(roster) as paths:
+            last = self._latest(roster)
+            if last is None or last.round != number or last.entrant is None:
+                return
+            if digest not in last.inputs:
+                _write(paths, last._replace(inputs=last.inputs | {digest}))
+
+    def inputs(self, roster: Roster) -> frozenset[str]:
+        """Return the inputs of the highest round. Raises as ``enter`` does."""
+        with self._locked(roster):
+            last = self._latest(roster)
+        return frozenset() if last is None else last.inputs
 
     def confirm(self, roster: Roster, number: int) -> None:
         """Record that the site has confirmed a round's survivors. A failure only costs a reset."""
@@ -84,15 +126,21 @@ class Ledger:
     def _latest(self, roster: Roster) -> _Record | None:
         paths = (folder / f"{roster.id}.json" for folder in self._folders)
         records = [_read(path) for path in paths if path.exists()]
+        if not records:
+            return None
         # Of two records of one round, the unconfirmed one is the safe choice.
-        return max(records, key=lambda entry: (entry.round, not entry.is_confirmed), default=None)
+        latest = max(records, key=lambda entry: (entry.round, not entry.is_confirmed))
+        same_round = [entry for entry in records if entry.round == latest.round]
+        is_agreed = all(entry.entrant == latest.entrant for entry in same_round)
+        inputs = frozenset(digest for entry in same_round for digest in entry.inputs)
+        return latest._replace(entrant=latest.entrant if is_agreed else None, inputs=inputs)
 
     @contextmanager
     def _locked(self, roster: Roster) -> Iterator[list[Path]]:
         """Lock the series' records, and yield the paths to write."""
         path = self._own / f"{roster.id}.json"
         try:
-            with ExitStack() as locks:
+            with self._threads, ExitStack() as locks:
                 paths = [folder / path.name for folder in self._writable_folders()]
                 # A lock of this machine alone would let another machine enter the same round.
                 for path in paths:
@@ -139,6 +187,8 @@ def _write(paths: list[Path], record: _Record) -> None:
         "round": record.round,
         "roster": record.roster.to_document(),
         "confirmed": record.is_confirmed,
+        "entrant": record.entrant,
+        "inputs": sorted(record.inputs),
     }
     for path in paths:
         with replacing(path) as file:
@@ -152,7 +202,12 @@ def _read(path: Path) -> _Record:
         record = json.loads(path.read_bytes())
         if type(record["round"]) is int:
             roster = Roster.from_document(record["roster"])
-            return _Record(record["round"], roster, record.get("confirmed") is True)
+            is_confirmed = record.get("confirmed") is True
+            # Earlier releases wrote no entrant, and may have dealt shares.
+            entrant = record.get("entrant")
+            inputs = frozenset(map(str, record.get("inputs", ())))
+            if entrant is None or isinstance(entrant, str):
+                return _Record(record["round"], roster, is_confirmed, entrant, inputs)
     raise ResourceError(
         f"{path} is damaged, so the rounds that this site has entered are unknown: create a new "
         "identity with gradsharding keygen, and have the series' owner put its key in the roster"

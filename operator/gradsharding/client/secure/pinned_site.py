@@ -1,8 +1,10 @@
 """Decide which rounds a site with a pinned roster enters."""
 
 import logging
+import secrets
 import weakref
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -47,6 +49,7 @@ class PinnedSite:
     Attributes:
         entered: The round that the site entered last, if any.
         must_reset: Whether the site had not confirmed its previous training when it entered that.
+        inputs: Digests of what its trainers received in that round, also before a restart.
     """
 
     def __init__(self, identity: Path, fingerprint: str) -> None:
@@ -60,12 +63,15 @@ class PinnedSite:
             )
         self.entered: EnteredRound | None = None
         self.must_reset = False
+        self.inputs = frozenset[str]()
         self._stop: Callable[[], object] = lambda: None
         """Closes the entered round. Garbage collection calls it too, so it makes no request."""
         self._notice: DropoutNotice | None = None
         """For the last round that was entered or skipped."""
         self._seen: tuple[int, Pause] | None = None
         """The last round that was entered or skipped, and why it needs nothing more."""
+        self._highest = -1
+        """The highest round that this process has entered or skipped."""
 
     def observe(self, pointer: Pointer) -> None:
         """Leave the round once the pointer has moved on."""
@@ -117,13 +123,21 @@ class PinnedSite:
             raise ResourceError(str(error)) from None
         has_started = read_published(store, pointer, Phase.KEYS, until) is not None
         was_confirmed = self._ledger.is_confirmed(roster)
-        highest = self._ledger.enter(roster, number, trains=not has_started)
+        # Only a restart leads back into a round, or the pointer could rerun a trainer at will.
+        is_new = number > self._highest
+        entrant = secrets.token_hex(16) if is_new and not has_started else None
+        highest = self._ledger.enter(roster, number, trains=not has_started, entrant=entrant)
+        self._highest = max(self._highest, number)
         self._notice = DropoutNotice(site.notice(), member, store, pointer_key, pointer)
-        if highest is None and not has_started:
+        if highest is None and entrant is not None:
             if roster.version == 1 and self.entered is None:
                 log.warning(_OLD_ROSTER)
             self.must_reset = not was_confirmed
-            self.entered = EnteredRound(site, member, store, pointer_key, pointer, poll_seconds)
+            self.inputs = self._ledger.inputs(roster)
+            claim_shares = partial(self._ledger.claim_shares, roster, entrant)
+            self.entered = EnteredRound(
+                site, member, store, pointer_key, pointer, poll_seconds, claim_shares
+            )
             self._stop = weakref.finalize(self, self.entered.close)
             self._seen = (number, Pause(f"{member} has finished its part in round {number}"))
             return pointer
@@ -137,6 +151,19 @@ class PinnedSite:
         self._seen = (number, skipping)
         tell(f"{WarningCode.SAT_OUT}: {skipping.reason}")
         return skipping
+
+    def record_input(self, digest: str) -> None:
+        """Add to ``inputs``, before the trainer of an entered round gets it.
+
+        Raises:
+            ResourceError: The record is damaged or cannot be written.
+            StoreRefused: Another process is using it.
+        """
+        if self.entered is not None and not self.entered.is_closed:
+            pointer = self.entered.pointer
+            roster = self._pinned_roster(pointer)
+            self._ledger.add_input(roster, pointer.round, digest)
+            self.inputs |= {digest}
 
     def record_confirmation(self) -> None:
         """Record that the site has confirmed the survivors of the entered round."""

@@ -11,8 +11,12 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
 
+from gradsharding_reducer.document import canonical_json
+
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from gradsharding.api.pointer import Pointer
 
 _DIFFERS_BY_SITE = {"differs_by_site": True}
 """Each field with this mark is a way to treat sites differently: list it in the threat model."""
@@ -57,6 +61,13 @@ class Assignment:
         Each use returns a new copy, so a trainer cannot change what a secure round's masks cover.
         """
         return dict(json.loads(self.settings_json or "{}"))
+
+
+def assignment_for(pointer: Pointer) -> Assignment:
+    """Return the part of an assignment that follows from the pointer alone."""
+    settings = pointer.trainer_settings
+    settings_json = canonical_json(settings).decode() if settings else None
+    return Assignment(pointer.round, pointer.rounds, pointer.content, settings_json=settings_json)
 
 
 def shared_values(assignment: Assignment) -> dict[str, Any]:

@@ -56,11 +56,13 @@ def notices(board):
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_restarted_site_sends_a_notice(series, version):
+def test_site_that_restarts_after_the_key_exchange_sends_a_notice(series, version):
     if version == 2:
         series.roster = replace(series.roster, model_digest="ab" * 32)
         series.start(1)
-    series.wait("d")
+    for name in STEPS:
+        series.wait(name)
+    series.publish()
     series.site("d")
     with pytest.raises(TimeoutError):
         series.wait("d")

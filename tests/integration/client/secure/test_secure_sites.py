@@ -331,7 +331,10 @@ def test_no_secret_reaches_a_log_a_file_or_the_bucket(board, caplog):
         forms = secret, secret.hex().encode(), base64.b64encode(secret)[:40], repr(secret).encode()
         assert not any(form in text for form in forms for text in seen)
     [record] = (board.folder / "a.key.state").iterdir()
-    assert json.loads(record.read_text()) == {
+    fields = json.loads(record.read_text())
+    assert len(fields.pop("inputs")) == 1  # a digest of the model and the assignment
+    assert fields == {
+        "entrant": None,
         "round": 1,
         "roster": board.roster.to_document(),
         "confirmed": True,

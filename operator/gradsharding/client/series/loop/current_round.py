@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Pointer
-from gradsharding.client.series.assignment import Assignment
+from gradsharding.client.series.assignment import Assignment, assignment_for
 from gradsharding.client.series.going_back import RestartRecord
 from gradsharding.client.series.rejections import is_about_notice, rejection_of
 from gradsharding.client.series.transfers.choice import choose_transfer
-from gradsharding_reducer.document import canonical_json
 
 if TYPE_CHECKING:
     from gradsharding.client.secure.pinned_site import PinnedSite
@@ -72,14 +71,10 @@ class CurrentRound:
         previous = self.pointer
         self.pointer = pointer
         self._reader.begin_training()
-        settings = pointer.trainer_settings
-        assignment = Assignment(
-            pointer.round,
-            pointer.rounds,
-            pointer.content,
-            federation.deadline,
+        assignment = replace(
+            assignment_for(pointer),
+            deadline=federation.deadline,
             reset_state=self._restart.needs_reset(pointer),
-            settings_json=canonical_json(settings).decode() if settings else None,
         )
         if self.assignment is not None and _has_same_model(previous, pointer):
             files = self.assignment

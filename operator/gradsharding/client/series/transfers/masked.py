@@ -2,12 +2,14 @@
 
 The masks must cover what the trainer really received. The site cannot see which of its downloads a
 trainer has used, so it masks only if all downloads since it entered the round were of the round's
-model, and had the same bytes. Only ``wait`` enters a round, because only its result tells the
-trainer the round's number.
+model, and had the same bytes. That includes those before a restart within the round, because a
+trainer may resume from its checkpoint. Only ``wait`` enters a round, because only its result tells
+the trainer the round's number.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 import warnings
@@ -22,7 +24,7 @@ from gradsharding.client.errors import TooLate
 from gradsharding.client.objects.options import UploadOptions
 from gradsharding.client.objects.sending import Uploaded, send
 from gradsharding.client.secure.pinned_site import SiteLocation
-from gradsharding.client.series.assignment import Assignment, shared_values
+from gradsharding.client.series.assignment import Assignment, assignment_for, shared_values
 from gradsharding.client.series.local_update import local_update
 from gradsharding.client.series.participation import UNREADABLE_ETAG
 from gradsharding.client.series.state_folder import StateFolder
@@ -42,6 +44,7 @@ from gradsharding.model_files.masking import Scale, TensorToMask, pair_tensors, 
 from gradsharding.secure.context import assignment_digest, context_digest
 from gradsharding.secure.phases import ProtocolError
 from gradsharding.update_key import update_key
+from gradsharding_reducer.document import canonical_json
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
@@ -164,6 +167,7 @@ class MaskedTransfer(Transfer):
                 fetched, received = files.fetch(
                     lineage.store, lineage.model, pointer.config, roster, options
                 )
+                self._record_input(received)
             except ResourceError:
                 self._site.leave()  # the site refuses the round's model
                 raise
@@ -172,6 +176,14 @@ class MaskedTransfer(Transfer):
             files.keep()
         self._remove_copies(pointer)
         return replace(fetched, path=done.path, files=done.files, stored_header=done.stored_header)
+
+    def _record_input(self, received: Received) -> None:
+        """Record the files, and every value of the pointer that reaches the trainer with them."""
+        if self._site.entered is None:
+            return
+        told = shared_values(assignment_for(self._site.entered.pointer))
+        document = canonical_json([told, received.name, received.sha256, dict(received.config)])
+        self._site.record_input(hashlib.sha256(document).hexdigest())
 
     def download_best(
         self, pointer: Pointer, model: Model, path: str | os.PathLike[str], options: dict[str, Any]
@@ -320,10 +332,10 @@ class MaskedTransfer(Transfer):
                 f"this site has not downloaded the model of round {pointer.round}, and no other, "
                 "which its masks must cover: call download after wait, and train that model"
             )
-        if len(set(self._received)) > 1:
+        if len(set(self._received)) > 1 or len(self._site.inputs) > 1:
             raise ProtocolError(
                 f"two downloads in round {pointer.round} returned different models or config "
-                "files, so it is unknown which the trainer has used"
+                "files, or came with other settings, so it is unknown which the trainer has used"
             )
 
 
