@@ -75,7 +75,9 @@ class Retention:
         is_needed = all(number in ranking.kept for ranking in rankings)
         require(not is_needed, f"{message}, which no other model has beaten")
         is_unlucky = self._has_lost_only_to_fewer_examples(number, runner.adopted)
-        require(not is_unlucky, f"{message}, although no model did as well on as many examples")
+        require(
+            not is_unlucky, f"{message}, although no model did as well on about as many examples"
+        )
         if all(ranking.best is None for ranking in rankings):
             require("best" not in runner.adopted, f"{message} before any model is ranked")
             require(number not in self._once_best, f"{message}, a best model without a successor")
@@ -98,7 +100,8 @@ class Retention:
         own = scores.pop(number)
         sign = -1 if spec["best"].get("mode") == "Max" else 1
         as_good = [score for score in scores.values() if sign * score.mean() <= sign * own.mean()]
-        return all(score.weight() < own.weight() for score in as_good)
+        # Test sets within 10% of each other are equally good evidence.
+        return all(11 * score.weight() < 10 * own.weight() for score in as_good)
 
     def check_end(self, rankings):
         """Check that a finished series has freed all that has expired."""

@@ -115,6 +115,14 @@ def test_best_model_by_updates_is_spared_until_another_beats_it(start):
     assert remaining(world) == [6, 7]
 
 
+def test_one_more_example_per_round_keeps_no_runners_up(start):
+    world = start(members=members("a", "e"), evaluation=EVALUATION, rounds=4)
+    world.sites["e"].test_growth = 1.07  # 15, 16, 17 and 18 examples
+    world.losses[1:5] = [5, 10, 20, 30]
+    assert world.settle() is Reason.FINISHED
+    assert remaining(world) == [1, 3, 4]
+
+
 def test_lucky_score_on_few_examples_neither_deletes_the_best_model_nor_ends_the_series(start):
     best = {"metric": "loss", "patience": 3}
     world = start(members=members("a", "e"), evaluation=EVALUATION, best=best)
