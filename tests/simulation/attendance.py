@@ -37,6 +37,7 @@ class Attendance:
         self.clock_jumps = 0.0
         """The sum of the jumps of a runner's clock. A round with a quorum may close this early."""
         self._opened = {}
+        self._quorums = {}
         self._decisions = {}
         self._closed_with = {}
         """The updates of each attempt, by its UID."""
@@ -51,6 +52,17 @@ class Attendance:
 
     def record_opening(self, owned):
         self._opened.setdefault(owned.number, owned.opened)
+        self._quorums.setdefault(owned.number, owned.spec.updates.min_count)
+
+    def quorum_at_opening(self, number):
+        return max(self._quorums[number], self._ledger.current_quorum)
+
+    def deadlines_waited(self, number):
+        """An edit races with the start of a round, so the shortest deadline so far applies."""
+        seconds = min(spec["template"]["updates"]["deadlineSeconds"] for spec in self._ledger.specs)
+        outage_seconds = self._view.outage_seconds
+        waited = self._scheduler.now - self._opened[number] - outage_seconds
+        return round(waited + self.clock_jumps, 3) / seconds
 
     def record_sample(self, sample):
         self._view.sample = sample
@@ -62,8 +74,7 @@ class Attendance:
             number = int(prefix[1])
             view = self._view
             view.updates[number] = self._ledger.stored_updates(number)
-            uploads = self._ledger.stored_uploads(number)
-            view.sitting_out[number] = set(uploads) - set(view.updates[number])
+            view.sitting_out[number] = self._ledger.sitting_out(number)
             view.members[number] = within(view.sample, trainer_names(runner.spec))
         elif operation == "put_new" and (survivors := SURVIVORS.fullmatch(key)):
             number = int(survivors[1])
@@ -94,7 +105,7 @@ class Attendance:
     def _check_missed_quorum(self, number):
         message = f"round {number} fails"
         count = len(self._eligible(number))
-        require(count < self._ledger.min_count, f"{message} with a quorum of {count}")
+        require(count < self.quorum_at_opening(number), f"{message} with a quorum of {count}")
         require(self._may_end(number), f"{message} before its deadline")
         reserve = self._reserve(number)
         require(not reserve, f"{message}, although it could also sample {sorted(reserve)}")
@@ -115,7 +126,7 @@ class Attendance:
         updates = self._eligible(number)
         members = self._view.members[number]
         message = f"round {number} closes with {len(updates)} of {len(members)} updates"
-        require(len(updates) >= self._ledger.min_count, f"{message}, below its quorum")
+        require(len(updates) >= self._ledger.current_quorum, f"{message}, below its quorum")
         require(self._may_end(number), f"{message} before its deadline")
         self._closed_with[uid] = updates
 
@@ -124,14 +135,7 @@ class Attendance:
         view = self._view
         delivered = {self._ledger.updates[update].site for update in self._eligible(number)}
         awaited = set(view.members[number]) - delivered - view.sitting_out[number]
-        return not awaited or self._is_overdue(number)
-
-    def _is_overdue(self, number):
-        """An edit races with the start of a round, so the shortest deadline so far applies."""
-        seconds = min(spec["template"]["updates"]["deadlineSeconds"] for spec in self._ledger.specs)
-        outage_seconds = self._view.outage_seconds
-        waited = self._scheduler.now - self._opened[number] - outage_seconds
-        return round(waited + self.clock_jumps, 3) >= seconds
+        return not awaited or self.deadlines_waited(number) >= 1
 
     def _eligible(self, number):
         """List the newest update of each member, unless a round has used it or a newer one."""

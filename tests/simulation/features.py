@@ -11,6 +11,8 @@ from gradsharding.api.series import parse_series
 from gradsharding.api.series_template import SeriesTemplate
 
 BUCKET = "federation"
+UPDATES_BUCKET = "inbox"
+"""For a series whose updates have their own bucket."""
 DEADLINE_SECONDS = 12
 LONG_DEADLINE_SECONDS = 60
 """For the real loops, whose sites back off for longer than the short deadline."""
@@ -84,9 +86,15 @@ def edited(spec, changes):
     return {name: value for name, value in (spec | changes).items() if value is not None}
 
 
-def series_spec(aggregation=None, min_count=1, deadline_seconds=DEADLINE_SECONDS, **fields):
+def series_spec(
+    aggregation=None,
+    min_count=1,
+    deadline_seconds=DEADLINE_SECONDS,
+    updates_bucket=BUCKET,
+    **fields,
+):
     updates = {
-        "bucket": BUCKET,
+        "bucket": updates_bucket,
         "prefix": "{round}/updates/",
         "minCount": min_count,
         "deadlineSeconds": deadline_seconds,

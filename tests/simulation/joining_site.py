@@ -23,23 +23,36 @@ POLL_SECONDS = 4.0
 
 
 class JoiningSite(Site):
+    def __init__(self, world, name):
+        super().__init__(world, name)
+        self.has_left = False
+        self.extra_seconds = {}
+        """By how much its training takes longer than usual, by round."""
+
     def __str__(self):
         return f"the trainer of {self.name}"
 
     def start(self):
         self.stop()
+        if self.has_left:
+            return
         self.process = Process(self.name, self.start)
         Thread(self._world.scheduler, self._join, self.process).start()
 
     def stop(self):
         self.process.is_alive = False
 
+    def leave(self):
+        """Stop for good, and tell nobody. Not even a crash just before leads to a restart."""
+        self._world.scheduler.log(f"{self.name} leaves")
+        self.has_left = True
+        self.stop()
+
     def notice_pointer(self):
         pass
 
     def _join(self):
         world = self._world
-        world.lost_rounds.record_start_of_site()
         options = JoinOptions(
             self,
             num_examples=self.weight,
@@ -83,6 +96,7 @@ class JoiningSite(Site):
         tensors, weight, metrics = self._trained
         if not weight:
             return NoUpdate.NO_EXAMPLES
-        self._world.scheduler.wait(self.training_seconds)
+        extra_seconds = self.extra_seconds.get(task.pointer.round, 0)
+        self._world.scheduler.wait(self.training_seconds + extra_seconds)
         task.workspace.update.write_bytes(safetensors.numpy.save(tensors))
         return FinishedUpdate(task.workspace.update, metrics)

@@ -36,6 +36,12 @@ class Training:
     weight: int
     settings: dict
     metrics: dict
+    is_damaged: bool = False
+    """Whether its upload arrives unreadable, so that a round must reject it."""
+
+    @property
+    def is_usable(self):
+        return self.weight > 0 and not self.is_damaged
 
 
 class Update(NamedTuple):
@@ -99,6 +105,16 @@ class Ledger:
         return self.specs[0]["template"]["updates"]["minCount"]
 
     @property
+    def current_quorum(self):
+        """The user may lower ``minCount``, which a secure series' threshold then overrides."""
+        return max(self.specs[-1]["template"]["updates"]["minCount"], self.lowest_quorum)
+
+    @property
+    def lowest_quorum(self):
+        spec = self.specs[-1]
+        return 2 * len(spec["members"]) // 3 + 1 if "secureAggregation" in spec else 1
+
+    @property
     def max_staleness(self):
         return self.specs[0].get("lateUpdates", {}).get("maxStaleness", 0)
 
@@ -130,9 +146,9 @@ class Ledger:
         return record is not None and record["frozen"] is None
 
     def stored_updates(self, number):
-        """Return the updates under a round's prefix, by site."""
+        """Return the usable updates under a round's prefix, by site."""
         uploads = self.stored_uploads(number).items()
-        return {site: upload for site, upload in uploads if self.updates[upload].weight}
+        return {site: upload for site, upload in uploads if self.updates[upload].is_usable}
 
     def stored_uploads(self, number):
         """Return the updates, and the notices of the sites that had no examples, by site."""
@@ -141,6 +157,30 @@ class Ledger:
             for site, key in self._update_keys.get(number, {}).items()
             if key in self.objects
         }
+
+    def sitting_out(self, number):
+        """Return the sites whose notice is under a round's prefix."""
+        uploads = self.stored_uploads(number).items()
+        return {site for site, upload in uploads if not self.updates[upload].weight}
+
+    def delivered(self, number):
+        """Return the sites with a usable update for a round, or a late one that no round has used."""
+        origins = range(number - self.max_staleness, number + 1)
+        earlier = [other for other in self.manifests if other < number]
+        used = {(one.site, one.round) for other in earlier for one in self.participants(other)}
+        stored = {(site, origin) for origin in origins for site in self.stored_updates(origin)}
+        return {site for site, _ in stored - used}
+
+    def declined(self, number):
+        """Return the sites whose last work for a round gave no usable update."""
+        last = {one.site: one for one in self.trainings if one.round == number}
+        return {site for site, training in last.items() if not training.is_usable}
+
+    def rejected_late(self, number):
+        """Return the sites whose last work is a damaged update that a round may list as late."""
+        last = {one.site: one for one in self.trainings}
+        origins = range(number - self.max_staleness, number)
+        return {site for site, one in last.items() if one.is_damaged and one.round in origins}
 
     def uncommitted_outputs(self):
         outputs = filter(OUTPUT.fullmatch, self.objects)

@@ -1,21 +1,39 @@
 """Check that a fault that passes costs no round, in a series as ``init`` writes it.
 
-The exception is a secure round whose sites drop out after their key exchange. A site enters such a
-round only once, so waiting could not save it.
+A round may be lost in these cases:
+
+- So many sites have declined it, by sitting out or with a rejected update, that the others could
+  not fill its quorum.
+- Those sites and the updates together reach its quorum, and its renewals for the others are used up.
+- It is secure, and its sites drop out after their key exchange. They cannot enter it again then.
+- It is secure, and the user lowers ``minCount``, which only the following rounds can adopt.
 """
 
 import json
 import re
 
-from simulation.features import init_policy
+from simulation.features import init_policy, trainer_names
 from simulation.outages import RUNNERS, SITES
 from simulation.scheduler import require
 
 OUTCOME = re.compile(r"(\d+)/.+/outcome\.json")
-KEYS_MESSAGE = re.compile(r"(\d+)/updates/\.secure/keys/\w+\.json")
+KEYS_MESSAGE = re.compile(r"\d+/updates/\.secure/keys/\w+\.json")
+PUBLISHED_KEYS = re.compile(r"(\d+)/updates/\.secure/keys\.json")
 
 RECOVERY_SECONDS = 35
 """After an outage, a site may still have to end its backoff, and to train."""
+
+MAX_RENEWALS = 3
+"""Of the deadline of a round that enough sites have responded to."""
+
+
+def failure_in(ledger, key):
+    """Return the outcome under a key if it fails a round, or else None."""
+    if not OUTCOME.fullmatch(key) or key not in ledger.objects:
+        return None
+    outcome = json.loads(ledger.objects[key].body)
+    # The operator deletes and replaces a round to widen its sample, and the updates stay.
+    return outcome if outcome.get("reason") not in (None, "", "Deleted") else None
 
 
 class LostRounds:
@@ -23,44 +41,57 @@ class LostRounds:
         self.excused = set()
         self._world = world
         self._is_promised = world.has_real_loops and init_policy().items() <= world.spec.items()
-        self._entered = {}
-        """When the first site sent its keys, by round."""
-        self._site_started = 0.0
-
-    def record_start_of_site(self):
-        self._site_started = self._world.scheduler.now
+        self._senders = {}
+        """The process that has the secrets of each Keys message."""
+        self._exchanged = {}
+        """The processes whose keys each secure round relies on."""
 
     def record_write(self, key):
         world = self._world
         stored = world.ledger.objects.get(key)
         if stored is None or not self._is_promised:
             return
-        if message := KEYS_MESSAGE.fullmatch(key):
-            self._entered.setdefault(int(message[1]), world.scheduler.now)
-        elif outcome := OUTCOME.fullmatch(key):
-            self._check_outcome(int(outcome[1]), json.loads(stored.body))
+        if KEYS_MESSAGE.fullmatch(key):
+            self._senders[json.loads(stored.body)["signed"]] = world.scheduler.process
+        elif published := PUBLISHED_KEYS.fullmatch(key):
+            messages = json.loads(stored.body)["messages"].values()
+            self._exchanged[int(published[1])] = [self._senders[text] for text in messages]
+        elif failure := failure_in(world.ledger, key):
+            self._check_failure(int(OUTCOME.fullmatch(key)[1]), failure)
 
-    def _check_outcome(self, number, outcome):
-        reason = outcome.get("reason")
-        if not reason or number in self.excused or number in self._world.ledger.manifests:
+    def _check_failure(self, number, outcome):
+        if number in self.excused or number in self._world.ledger.manifests:
             return
-        if reason == "Deleted":
-            return  # the operator replaces a round to widen its sample, and the updates stay
-        is_excused = reason == "QuorumNotMet" and self._has_dropouts(number)
-        require(is_excused, f"a fault costs round {number}: {reason}: {outcome['message']}")
-        self._world.scheduler.count("secure round lost to dropouts")
+        reason = outcome["reason"]
+        excuse = self._excuse(number) if reason == "QuorumNotMet" else None
+        require(excuse, f"a fault costs round {number}: {reason}: {outcome['message']}")
+        self._world.scheduler.count(f"round lost to {excuse}")
         self.excused.add(number)
 
-    def _has_dropouts(self, number):
-        """Return whether a site has lost its secrets, or is cut off without the runner's knowledge."""
+    def _excuse(self, number):
         world = self._world
-        if number not in self._entered:
-            return False
-        are_running = all(site.process.is_alive for site in world.sites.values())
-        if not are_running or self._site_started > self._entered[number]:
+        ledger = world.ledger
+        declined = ledger.declined(number)
+        quorum = world.attendance.quorum_at_opening(number)
+        if len(set(trainer_names(world.spec)) - declined) < quorum:
+            return "sites that declined"
+        if world.series.secure and quorum > ledger.current_quorum:
+            return "a lowered minCount"
+        if number in self._exchanged:
+            return "dropouts" if self._has_dropouts(number, declined) else None
+        unusable = declined | ledger.rejected_late(number)
+        responded = unusable | ledger.delivered(number)
+        has_responses = bool(unusable) and len(responded) >= ledger.current_quorum
+        if has_responses and world.attendance.deadlines_waited(number) >= 1 + MAX_RENEWALS:
+            return "the limit on renewals"
+        return None
+
+    def _has_dropouts(self, number, declined):
+        """Return whether a site has left, or is cut off without the runner's knowledge."""
+        processes = self._exchanged[number]
+        if any(not process.is_alive or process.name in declined for process in processes):
             return True
-        has_exchanged = f"{number}/updates/.secure/keys.json" in world.ledger.objects
-        return has_exchanged and any(map(self._keeps_sites_away, world.outages.history))
+        return any(map(self._keeps_sites_away, self._world.outages.history))
 
     def _keeps_sites_away(self, outage):
         world = self._world
@@ -70,6 +101,9 @@ class LostRounds:
 
     def check_end(self):
         world = self._world
-        if self._is_promised:
-            lost = set(range(1, world.spec["rounds"] + 1)) - set(world.ledger.counted)
-            require(lost <= self.excused, f"the series ends without the rounds {sorted(lost)}")
+        if not self._is_promised:
+            return
+        is_stopped = world.status.number in self.excused
+        last = world.status.number if is_stopped else world.spec["rounds"]
+        lost = set(range(1, last + 1)) - set(world.ledger.counted)
+        require(lost <= self.excused, f"the series ends without the rounds {sorted(lost)}")

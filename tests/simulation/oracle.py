@@ -50,7 +50,7 @@ def _wrong_updates(ledger, number):
     claimed = sorted((one.site, one.round) for one in ledger.claimed_participants(number))
     if claimed != expected:
         yield f"round {number} uses the updates {claimed} instead of {expected}"
-    if len(expected) < ledger.min_count:
+    if len(expected) < ledger.current_quorum:
         yield f"round {number} succeeds below its quorum"
     ancestors = ledger.ancestors(number)
     used = {(one.site, one.round) for other in ancestors[:-1] for one in ledger.participants(other)}

@@ -1,5 +1,6 @@
 """Faults of the store or the network that last for a time, and that only some parties may meet."""
 
+import re
 from dataclasses import dataclass
 from enum import Enum
 
@@ -23,6 +24,7 @@ STORING = {
     "POST",
 }
 DELETING = {"delete", "abort_upload"}
+UPDATES_PREFIX = re.compile(r"(\d+)/updates/")
 
 
 class Fault(Enum):
@@ -57,15 +59,22 @@ class Outage:
             case Fault.FULL:
                 return operation in STORING
             case Fault.NEARLY_FULL:
-                is_large = operation == "put_part" or key.endswith(".safetensors")
-                return is_large and operation in ("put", "put_part", "PUT")
+                return _is_large_write(operation, key)
             case Fault.READ_ONLY:
                 return operation in STORING | DELETING
         return True
 
 
+def _is_large_write(operation, key):
+    is_large = operation == "put_part" or key.endswith(".safetensors")
+    return is_large and operation in ("put", "put_part", "PUT")
+
+
 class Outages:
-    def __init__(self, scheduler, origin):
+    def __init__(self, scheduler, origin, ledger):
+        self.quota = None
+        """The number of usable updates per round that fill the updates' bucket. It never passes."""
+        self._ledger = ledger
         self._scheduler = scheduler
         self._origin = origin
         self.history = []
@@ -98,7 +107,16 @@ class Outages:
             if scheduler.now < outage.end:
                 scheduler.log(f"{outage.fault.value}: {operation} {key}")
                 return outage.fault
+        if self._exceeds_quota(operation, key):
+            scheduler.log(f"over the quota: {operation} {key}")
+            return Fault.NEARLY_FULL
         return None
+
+    def _exceeds_quota(self, operation, key):
+        prefix = UPDATES_PREFIX.match(key)
+        if self.quota is None or prefix is None or not _is_large_write(operation, key):
+            return False
+        return len(self._ledger.stored_updates(int(prefix[1]))) >= self.quota
 
     def check_runner(self, name, operation, key):
         """Raise the error that an S3 bucket would raise for a runner's request."""

@@ -42,7 +42,7 @@ class RealRun(Runner):
     def _run(self):
         world = self.world
         runtime = Runtime(
-            open_buckets=lambda *_: (world.bucket, world.bucket),
+            open_buckets=lambda *_: (world.updates_bucket, world.bucket),
             open_platform=lambda *_: Functions(world),
             timing=world.round_timing,
         )
@@ -114,7 +114,7 @@ class RealOperator(Operator):
             settings=None,
             secrets=None,
             api_servers=set(),
-            bucket=lambda *_: world.bucket,
+            bucket=lambda _spec, name, *_: world.store.bucket(name),
             platform=lambda *_: Functions(world),
             resolve=None,
             check_store=_ignore,

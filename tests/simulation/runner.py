@@ -33,7 +33,7 @@ class Runner:
         bucket = world.bucket
         self.session = SeriesSession(
             self.series,
-            bucket,
+            world.updates_bucket,
             bucket,
             bucket,
             self.scheduler.wall_clock,

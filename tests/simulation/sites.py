@@ -36,6 +36,8 @@ class Site:
         """How much harder than the others its test set is."""
         self.empty_rounds = set()
         """The rounds in which it has no examples."""
+        self.damaged_rounds = set()
+        """The rounds whose update is damaged on its way, which the site cannot notice."""
         self.downloads = []
         self.final_model = None
         self.is_removed = False
@@ -156,8 +158,10 @@ class Site:
         delta = {name: noise.uniform(-1, 1, model[name].shape) for name in sorted(model)}
         weight = 0 if assignment.round in self.empty_rounds else self.weight
         metrics = self._world.metrics(base)
+        is_damaged = weight > 0 and assignment.round in self.damaged_rounds
+        settings = assignment.settings
         training = Training(
-            self.name, assignment.round, base, delta, weight, assignment.settings, metrics
+            self.name, assignment.round, base, delta, weight, settings, metrics, is_damaged
         )
         self._world.ledger.trainings.append(training)
         tensors = {name: (model[name] + delta[name]).astype(np.float32) for name in delta}

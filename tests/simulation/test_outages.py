@@ -110,10 +110,8 @@ def test_secure_round_is_lost_if_too_many_drop_out_after_the_key_exchange(start_
 
 def test_dropout_notice_that_an_outage_has_lost_is_sent_again(start_real):
     world = start_real(rounds=2, min_count=3, **secure("abc"))
-    world.outages.begin(Fault.FULL, 60, ["c"])
-    world.run_until(lambda: any(training.site == "c" for training in world.ledger.trainings))
-    world.scheduler.run(10)
-    world.start_site("c")  # it has lost its secrets, and the store has taken none of its messages
+    world.outages.begin(Fault.FULL, 60, ["c"])  # the store takes none of its messages
+    world.sites["c"].empty_rounds = {1}
     assert world.settle() is Reason.FINISHED
     assert world.ledger.counted == [2]
 
@@ -121,7 +119,8 @@ def test_dropout_notice_that_an_outage_has_lost_is_sent_again(start_real):
 @only_run
 def test_invariant_notices_a_lost_round(start_real):
     world = start_real(rounds=1)
-    world.sites["a"].empty_rounds = {1}
+    world.edit(**WITHOUT_WAITING)
+    world.outages.begin(Fault.DOWN, OUTAGE_SECONDS, ["a"])
     with pytest.raises(Violation, match="costs round 1"):
         world.settle()
 

@@ -1,12 +1,17 @@
-"""Run the outages that a seed describes against the real loops, while nobody repairs the series."""
+"""Run the outages and absences that a seed describes against the real loops.
+
+Nobody repairs the series, unless too few sites remain for a quorum.
+"""
 
 import random
 
 from simulation.features import (
     ADAM,
+    BUCKET,
     LONG_DEADLINE_SECONDS,
     MOMENTUM,
     POLICIES,
+    UPDATES_BUCKET,
     members,
     secure,
     unattended_spec,
@@ -18,9 +23,14 @@ from simulation.world import REAL_RUNNERS, simulated
 
 from gradsharding.reason import Reason
 
+SECURE_SERIES = (
+    secure("abc") | {"min_count": 3},
+    secure("abcd") | {"min_count": 3},
+    secure("abcd") | {"min_count": 4},
+)
 KINDS = {
     "plain": lambda random: {"members": members(random.choice(["ab", "abc"]))},
-    "secure": lambda random: secure(random.choice(["abc", "abcd"])) | {"min_count": 3},
+    "secure": lambda random: random.choice(SECURE_SERIES),
     "compressed": lambda random: {"compression": random.choice(["Int8", "Int4", "Int1"])},
     "sampled": lambda random: {
         "members": members("abcd"),
@@ -90,7 +100,62 @@ def change_policy_and_restart(world, random):
     world.start_runner()
 
 
-WEIGHTS = {
+def _some_site(world, random):
+    return random.choice([site for site in world.sites.values() if not site.has_left])
+
+
+def _some_rounds(world, random):
+    return {world.pointer.round + ahead for ahead in random.choice([(0, 1), (1,), (0, 1, 2)])}
+
+
+def lose_member(world, random):
+    remaining = sum(not site.has_left for site in world.sites.values())
+    if remaining > world.ledger.lowest_quorum:
+        _some_site(world, random).leave()
+
+
+def sit_out(world, random):
+    _some_site(world, random).empty_rounds |= _some_rounds(world, random)
+
+
+def damage_updates(world, random):
+    _some_site(world, random).damaged_rounds |= _some_rounds(world, random)
+
+
+def delay_and_damage_update(world, random):
+    """With late updates, the following round is the one that rejects it."""
+    site = _some_site(world, random)
+    if world.ledger.max_staleness:
+        site.extra_seconds[world.pointer.round + 1] = 1.2 * LONG_DEADLINE_SECONDS
+    site.damaged_rounds.add(world.pointer.round + 1)
+
+
+def restart_site(world, random):
+    _some_site(world, random).start()
+
+
+def lower_min_count(world, _random):
+    world.lower_min_count(world.ledger.lowest_quorum)
+
+
+def fill_updates_bucket(world, _random):
+    """In a shared bucket, there would be no room for the model either."""
+    if world.updates_bucket is not world.bucket:
+        world.outages.quota = world.ledger.min_count
+
+
+ABSENCES = {
+    lose_member: 4,
+    sit_out: 3,
+    damage_updates: 2,
+    delay_and_damage_update: 1,
+    restart_site: 1,
+    lower_min_count: 1,
+    fill_updates_bucket: 2,
+}
+"""Trouble that need not pass, so that waiting may not help."""
+
+OUTAGES = {
     cut_off_functions: 3,
     cut_off_sites: 3,
     cut_off_some_sites: 3,
@@ -114,6 +179,7 @@ def run_outage_seed(seed):
     spec = unattended_spec(
         aggregation=choices.choice([None, MOMENTUM, ADAM]),
         retention=choices.choice([None, {"rounds": 2}]),
+        updates_bucket=choices.choice([BUCKET, UPDATES_BUCKET, UPDATES_BUCKET]),
         **KINDS[kind](choices),
     )
     with simulated(mode, spec, seed, has_real_loops=True) as world:
@@ -128,19 +194,39 @@ def _play(world, choices):
         site.training_seconds = choices.choice([1, 4, 20])
     world.reach(1)
     scheduler.fault_rate = choices.choice([0, 0, 0.001])
-    for _ in range(choices.randint(2, 4)):
+    for event in _draw_events(choices):
         _await_moment(world, choices)
         if world.is_at_rest:
             break
-        (event,) = choices.choices(list(WEIGHTS), list(WEIGHTS.values()))
         scheduler.count(event.__name__.replace("_", " "))
         event(world, choices)
     scheduler.fault_rate = 0
     scheduler.run(world.outages.seconds_left, lambda: world.is_at_rest)
+    _restore_quorum(world)
+    world.outlast_waits()
     reason = world.settle()
-    has_lost_all = len(world.lost_rounds.excused) == world.spec["rounds"]
-    require(reason is Reason.FINISHED or has_lost_all, f"the series ends with {reason}")
+    is_excused = world.status.number in world.lost_rounds.excused
+    require(reason is Reason.FINISHED or is_excused, f"the series ends with {reason}")
     return reason
+
+
+def _draw_events(choices):
+    outages = choices.choices(list(OUTAGES), list(OUTAGES.values()), k=choices.randint(1, 4))
+    count = choices.choice([0, 2, 3, 4])
+    absences = choices.choices(list(ABSENCES), list(ABSENCES.values()), k=count)
+    events = outages + absences
+    choices.shuffle(events)
+    return events
+
+
+def _restore_quorum(world):
+    remaining = sum(not site.has_left for site in world.sites.values())
+    if remaining >= world.ledger.current_quorum:
+        return
+    world.scheduler.run(1.5 * LONG_DEADLINE_SECONDS, lambda: world.is_at_rest)
+    if not world.is_at_rest:
+        world.scheduler.count("minCount lowered during a wait")
+        world.lower_min_count(remaining)
 
 
 def _await_moment(world, choices):

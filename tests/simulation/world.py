@@ -6,8 +6,8 @@ passes through this module, which keeps the ``ledger`` and checks the ``invarian
 the user's methods itself, and ``seeds`` draws them from ``events``.
 
 With ``has_real_loops``, the runners (``real_loops``) and the sites (``joining_site``) also wait and
-retry with the product's code. Such a world can have ``outages`` and secure rounds, and must have no
-``lost_rounds``. Every world checks its models' ``lineage``.
+retry with the product's code. Such a world can have ``outages`` and secure rounds, and must have
+neither ``lost_rounds`` nor ``stalls``. Every world checks its models' ``lineage``.
 """
 
 import json
@@ -40,6 +40,7 @@ from simulation.retention import Retention
 from simulation.samples import Samples
 from simulation.scheduler import Scheduler, Violation, require
 from simulation.sites import Site
+from simulation.stalls import Stalls
 from simulation.uploads import Uploads
 from support.memory_store import MemoryStore
 
@@ -95,12 +96,17 @@ class World:
         self.folder = folder
         self.limits = limits
         self.bucket = store.bucket(BUCKET)
+        # The product sees two buckets, and the checks one set of keys.
+        updates_name = spec["template"]["updates"]["bucket"]
+        store.buckets[updates_name] = store.content(BUCKET)
+        self.updates_bucket = self.bucket if updates_name == BUCKET else store.bucket(updates_name)
         self.ledger = Ledger(store.content(BUCKET).objects)
         self.ledger.specs.append(spec)
         self.attendance = Attendance(self.ledger, scheduler)
         self.lineage = Lineage(self.ledger)
         self.lost_rounds = LostRounds(self)
-        self.outages = Outages(scheduler, store.origin)
+        self.stalls = Stalls(self)
+        self.outages = Outages(scheduler, store.origin, self.ledger)
         self.samples = Samples(self.ledger)
         self.evaluations = Evaluations(self.ledger, scheduler)
         self.retention = Retention(self)
@@ -125,8 +131,8 @@ class World:
         """What rounds had stored, but not yet committed, when they were lost in a restore."""
         self.round_timing = Timing(quickest=0.5).in_series()
         """Quicker peeks would only cost CPU time. A test of requests sets the product's default."""
-        if not has_real_loops:  # those back off for minutes
-            scheduler.check = Promptness(self).check
+        # The real loops back off for minutes, so they need not be prompt.
+        scheduler.check = self.stalls.check if has_real_loops else Promptness(self).check
         store.now = scheduler.clock
         store.before = self._before_request
         store.after = self._after_request
@@ -159,6 +165,7 @@ class World:
         process = self.runners[name].process
         process.frozen_until = max(process.frozen_until, self.scheduler.now) + seconds
         process.slept += seconds
+        self.scheduler.disturb(process.frozen_until - self.scheduler.now)
 
     # What the user does
 
@@ -177,7 +184,7 @@ class World:
         if self.runners.get(runner.process.name) is runner:
             self.start_runner(runner.process.name)
 
-    def start_site(self, name):
+    def start_site(self, name, lifetime=DAY):
         """Start or restart a site. A member gets a new invitation."""
         if name not in self.sites:
             kind = JoiningSite if self.has_real_loops else Site
@@ -187,8 +194,9 @@ class World:
             return  # it starts once the operator has filled its Secret
         if "members" in self.spec:
             series = with_restarts(self.series, self.bucket)
-            access = MemberServices(series, *[self.bucket] * 3, self.scheduler.clock)
-            invitation = access.invite(name, DAY, replaces=False).invitation
+            buckets = (self.updates_bucket, self.bucket, self.bucket)
+            access = MemberServices(series, *buckets, self.scheduler.clock)
+            invitation = access.invite(name, lifetime, replaces=False).invitation
             site.invitation.write_text(json.dumps(invitation.to_document()))
             self.keys.locked_out.discard(name)
         site.start()
@@ -213,6 +221,11 @@ class World:
                 runner.series = self.series
             runner.wake()
             runner.wake_rounds()
+
+    def lower_min_count(self, count):
+        template = self.spec["template"]
+        updates = template["updates"] | {"minCount": count}
+        self.edit(template=template | {"updates": updates})
 
     def discard(self, number, **changes):
         invariants.check_models(self)  # the oracle follows only the rounds that count
@@ -270,6 +283,10 @@ class World:
     def is_at_rest(self):
         return self.status is not None and self.status.reason in AT_REST
 
+    def outlast_waits(self):
+        """Run until the series is at rest. Each round may take as long as ``stalls`` allows."""
+        self.scheduler.run(self.spec["rounds"] * 3 * PATIENCE_SECONDS, lambda: self.is_at_rest)
+
     def settle(self):
         """Run until the series ends or waits for the user, check that, and return the reason."""
         self.run_until(lambda: self.is_at_rest)
@@ -316,7 +333,9 @@ class World:
             document = self.ledger.access.get(key)
             self.ledger.record_write(key)
             self.lineage.record_write(key)
+            self._damage_if_due(key)
             self.lost_rounds.record_write(key)
+            self.stalls.record_write(key)
             self.samples.record_write(self._moving_runner, key)
             self.evaluations.record_write(self._moving_runner, key)
             self.retention.record_write(self._moving_runner, key)
@@ -330,6 +349,12 @@ class World:
             self.attendance.record_request(runner, operation, key)
             self.evaluations.record_request(runner, operation, key)
         self.uploads.record_request(self._moving_runner, operation, key)
+
+    def _damage_if_due(self, key):
+        stored = self.ledger.objects.get(key)
+        training = stored and self.ledger.updates.get((key, stored.etag))
+        if training and training.is_damaged:
+            stored.body = bytes(stored.size)
 
     def _follow_pointer(self):
         new = Pointer.from_json(self.ledger.objects[POINTER].body, POINTER)
