@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.reason import Reason
-from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.series.edits import lowers_quorum, members_of
 from gradsharding.series.progress import RoundEnd, SeriesProgress
@@ -35,6 +34,7 @@ class OwnedRound:
         blocked_by: The reason why it cannot proceed, if any.
         is_committed: Whether a round that has not ended yet only has its cleanup left to do.
         message: Its activity, or the reason and message that it ended with.
+        has_finished_shards: Whether starting again would repeat the work of a whole function.
     """
 
     number: int
@@ -49,6 +49,7 @@ class OwnedRound:
     blocked_by: Reason | None = None
     message: str = ""
     is_committed: bool = False
+    has_finished_shards: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,13 @@ class Finish:
 
 Action = CreateRound | RetryRound | Wait | Abandon | Reconnect | Resize | Defer | Fail | Finish
 
+_CURABLE_BY_MEMORY = {
+    Reason.DISK_UNUSABLE,
+    Reason.FEATURE_DISABLED,
+    Reason.FUNCTION_OUTDATED,
+    Reason.FUNCTION_REJECTED,
+    Reason.FUNCTION_TOO_SMALL,
+}
 _CONNECTION_ERRORS = (
     Reason.SECRET_UNUSABLE,
     Reason.ENDPOINT_REFUSED,
@@ -196,7 +204,11 @@ def _must_resize(series: SeriesSpec, progress: SeriesProgress, round_: OwnedRoun
 
     More memory avoids temporary files, for example. A round that can proceed keeps its own.
     """
-    if round_.spec is None or round_.blocked_by not in UNUSABLE_PLATFORM:
+    is_curable = round_.blocked_by in _CURABLE_BY_MEMORY
+    if round_.blocked_by is Reason.FUNCTIONS_NOT_STARTING:
+        # Functions that have run before may only be between nodes, which is no reason to start over.
+        is_curable = not round_.has_finished_shards
+    if round_.spec is None or not is_curable:
         return False
     wanted = series.round(round_.number, None).function.memory_mib
     would_start_again = round_.number == progress.current and not series.suspend

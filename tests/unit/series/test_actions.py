@@ -294,6 +294,9 @@ def test_round_with_old_store_settings_keeps_its_attempt(store, state, suspend, 
         (1, Reason.DISK_UNUSABLE, True, Wait),
         (1, Reason.STORE_UNREACHABLE, False, Wait),
         (1, None, False, Wait),
+        (1, Reason.FUNCTIONS_NOT_STARTING, False, Resize),
+        (1, Reason.PULL_SECRET_MISSING, False, Wait),
+        (1, Reason.NO_PROGRESS, False, Wait),
     ],
 )
 def test_new_memory_reaches_only_a_round_that_waits_for_its_platform(
@@ -304,3 +307,11 @@ def test_new_memory_reaches_only_a_round_that_waits_for_its_platform(
     earlier = replace(spec.function, memory_mib=spec.function.memory_mib - added_mib)
     round_ = replace(owned(2, tries=2), spec=replace(spec, function=earlier), blocked_by=blocked_by)
     assert next_action(current, AT_2, {2: round_}, (2, 2)) == action(round_)
+
+
+def test_new_memory_keeps_the_shards_of_functions_that_have_stopped_starting():
+    spec = parsed().round(2, 1)
+    spec = replace(spec, function=replace(spec.function, memory_mib=128))
+    state = {"blocked_by": Reason.FUNCTIONS_NOT_STARTING, "has_finished_shards": True}
+    round_ = replace(owned(2, tries=2), spec=spec, **state)
+    assert next_action(parsed(), AT_2, {2: round_}, (2, 2)) == Wait(round_)

@@ -86,6 +86,7 @@ def _round_object(number: int, body: Mapping[str, Any], now: float) -> RoundObje
         awaited=tuple(updates.get("awaited", ())),
         blocked_by=blocked_by(status),
         is_committed="output" in status,
+        has_finished_shards=bool(status.get("shards", {}).get("succeeded")),
         message=f"AggregationRound {meta['name']} is {_activity(body, is_collecting)}",
         body=body,
     )

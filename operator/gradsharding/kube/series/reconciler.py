@@ -146,9 +146,9 @@ class SeriesReconciler:
         """Why the last renewal for a finished series failed."""
         self._store = _store_of(body)
         self._method_checked_for: object = None
+        """The settings with which the platform last passed its check."""
         self._disk_checked_for: int | None = None
         """The series' generation whose functions were checked for disk space, which reads a model."""
-        """The settings with which the platform last passed its check."""
         self._parsed: dict[int, SeriesSpec] = {}
         """The last valid spec, by its generation."""
         self._first_round: RoundSpec | None = None
