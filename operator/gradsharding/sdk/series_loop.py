@@ -297,7 +297,9 @@ class SeriesRun:
         reason, cause = step.blocker or (None, "")
         is_silent = reason is Reason.MEMBERS_SILENT
         if reason is not round_.blocked_by or (is_silent and step.deadline != self._deadline):
-            message = f"{cause}. {_PLATFORM_HOLD_ADVICE}" if reason and not is_silent else cause
+            message = cause
+            if reason and step.phase is not RoundPhase.COLLECTING:
+                message = f"{cause}. {_PLATFORM_HOLD_ADVICE}"
             round_ = replace(round_, blocked_by=reason, message=message)
             self._changed.set()
         if step.deadline not in (None, self._deadline):
@@ -306,6 +308,8 @@ class SeriesRun:
         if round_.is_collecting and step.phase is not RoundPhase.COLLECTING:
             round_ = replace(round_, is_collecting=False)
             self._changed.set()
+        if step.counts.shards_reported:
+            round_ = replace(round_, has_finished_shards=True)
         self._round = round_
 
     def _record(self, result: RoundResult, results: ResultLog) -> None:

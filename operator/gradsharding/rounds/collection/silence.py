@@ -39,10 +39,11 @@ class Silence:
         limit = ""
         if self.is_limited:
             left = max(0, MAX_LIMITED_RENEWALS - limited_renewals)
-            limit = f"Enough sites for a later round have responded, so renewals left: {left}. "
+            limit = f"Enough sites for a later round have responded (renewals left: {left}). "
         message = (
             f"the round keeps its updates and has a new deadline, because {who}. {limit}Check the "
-            f"sites and their route to the store, or set spec.onSilentMembers to Fail ({progress})"
+            "sites and their route to the store, lower minCount, or set spec.onSilentMembers to "
+            f"Fail ({progress})"
         )
         return Blocker(Reason.MEMBERS_SILENT, message)
 

@@ -1,7 +1,7 @@
 """Compute the pointer that the state of a series calls for. No I/O.
 
-Released sites fail on an unknown state, so a paused or deferred series says Aggregating, in which they
-rest. The invariants are:
+Released sites fail on an unknown state, so a paused or deferred series says Aggregating, in which
+they rest. The invariants are:
 
 - Within a round, the roster carries over from the stored pointer. So does the number of the last
   round in a secure series.
