@@ -513,7 +513,7 @@ spec:
                       format: int32
                       description: >-
                         deadlineSeconds is how long to collect updates, counted from when the round was created or last
-                        resumed. Unset means 600.
+                        resumed. An outage of the store extends it, and a series may renew it. Unset means 600.
                       default: 600
                       minimum: 1
                       maximum: 31536000

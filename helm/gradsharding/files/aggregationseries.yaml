@@ -633,8 +633,9 @@ spec:
                   type: string
                   description: >-
                     onSilentMembers is the policy for a round that misses its quorum only because sites have sent nothing.
-                    Wait keeps its updates and gives it a new deadline, as often as needed. Fail leaves it to
-                    onRoundFailure. A change also applies to the open round. Unset means Fail.
+                    Wait keeps its updates and gives it a new deadline, as often as needed, but only three times once
+                    minCount sites have responded. Fail leaves it to onRoundFailure.
+                    A change also applies to the open round. Unset means Fail.
                   enum: [Fail, Wait]
                 retries:
                   type: integer
@@ -981,7 +982,7 @@ spec:
                           type: integer
                           format: int32
                           description: deadlineSeconds is how long to collect updates, counted from when the round was created or
-                            last resumed. Unset means 600.
+                            last resumed. An outage of the store extends it, and a series may renew it. Unset means 600.
                           default: 600
                           minimum: 1
                           maximum: 31536000
