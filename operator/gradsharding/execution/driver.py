@@ -30,6 +30,7 @@ from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.forecast import Forecast
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context
+from gradsharding.rounds.rules.unreadable_input import explain_failed_collection
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
 from gradsharding.store.wire.error_mapping import WriteFailed
@@ -210,17 +211,28 @@ class RoundDriver:
         tries = 0
         step = Step(RoundPhase.COLLECTING)
 
+        def unreadable_input(error: StoreError) -> str | None:
+            if step.phase is not RoundPhase.COLLECTING:
+                return None
+            return explain_failed_collection(error, self.round.context.spec)
+
+        def kind_of(error: StoreError) -> object:
+            return unreadable_input(error) or type(error)
+
         def report(error: StoreError) -> None:
             if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
                 blocker = Blocker(Reason.STORE_DENIED, str(error).removesuffix("."))
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
             elif isinstance(error, WriteFailed):
                 _outage_log.warning("waiting for the store: %s", error)
+            elif message := unreadable_input(error):
+                blocker = Blocker(Reason.STORE_UNREACHABLE, message)
+                watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
 
         try:
             while True:
                 step, calls = await retry_until_reachable(
-                    lambda: self.step(intent()), tries, self._sleep, report, outage_seconds
+                    lambda: self.step(intent()), tries, self._sleep, report, outage_seconds, kind_of
                 )
                 tries = STORE_TRIES
                 watch(step, calls)

@@ -30,6 +30,7 @@ async def retry_until_reachable(
     sleep: Sleep = asyncio.sleep,
     tell: Callable[[StoreError], None] = lambda _error: None,
     seconds: float = 0.0,
+    kind_of: Callable[[StoreError], object] = type,
 ) -> T:
     """Await ``operation``, retrying on StoreUnreachable until ``tries`` and ``seconds`` are used up.
 
@@ -37,7 +38,7 @@ async def retry_until_reachable(
     first error of each kind. Other exceptions propagate.
     """
     until = time.monotonic() + seconds
-    reported: set[type] = set()
+    reported: set[object] = set()
     for failures in count():
         try:
             return await operation()
@@ -45,8 +46,8 @@ async def retry_until_reachable(
             has_tries = isinstance(error, StoreUnreachable) and failures < tries
             if not has_tries and time.monotonic() >= until:
                 raise
-            if type(error) not in reported:
+            if kind_of(error) not in reported:
                 tell(error)
-            reported.add(type(error))
+            reported.add(kind_of(error))
         await sleep(min(30.0, 2.0 ** min(failures, STORE_TRIES)))
     raise AssertionError  # count() does not end

@@ -13,6 +13,8 @@ class Fault(Enum):
     """The store executes the request, and the connection closes without a response."""
     UNAVAILABLE = auto()
     """503 SlowDown. The store does not see the request."""
+    INTERNAL_ERROR = auto()
+    """500 InternalError. The store does not see the request."""
     FLIP_BIT = auto()
     """One bit of the request body changes in transit. Skips requests without a body."""
     COMPLETE_CONFLICT = auto()
@@ -72,6 +74,8 @@ def respond(fault, request, forward):
     """Return the response to a request under this fault, which may be None."""
     if fault is Fault.UNAVAILABLE:
         return error(503, "SlowDown", "Reduce the request rate.")
+    if fault is Fault.INTERNAL_ERROR:
+        return error(500, "InternalError", "We encountered an internal error.")
     if fault is Fault.COMPLETE_CONFLICT:
         return error(409, "ConditionalRequestConflict", "A conflicting operation occurred.")
     if fault is Fault.COMPLETE_ERROR_IN_200:

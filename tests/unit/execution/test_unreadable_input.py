@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from math import inf
 
 import pytest
 from support.inline_platform import InlinePlatform
@@ -25,6 +26,7 @@ from gradsharding.platforms.base import StoreFailed
 from gradsharding.reason import Reason
 from gradsharding.rounds.rules.unreadable_input import with_advice, with_input_named
 from gradsharding.rounds.state.step import Calls
+from gradsharding.store.wire.error_mapping import unreachable_error
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import StoreFailure
 from gradsharding_reducer.network.s3_client import RetryPolicy
@@ -183,6 +185,54 @@ def test_failure_of_a_single_round_names_the_update(bucket, damage, response, re
     finished = run(make_round(bucket, wait=False), Functions(bucket.origin))
     assert finished.reason is reason
     assert repr(LAST_UPDATE) in finished.message
+
+
+def collect_despite(store, bucket, causes, repair, **options):
+    """Fail the coordinator's reads of some keys until they are reported. Return the messages."""
+    messages = []
+    retries = iter(range(20))
+
+    def fail(operation, key):
+        if operation in ("read", "read_first") and key in causes:
+            raise unreachable_error(bucket.origin, bucket.name, f"read {key!r}", causes[key])
+
+    def watch(step, _calls):
+        if step.blocker:
+            messages.append(step.blocker.message)
+            (key,) = (key for key in causes if repr(key) in step.blocker.message)
+            del causes[key]
+            repair(key)
+
+    async def sleep(_seconds):
+        if next(retries, None) is None:
+            causes.clear()
+
+    store.before = fail
+    round_ = make_round(bucket, wait=False, **options)
+    platform = Functions(bucket.origin)
+    assert run(round_, platform, sleep=sleep, watch=watch, outage_seconds=inf).succeeded
+    return messages
+
+
+def test_each_update_with_an_unreadable_header_is_named(store, bucket):
+    upload_updates(bucket)
+    upload(bucket, "3.safetensors", tensors(3))
+    causes = {LAST_UPDATE: "InternalError", f"{PREFIX}3.safetensors": "HTTP 500"}
+    messages = collect_despite(store, bucket, causes, lambda key: bucket.delete([key]))
+    assert ["delete it, and" in message for message in messages] == [True, True]
+    assert_mean(bucket, GOOD_UPDATES)
+
+
+def test_base_model_with_an_unreadable_header_must_be_repaired(store, bucket):
+    fill(bucket)
+    causes = {BASE: "InternalError"}
+    (message,) = collect_despite(store, bucket, causes, lambda _: None, spec=patch_spec())
+    assert "Do not delete it" in message
+
+
+def test_lost_connection_is_not_blamed_on_an_update(store, bucket):
+    upload_updates(bucket)
+    assert collect_despite(store, bucket, {LAST_UPDATE: "connection reset"}, lambda _: None) == []
 
 
 @pytest.fixture

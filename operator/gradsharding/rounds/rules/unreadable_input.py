@@ -1,4 +1,4 @@
-"""Name the object that a function could not read, and say what would free its round. No I/O.
+"""Name the object that a round cannot read, and say what would free its round. No I/O.
 
 A reducer has only signed URLs, so its messages give an input's index in the task. Deployed
 functions may be of an earlier release, so the index is taken from the text, which all share.
@@ -6,16 +6,26 @@ functions may be of an earlier release, so the index is taken from the text, whi
 
 import re
 
+from gradsharding.api.spec import RoundSpec
+from gradsharding.errors import StoreError
 from gradsharding.planning.inputs.participant import Participant
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.rules.context import Context
+from gradsharding.secure.phases import FOLDER
 
 _SOURCE = re.compile(r"reading source (\d{1,9})\b")
 
 _SIGN_OF_DAMAGE = re.compile(r"last error: (5\d\d|the body ended|TimeoutError)")
 """Other failures, such as a refused connection or a certificate, cannot depend on the object."""
 
-_IF_DAMAGED = "If you cannot download it either, although you can other objects, it is damaged"
+_FAILED_READ = re.compile(
+    r"failed to read (['\"])(?P<key>.+)\1 in bucket .+ \((InternalError|SlowDown\w*|HTTP 5\d\d)\)"
+)
+"""The coordinator's own error, if the store has responded but not served the object."""
+
+_REPAIR = "repair it in the store. Do not delete it, because the round cannot do without it"
+
+_IF_DAMAGED = "If you cannot download it either, although other downloads work, it is damaged"
 
 
 def describe_input(plan: Plan, index: int) -> str:
@@ -49,10 +59,25 @@ def with_advice(message: str, context: Context, plan: Plan) -> str:
         return message
     index = int(found[1])
     if index >= len(plan.sources):
-        advice = "repair it in the store. Do not delete it, because the round cannot do without it"
+        return f"{message}. {_IF_DAMAGED}: {_REPAIR}"
+    deletion = _deletion(plan.sources[index])
+    return f"{message}. {_IF_DAMAGED}: {deletion}, {_consequence(context, plan)}"
+
+
+def explain_failed_collection(error: StoreError, spec: RoundSpec) -> str | None:
+    """Describe an update or base model whose header the store does not serve, or return None."""
+    found = _FAILED_READ.search(str(error))
+    if found is None:
+        return None
+    key = found["key"]
+    base = spec.aggregation.base
+    if base is not None and key == base.key:
+        advice = _REPAIR
+    elif key.startswith(spec.prefixes) and not key.startswith(spec.updates.prefix + FOLDER):
+        advice = "delete it, and the round goes on as if its site had not sent it"
     else:
-        advice = f"{_deletion(plan.sources[index])}, {_consequence(context, plan)}"
-    return f"{message}. {_IF_DAMAGED}: {advice}"
+        return None
+    return f"the store {found[0]}. {_IF_DAMAGED}: {advice}"
 
 
 def _deletion(update: Participant) -> str:
