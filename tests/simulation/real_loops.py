@@ -22,7 +22,7 @@ from gradsharding.rounds.state.step import Intent
 from gradsharding.rounds.state.timing import Cadence
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
 from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.edits import members_of
+from gradsharding.series.edits import awaits_silent_in, members_of
 from gradsharding.series.stepping.step import StartRound
 
 STATUS_LAG_SECONDS = 0.2
@@ -132,7 +132,7 @@ class RealOperator(Operator):
             RotatingKeys(),
             ca="",
             members=lambda: members_of(world.series, owned.spec),
-            awaits_silent=lambda: world.series.awaits_silent,
+            awaits_silent=lambda: awaits_silent_in(world.series, owned.spec),
         )
 
     def _run_round(self, owned):

@@ -1,11 +1,8 @@
 """A lower quorum reaches a round that is stuck, and leaves a healthy one alone."""
 
-import pytest
 from simulation.features import members, secure
 
 from gradsharding.reason import Reason
-
-only_run = pytest.mark.parametrize("start_real", ["run"], indirect=True)
 
 
 def count_updates(world, number):
@@ -35,13 +32,10 @@ def test_round_that_is_not_stuck_keeps_its_min_count(start_real):
     assert count_updates(world, 1) == 2
 
 
-@only_run
 def test_secure_round_fails_instead_of_lowering_its_quorum(start_real):
     world = start_real(rounds=2, min_count=4, **secure("abcd"))
     world.sites["d"].leave()
     world.run_until(lambda: world.status and world.status.reason is Reason.MEMBERS_SILENT)
-    world.lost_rounds.excused.add(1)
     world.lower_min_count(3)
-    world.run_until(lambda: world.is_at_rest)  # ``settle`` knows only the first secure quorum
-    assert world.status.reason is Reason.FINISHED
+    assert world.settle() is Reason.FINISHED
     assert (world.ledger.counted, count_updates(world, 2)) == ([2], 3)
