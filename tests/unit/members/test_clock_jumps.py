@@ -7,6 +7,7 @@ from support.access_world import HOUR, POINTER, World, series
 from support.memory_store import MemoryStore
 
 from gradsharding.documents.invitation import Revocation
+from gradsharding.members.keeper import AccessKeeper
 from gradsharding.series.stepping.step import SeriesStepper
 
 DAY = 24 * HOUR
@@ -56,6 +57,22 @@ def test_step_back_of_both_clocks_delays_no_renewal_or_revocation(world):
     assert HOUR / 2 < world.read(invitation).invitation.expires - world.clock.now <= HOUR
     stepper.step(series(["south"]), {}, (-1, 1))
     assert isinstance(world.read(invitation), Revocation)
+
+
+@pytest.mark.parametrize(
+    ("wall_seconds", "monotonic_seconds", "is_due"),
+    [(0, 0, False), (HOUR / 2, 0, True), (-DAY, 600, True)],
+    ids=["at once", "after sleep", "after a step back"],
+)
+def test_pass_is_due_by_either_clock(world, wall_seconds, monotonic_seconds, is_due):
+    world.invite("north")
+    elapsed = 0
+    buckets = (world.bucket,) * 3
+    keeper = AccessKeeper(series(), buckets, tuple, world.clock, monotonic=lambda: elapsed)
+    keeper.renew(None)
+    world.clock.now += wall_seconds
+    elapsed += monotonic_seconds
+    assert keeper.is_due() is is_due
 
 
 def test_hang_takes_no_time_from_evaluations(world):

@@ -195,6 +195,16 @@ def test_long_lived_url_refreshes_early_at_most_once_a_minute():
     assert [source.key_at(minute, lifetime=600) for minute in (11.5, 12, 12.5)] == ["2", "3", "3"]
 
 
+def test_pause_between_polls_follows_the_monotonic_clock(monkeypatch):
+    issued = (Credentials(key, "s") for key in "12")
+    monotonic = [0.0]
+    monkeypatch.setattr("time.monotonic", lambda: monotonic[0])
+    provider = RefreshingProvider(issued.__next__, poll=True)
+    assert provider.retrieve().access_key == "1"
+    monotonic[0] += 60
+    assert provider.retrieve().access_key == "2"
+
+
 def test_failed_refresh_keeps_credentials_until_they_expire(caplog):
     def fail():
         raise StoreUnreachable("issuer is down")
