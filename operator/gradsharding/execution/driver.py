@@ -86,6 +86,8 @@ class RoundDriver:
         self._reconciliation: asyncio.Future[Step] | asyncio.Future[bool] | None = None
         """The last reconciliation or peek. The round allows only one at a time."""
         self._peeking: asyncio.Task[None] | None = None
+        self.unreadable_header: str | None = None
+        """The input that the last reconciliation could not read, even if its caller had left."""
         self._forecast: Forecast | None = None
         self._waker: Waker | None = None
         if isinstance(platform, Wakes):
@@ -132,7 +134,12 @@ class RoundDriver:
         return await asyncio.shield(step)
 
     def _reconcile_and_forecast(self, calls: Calls, intent: Intent) -> Step:
-        step = self.round.reconcile(calls, intent)
+        try:
+            step = self.round.reconcile(calls, intent)
+        except StoreError as error:
+            self.unreadable_header = explain_failed_collection(error, self.round.context.spec)
+            raise
+        self.unreadable_header = None
         self._forecast = None
         if self._waker is not None:
             with suppress(GradsShardingError):  # a reconciliation reports it if it matters
@@ -211,13 +218,11 @@ class RoundDriver:
         tries = 0
         step = Step(RoundPhase.COLLECTING)
 
-        def unreadable_input(error: StoreError) -> str | None:
-            if step.phase is not RoundPhase.COLLECTING:
-                return None
-            return explain_failed_collection(error, self.round.context.spec)
+        def unreadable_input() -> str | None:
+            return self.unreadable_header if step.phase is RoundPhase.COLLECTING else None
 
         def kind_of(error: StoreError) -> object:
-            return unreadable_input(error) or type(error)
+            return unreadable_input() or type(error)
 
         def report(error: StoreError) -> None:
             if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
@@ -225,7 +230,7 @@ class RoundDriver:
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
             elif isinstance(error, WriteFailed):
                 _outage_log.warning("waiting for the store: %s", error)
-            elif message := unreadable_input(error):
+            elif message := unreadable_input():
                 blocker = Blocker(Reason.STORE_UNREACHABLE, message)
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
 

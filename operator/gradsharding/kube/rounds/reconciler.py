@@ -178,12 +178,19 @@ class RoundReconciler:
         except RoundFailed as error:
             return self._ended(spec.digest(), error.reason, error.message)
         except (SecretUnusable, StoreError) as error:
-            blocker = Blocker(blocking_reason(error), str(error))
+            blocker = Blocker(blocking_reason(error), self._describe(error))
             if blocker.reason in _STORE_ERRORS:
                 self._metrics.store_errors.labels(_STORE_ERRORS[blocker.reason]).inc()
             elif blocker.pauses_deadline and self._driver is not None:  # the round saw no error
                 self._driver.round.note_outage(self._factory.clock())
             return self._blocked(spec, status, blocker, intent)
+
+    def _describe(self, error: SecretUnusable | StoreError) -> str:
+        """Name the one update or model that a collecting round cannot read, or else the error."""
+        is_collecting = self._observed is None or self._observed.phase is RoundPhase.COLLECTING
+        if isinstance(error, StoreUnreachable) and is_collecting and self._driver is not None:
+            return self._driver.unreadable_header or str(error)
+        return str(error)
 
     async def _current_members(
         self, body: Mapping[str, Any], spec: RoundSpec, status: Mapping[str, Any], intent: Intent
