@@ -226,7 +226,12 @@ def arrays_by_name(named: Iterable[tuple[str, Any]]) -> dict[str, Any]:
             continue
         if name in arrays:
             raise UpdateError(f"duplicate array name {quoted(name)} in the tree: rename a key")
-        arrays[name] = leaf if hasattr(leaf, "dtype") else _number_array(leaf)
+        if not hasattr(leaf, "dtype"):
+            arrays[name] = _number_array(leaf)
+        elif isinstance(leaf.dtype, str):  # a Keras variable, whose slices belong to its backend
+            arrays[name] = np.asarray(leaf)
+        else:
+            arrays[name] = leaf
     return arrays
 
 

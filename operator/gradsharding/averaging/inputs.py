@@ -18,7 +18,7 @@ from gradsharding.api.sections import TensorsSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.averaging.bucket import InputBucket
 from gradsharding.averaging.relatedness import STATE_WEIGHTS, evident_content, is_tokenizer_file
-from gradsharding.averaging.stored_model import StoredModel, tied_copies
+from gradsharding.averaging.stored_model import StoredModel, dispensable_tensors
 from gradsharding.client.sources.conversion import (
     converted,
     listed_files,
@@ -27,8 +27,17 @@ from gradsharding.client.sources.conversion import (
 )
 from gradsharding.client.sources.model_folder import files_below, find_model
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.formats import HEADER_LIMIT, UpdateHeader, foreign, format_of, npy, suffixes
+from gradsharding.formats import (
+    HEADER_LIMIT,
+    UpdateHeader,
+    foreign,
+    format_of,
+    npy,
+    quoted,
+    suffixes,
+)
 from gradsharding.formats.metadata.encoding import not_a_model
+from gradsharding.formats.metadata.pooling import POOLING_CONFIG, POOLING_GLOB
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.names import INDEX_NAME, incomplete_reason, is_index
 from gradsharding.planning.inputs.layout import Selection
@@ -50,6 +59,8 @@ _COMPARED = "gradsharding-compared/"
 _KEY = re.compile(
     rf"(?:{UPDATES}([0-9]{{5}})/|{_BASE_FOLDER})(model\.safetensors(?:\.index\.json)?|model\.npy)?"
 )
+_UPDATE_NAME = re.compile(r"'([0-9]{5})/model'")
+"""What a round calls the update in a numbered folder."""
 
 
 class Inputs:
@@ -114,6 +125,11 @@ class Inputs:
             given = self._names[int(match[1])] if match[1] else self._base or ""
             return given if match[2] else f"{given.rstrip('/')}/"
 
+        def quoted_name(match: re.Match[str]) -> str:
+            number = int(match[1])
+            return quoted(self._names[number]) if number < len(self._names) else match[0]
+
+        message = _UPDATE_NAME.sub(quoted_name, message)
         named = _KEY.sub(name, message).replace(
             "spec.updates.content is Deltas: save it with as_delta",
             f"with a base the inputs are taken for deltas. If all are whole models, {STATE_WEIGHTS}",
@@ -137,9 +153,9 @@ class Inputs:
             return self._collect(spec)
         except UpdateError:
             models = self._unmatched_models()
-            if not (copies := tied_copies(models) if models else ()):
+            if not (omitted := dispensable_tensors(models) if models else ()):
                 raise
-        tensors = TensorsSpec(exclude=tuple(map(glob.escape, sorted(copies))))
+        tensors = TensorsSpec(exclude=tuple(map(glob.escape, sorted(omitted))))
         return self._collect(replace(spec, updates=replace(spec.updates, tensors=tensors)))
 
     def model(self, update: Update) -> StoredModel:
@@ -174,7 +190,8 @@ class Inputs:
             self._check(base, {_BASE_FOLDER: self._base})
             if why := not_a_model(base.accepted[0].update.header):
                 raise UpdateError(f"{self._base} cannot be the base: {why}")
-        collected = Collector.of(bucket, spec).collect(base.layout if base else None)
+        collector = Collector.of(bucket, spec, max_alphas=None)
+        collected = collector.collect(base.layout if base else None)
         self._check(collected, {_folder(number): name for number, name in enumerate(self._names)})
         return collected, base
 
@@ -201,9 +218,10 @@ class Inputs:
             for name in CONFIG_FILES:
                 if (path / name).is_file():
                     self.bucket.add_file(folder + name, path / name)
-            for file in path.iterdir():
-                if _is_compared(file.name) and file.is_file():
-                    self._files[folder][file.name] = key = _COMPARED + folder + file.name
+            for file in (*path.iterdir(), *path.glob(POOLING_GLOB)):
+                name = file.relative_to(path).as_posix()
+                if _is_compared(name) and file.is_file():
+                    self._files[folder][name] = key = _COMPARED + folder + name
                     self.bucket.add_file(key, file)
             if not self.has_config and any((path / name).is_file() for name in CONFIGS):
                 self._add_local_config(path)
@@ -275,6 +293,8 @@ class Inputs:
 
 
 def _is_compared(name: str) -> bool:
+    if POOLING_CONFIG.fullmatch(name):
+        return True
     is_visible = "/" not in name and not name.startswith(".")
     return is_visible and (name in CONFIG_FILES or is_tokenizer_file(name))
 

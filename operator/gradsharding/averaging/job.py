@@ -1,5 +1,6 @@
 """Plan the aggregation of validated inputs, and produce the files of its output."""
 
+import glob
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -12,7 +13,11 @@ from gradsharding.averaging.relatedness import check_related
 from gradsharding.averaging.settings import SHARDS, method_warnings
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ModelWarning, RoundFailed, UpdateError
+from gradsharding.formats.config_dtype import CONFIG_FILE, main_dtype, with_dtype
 from gradsharding.formats.names import has_library_name, is_library_piece, weights_stem
+from gradsharding.formats.tensor_roles import spectral_vectors, statistics
+from gradsharding.formats.unnamed import LIST_POSITIONS
+from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.outputs.base_model import BaseModelPlan, PinnedInput
 from gradsharding.planning.sizing.memory import Sizing
@@ -61,12 +66,18 @@ class Job:
         if base is not None:
             whole = UpdateObject(base.update.key, base.update.etag)
             self._base_objects = base.update.files or (whole,)
-            base_plan = BaseModelPlan(spec.updates.content, PinnedInput(whole, base.extents), ())
+            pinned = PinnedInput(whole, base.extents)
+            metadata = base.update.header.metadata
+            base_plan = BaseModelPlan(spec.updates.content, pinned, (), metadata=metadata)
         updates = [accepted.update for accepted in collected.accepted]
         self._warnings += check_related(
             inputs.model, updates, base.update if base else None, content
         )
         assert collected.layout is not None  # every input was accepted
+        spec = _with_spectral_buffers(spec, collected.layout)
+        self._input_dtypes = {
+            main_dtype(tensor[:3] for tensor in update.header.tensors) for update in updates
+        }
         size = collected.layout.size
         pairs = zip(collected.accepted, weights, strict=True)
         collected = replace(
@@ -146,11 +157,34 @@ class Job:
         sizes = {info.key: info.size for info in bucket.list(CONFIG_FROM)}
         for name in self.configs:
             key = CONFIG_FROM + name
-            _write_file(folder / name, bucket.read(key, 0, sizes[key]))
+            body = bucket.read(key, 0, sizes[key])
+            _write_file(
+                folder / name, self._with_output_dtype(body) if name == CONFIG_FILE else body
+            )
+
+    def _with_output_dtype(self, config: bytes) -> bytes:
+        """Correct a config that may be that of an input with another dtype."""
+        if self.plan.base_model is not None:  # the output has its dtypes
+            return config
+        dtype = main_dtype(tensor[:3] for tensor in self.plan.layout.tensors)
+        if dtype is None or self._input_dtypes == {dtype}:
+            return config
+        return with_dtype(config, dtype)
 
     def _reworded(self, message: str) -> str:
         named = self._inputs.named(message).replace("spec.output.configFrom", "the model folder")
+        named = named.replace(LIST_POSITIONS, "")
         return named.replace("spec.aggregation.serverLearningRate", "serverLearningRate")
+
+
+def _with_spectral_buffers(spec: RoundSpec, layout: TensorLayout) -> RoundSpec:
+    """Treat the vectors of spectral norm as statistics. Unlike a series, a job has no past."""
+    names = {tensor.name for tensor in layout.tensors}
+    vectors = spectral_vectors(names)
+    if not vectors:
+        return spec
+    buffers = tuple(map(glob.escape, sorted(vectors | statistics(names))))
+    return replace(spec, aggregation=replace(spec.aggregation, buffers=buffers))
 
 
 def _write_file(path: Path, body: bytes) -> None:

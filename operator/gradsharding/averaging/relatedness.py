@@ -17,9 +17,11 @@ from gradsharding.abbreviation import and_more
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import quoted
 from gradsharding.formats.metadata.content import CONTENT
+from gradsharding.formats.metadata.pooling import POOLING_CONFIG, pooling_of
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.reason import WarningCode
+from gradsharding.rounds.collection.site_settings import Settings, settings_warnings
 from gradsharding_reducer.task import DELTAS, WEIGHTS
 
 if TYPE_CHECKING:
@@ -62,6 +64,7 @@ def check_related(
     """
     models = [model_of(update) for update in (updates if base is None else (base, *updates))]
     warnings = _check_tokenizers(models) + _adapter_base_warnings(models)
+    warnings += settings_warnings((model.name, _pooling(model)) for model in models)
     unmarked = [update for update in updates if update.content is None]
     if base is None or content == WEIGHTS:
         # A delta has none of the random values that its adapter started from.
@@ -71,6 +74,12 @@ def check_related(
         _check_deltas([model_of(update) for update in unmarked], models[0])
         warnings.append(_unmarked_warning([update.key for update in unmarked]))
     return warnings
+
+
+def _pooling(model: StoredModel) -> Settings:
+    names = sorted(filter(POOLING_CONFIG.fullmatch, model.files))
+    pooling = pooling_of(model.file(names[0])) if names else ""
+    return (("pooling", pooling),) if pooling else ()
 
 
 def _unmarked_warning(keys: Sequence[str]) -> ModelWarning:

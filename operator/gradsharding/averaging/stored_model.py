@@ -12,6 +12,7 @@ import numpy as np
 
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.formats.header import AdditionalFile
+from gradsharding.formats.tensor_roles import is_untrained
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
@@ -93,8 +94,8 @@ class StoredModel:
         return self.bucket.read(self.keys[number], offset, length)
 
 
-def tied_copies(models: Sequence[StoredModel]) -> set[str]:
-    """Name the tensors that some models lack and that the others store as an exact copy.
+def dispensable_tensors(models: Sequence[StoredModel]) -> set[str]:
+    """Name the tensors that some models lack, if each is untrained or an exact copy of another.
 
     Whether a checkpoint repeats its embedding as ``lm_head.weight`` depends on the code that saved
     it. Loaders restore the tie from the config, so the copy can be left out.
@@ -103,15 +104,20 @@ def tied_copies(models: Sequence[StoredModel]) -> set[str]:
     for model in models[1:]:
         shared &= model.tensors().keys()
     copies: set[str] = set()
+    untrained: set[str] = set()
     for model in models:
         for tensor in model.header.tensors:
-            if tensor.name not in shared:
-                if not (_TIEABLE.fullmatch(tensor.name) and _is_copy(model, tensor, shared)):
-                    return set()
+            if tensor.name in shared:
+                continue
+            if is_untrained(tensor.name, tensor.shape):
+                untrained.add(tensor.name)
+            elif _TIEABLE.fullmatch(tensor.name) and _is_copy(model, tensor, shared):
                 copies.add(tensor.name)
+            else:
+                return set()
     if copies and any(_is_untied(model.document("config.json")) for model in models):
         return set()
-    return copies
+    return copies | untrained
 
 
 def _is_copy(model: StoredModel, tensor: TensorEntry, shared: Collection[str]) -> bool:

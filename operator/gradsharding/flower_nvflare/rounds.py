@@ -3,13 +3,11 @@
 import json
 import logging
 import os
-import re
 import secrets
 import shlex
 import subprocess
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +16,8 @@ from gradsharding.api.spec import API_VERSION
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
 from gradsharding.flower_nvflare.models import fetch, send
 from gradsharding.flower_nvflare.place import Place
-from gradsharding.formats import quoted
-from gradsharding.reason import Reason, WarningCode
+from gradsharding.formats.unnamed import unnamed_warning
+from gradsharding.reason import Reason
 from gradsharding.reason.stored import read_reason
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.custom import Custom
@@ -27,8 +25,6 @@ from gradsharding_reducer.methods.custom import Custom
 COMMAND = ("gradsharding", "run")
 _MAX_ROUNDS = 1_000_000
 _log = logging.getLogger(__name__)
-
-_POSITION = re.compile(r"(arr(ay)?_|layer_)?[0-9]+")
 
 
 class Rounds:
@@ -203,25 +199,9 @@ class Rounds:
 def unnamed_statistics(
     arrays: Mapping[str, Any], aggregation: Mapping[str, Any]
 ) -> ModelWarning | None:
-    """Return a warning if a server optimizer or noise may treat statistics as parameters.
-
-    A round cannot recognize normalization statistics in arrays that have no names. A running mean
-    and variance are consecutive vectors of equal length.
-    """
+    """Return a warning if a server optimizer or noise may treat statistics as parameters."""
     method = METHODS.get(str(aggregation.get("method", "")))
     is_affected = (method is not None and method.needs_base) or aggregation.get("noise")
     if not is_affected or aggregation.get("buffers") is not None:
         return None
-    if not all(_POSITION.fullmatch(name) for name in arrays):
-        return None
-    for (first, array), (second, other) in pairwise(arrays.items()):
-        shape = getattr(array, "shape", ())
-        if len(shape) == 1 and shape == getattr(other, "shape", ()):
-            return ModelWarning(
-                WarningCode.BUFFERS_UNMATCHED,
-                f"the arrays are named by position, and {quoted(first)} and {quoted(second)} may "
-                "belong to a normalization layer. Its statistics would be treated as parameters, "
-                "and a variance could turn negative. Name the arrays as the model does, or list "
-                "the statistics' positions in aggregation.buffers ([] if there are none).",
-            )
-    return None
+    return unnamed_warning({name: getattr(array, "shape", ()) for name, array in arrays.items()})

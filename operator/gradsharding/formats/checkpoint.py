@@ -31,12 +31,13 @@ from gradsharding.formats.metadata.num_examples import (
     OUTPUT_NUM_EXAMPLES,
     same_weight,
 )
+from gradsharding.formats.metadata.pooling import POOLING
 from gradsharding.formats.model_config import CONFIG
 from gradsharding.formats.names import is_only_piece, is_piece
 from gradsharding.formats.registry import format_of
 from gradsharding_reducer.task import canonical_json
 
-INTERPRETED = (NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES, CONTENT, CONFIG, METRICS)
+INTERPRETED = (NUM_EXAMPLES, OUTPUT_NUM_EXAMPLES, CONTENT, CONFIG, METRICS, POOLING)
 """The metadata keys that a round reads from an update."""
 
 MAX_FILES = 500

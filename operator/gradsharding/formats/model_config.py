@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import quoted
+from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER, json_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -37,6 +38,9 @@ MAX_CONFIG_BYTES = 8 << 20
 
 MAX_ENCODED = 32 * 1024
 """Maximum characters of an encoded meaning."""
+
+_MAX_HEADER_CONFIG = 64 * 1024
+"""A longer value does not fit into the header of an output either."""
 
 MAX_FIELDS = 200
 _MAX_NAME = 100
@@ -127,19 +131,43 @@ def config_mark(meaning: Mapping[str, Any]) -> dict[str, str]:
 
 def marked_meaning(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the meaning in a file's metadata, or None if it has none. Raises UpdateError."""
+    adapter = diffusers_meaning(metadata)
     text = metadata.get(CONFIG)
     if text is None:
-        return None
+        return adapter or None
     try:
         document = json.loads(text) if len(text) <= MAX_ENCODED else None
         if isinstance(document, dict) and len(document) <= MAX_FIELDS:
-            return _normalized(iter(document.items()))
+            return _normalized(iter(document.items())) | adapter
     except (ValueError, RecursionError):
         pass
     raise UpdateError(
         f"{CONFIG} in the metadata is {quoted(text)}; expected a JSON object of at most "
         f"{MAX_FIELDS} fields and {MAX_ENCODED} characters: upload the model's folder again"
     )
+
+
+def diffusers_meaning(metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Return the meaning of the adapter config that diffusers keeps in a header, if it is usable.
+
+    In a pipeline's adapter, each field starts with its component, as in ``unet.lora_alpha``.
+    """
+    text = metadata.get(DIFFUSERS_ADAPTER)
+    if text is None or len(text) > _MAX_HEADER_CONFIG:
+        return {}
+    components: dict[str, dict[str, Any]] = {}
+    for key, value in json_fields(text).items():
+        component, dot, name = key.rpartition(".")
+        components.setdefault(component + dot, {})[name] = value
+    try:
+        meaning = _normalized(
+            (prefix + name, value)
+            for prefix, config in components.items()
+            for name, value in _adapter_fields(config)
+        )
+    except RecursionError:
+        return {}
+    return meaning if len(meaning) <= MAX_FIELDS else {}
 
 
 def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str | None:

@@ -1,11 +1,11 @@
-"""Recognize the tensors that are not trained weights: statistics and quantized weights.
+"""Recognize the tensors that are not trained weights: statistics, constants and quantized weights.
 
-Both are identified by the names that libraries give them. A tensor's *module* is its name up to the
+All are identified by the names that libraries give them. A tensor's *module* is its name up to the
 last dot or slash, and its *leaf* is the rest.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import translate
 
 _SEPARATORS = re.compile(r"[./]+")
@@ -18,6 +18,19 @@ _STATISTICS = frozenset({
 _FLAX_COLLECTION = "batch_stats"
 _NNX_PARTNERS = {"mean": "var", "var": "mean"}
 _NNX_WRAPPERS = ("value", "raw_value")
+
+_PARAMETRIZED_U = re.compile(r"(.*\.)?parametrizations\.[^.]+\.[0-9]+\._u")
+
+_UNTRAINED = re.compile(
+    r"""(^|\.)(
+        rotary_emb\.inv_freq          # constants that earlier releases stored
+        | position_ids
+        | masked_bias
+        | num_batches_tracked         # a frozen BatchNorm has no counter
+    )$""",
+    re.VERBOSE,
+)
+_CAUSAL_MASKS = ("attn.bias", "attention.bias")
 
 _CODE_DTYPES = frozenset({"U8", "I8", "U16", "I16", "U32", "I32"})
 """The dtypes in which quantized values are stored. Counters and indices are usually I64."""
@@ -92,6 +105,29 @@ def _is_statistic(path: tuple[str, ...], known: set[tuple[str, ...]]) -> bool:
     # NNX names have no collection. A lone "mean", or one among Linen's "params", is trained.
     partner = _NNX_PARTNERS.get(leaf)
     return partner is not None and (*module, partner) in known and "params" not in module
+
+
+def spectral_vectors(names: Collection[str]) -> frozenset[str]:
+    """Select the vectors ``u`` and ``v`` of PyTorch's spectral norm, in both of its spellings.
+
+    They are estimated, not trained. ``statistics`` must not select them: the sites and coordinator
+    of a series each derive the roles from the names, and may run different releases.
+    """
+    found: set[str] = set()
+    for name in names:
+        if name.endswith("_u"):
+            stem = name.removesuffix("_u")
+            is_spectral = f"{stem}_orig" in names or _PARAMETRIZED_U.fullmatch(name)
+            if is_spectral and f"{stem}_v" in names:  # weight norm has a trained v, but no u
+                found |= {name, f"{stem}_v"}
+    return frozenset(found)
+
+
+def is_untrained(name: str, shape: tuple[int, ...]) -> bool:
+    """Check whether a tensor is a constant or counter that a loader can do without."""
+    if name.endswith(_CAUSAL_MASKS):
+        return shape[:2] == (1, 1)  # unlike the trainable bias of a layer with that name
+    return _UNTRAINED.search(name) is not None
 
 
 def quantized(tensors: Iterable[tuple[str, str, Sequence[int]]]) -> frozenset[str]:

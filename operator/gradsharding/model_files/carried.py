@@ -9,21 +9,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from gradsharding.formats.tensor_roles import is_untrained
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from gradsharding.model_files.reading import StoredTensor
 
-_SKIPPED = re.compile(
-    r"""(^|\.)(
-        mtp\..+                       # multi-token prediction
-        | rotary_emb\.inv_freq        # constants that earlier releases stored
-        | position_ids
-        | masked_bias
-    )$""",
-    re.VERBOSE,
-)
-_CAUSAL_MASKS = ("attn.bias", "attention.bias")
+_MULTI_TOKEN_PREDICTION = re.compile(r"(^|\.)mtp\..+$")
 
 
 def carried_tensors(
@@ -36,6 +29,5 @@ def carried_tensors(
 
 
 def _is_skipped(tensor: StoredTensor) -> bool:
-    if tensor.name.endswith(_CAUSAL_MASKS):
-        return tensor.shape[:2] == (1, 1)  # unlike the trainable bias of a layer with that name
-    return _SKIPPED.search(tensor.name) is not None
+    is_unused_head = _MULTI_TOKEN_PREDICTION.search(tensor.name) is not None
+    return is_unused_head or is_untrained(tensor.name, tensor.shape)

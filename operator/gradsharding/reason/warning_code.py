@@ -9,6 +9,7 @@ class WarningCode(StrEnum):
     STATISTICS_IN_NORMS = "StatisticsInNorms"
     STATISTICS_NOT_UPDATED = "StatisticsNotUpdated"
     BUFFERS_UNMATCHED = "BuffersUnmatched"
+    SPECTRAL_NORM = "SpectralNorm"
     TENSORS_WITHOUT_NOISE = "TensorsWithoutNoise"
     LOW_PRECISION_BASE = "LowPrecisionBase"
     ROUNDED_WEIGHTS = "RoundedWeights"

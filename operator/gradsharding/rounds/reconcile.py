@@ -500,7 +500,7 @@ class Round:
         written = dict(zip(others, read_each(self.context.output.stat, others), strict=True))
         written[plan.output_key] = out.info
         # Copy first, so that the folder is complete when the manifest appears.
-        config, warnings = copy_config(self.context.output, self.context.spec)
+        config, warnings = copy_config(self.context.output, self.context.spec, plan.layout.tensors)
         commit = Commit(
             attempts, written, config, now, warnings, self.context.describe_secure(plan)
         )

@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import listed, quoted
-from gradsharding.model_files.left_out import holds_arrays, holds_values, warn_left_out
+from gradsharding.model_files.left_out import (
+    collected_warnings,
+    holds_arrays,
+    holds_values,
+    warn_left_out,
+)
+from gradsharding.torch._tensors import without_ties
 
 if TYPE_CHECKING:
     import torch
@@ -139,6 +145,14 @@ def state_to_save(source: Any, is_chosen: Callable[[str], bool]) -> State:
         _reject_nested({str(name): value for name, value in entries.items()}, others)
     warn_left_out(others, "which are not plain tensors and cannot be aggregated")
     return _state(module, entries)
+
+
+def second_names(checkpoint: Mapping[str, Any]) -> list[str]:
+    """List the names that ``save_update`` omits, because an earlier name has the same tensor."""
+    with collected_warnings():  # saving reports them
+        tensors = state_to_save(checkpoint, lambda _name: True).tensors
+    kept = without_ties(tensors, tensors, ())
+    return [name for name in tensors if name not in kept]
 
 
 def may_hold_weights(name: str) -> bool:

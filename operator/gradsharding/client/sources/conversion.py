@@ -19,7 +19,7 @@ from gradsharding.documents.site_failure import ENLARGE_VOLUME, is_in_pod
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import HEADER_LIMIT, foreign, quoted
 from gradsharding.formats.checkpoint import Index, check_complete, index_document
-from gradsharding.formats.header import check_header_length
+from gradsharding.formats.header import check_header_length, listed
 from gradsharding.model_files.file_errors import naming
 from gradsharding.model_files.filesystem import explain_full_disk
 from gradsharding.model_files.mapped import NO_MAPPING
@@ -189,12 +189,29 @@ def _write_state(
         ModelWarning(warning.code, warning.message.removesuffix(_EXCLUDE_ADVICE))
         for warning in found
     ]
+    warnings += _tie_warnings(source, state)
     if key is None and len(candidates) > 1:
         message = (
             f"the checkpoint has several state dicts. To use another, {_choice(source, candidates)}"
         )
         warnings.append(ModelWarning(WarningCode.TENSORS_LEFT_OUT, message))
     return warnings
+
+
+def _tie_warnings(source: Path, checkpoint: Mapping[str, Any]) -> list[ModelWarning]:
+    """Name the second names of shared tensors, unless transformers restores them from its config."""
+    from gradsharding.torch.state import second_names
+
+    if source.name.startswith("pytorch_model") and source.with_name("config.json").is_file():
+        return []
+    if not (names := second_names(checkpoint)):
+        return []
+    message = (
+        f"tensors with several names are stored only under the first, without {listed(names)}. "
+        "load_state_dict reports those as missing: load the result with "
+        "gradsharding.torch.load_aggregate, which restores them"
+    )
+    return [ModelWarning(WarningCode.TENSORS_LEFT_OUT, message)]
 
 
 def _choice(source: Path, keys: Sequence[str]) -> str:

@@ -17,6 +17,7 @@ from gradsharding.client.sources.conversion import (
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import foreign, quoted
 from gradsharding.formats.header import listed
+from gradsharding.formats.metadata.pooling import POOLING, POOLING_GLOB, pooling_of
 from gradsharding.formats.model_config import (
     CONFIG_FILES,
     check_config_size,
@@ -108,7 +109,11 @@ def config_metadata(folder: Path) -> dict[str, str]:
     paths = [folder / name for name in CONFIG_FILES if (folder / name).is_file()]
     for path in paths:
         check_config_size(path.name, path.stat().st_size)
-    return config_mark(meaning_of({path.name: path.read_bytes() for path in paths}))
+    metadata = config_mark(meaning_of({path.name: path.read_bytes() for path in paths}))
+    for path in sorted(folder.glob(POOLING_GLOB))[:1]:
+        if path.is_file() and (pooling := pooling_of(path.read_bytes())):
+            metadata[POOLING] = pooling
+    return metadata
 
 
 def _holds_weights(name: str) -> bool:

@@ -17,6 +17,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
+from gradsharding.formats.metadata.loaders import LOADER_KEYS
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding_reducer.task import (
@@ -275,33 +276,36 @@ def merged_extents(
 def passthrough(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return the entries of a client's ``__metadata__`` that may reach the output.
 
-    The weight and reserved keys are dropped. The rest are kept in key order if they fit within
-    ``METADATA_BYTES``.
+    The weight and reserved keys are dropped. The rest are kept if they fit within
+    ``METADATA_BYTES``: first those that loaders need, and then in key order.
     """
-    allowed = (
-        key
-        for key in sorted(metadata)
-        if not key.startswith(RESERVED_PREFIX) and key != NUM_EXAMPLES
-    )
+    allowed = [
+        key for key in metadata if not key.startswith(RESERVED_PREFIX) and key != NUM_EXAMPLES
+    ]
+    allowed.sort(key=lambda key: (key not in LOADER_KEYS, key))
     return _within_limit({key: metadata[key] for key in allowed})
 
 
-def merge_metadata(headers: Iterable[UpdateHeader]) -> dict[str, str]:
+def merge_metadata(
+    headers: Iterable[UpdateHeader], inherited: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Merge the clients' ``passthrough`` metadata, keeping the keys that have no conflict.
 
-    If the result would exceed ``METADATA_BYTES``, the most common keys take precedence, so that one
-    client cannot crowd out what the others share. The result is sorted by key.
+    A key that loaders need gets its most common value despite a conflict, since equal settings have
+    many spellings. The ``inherited`` entries of the starting model apply where no client has the key.
+
+    If the result would exceed ``METADATA_BYTES``, those entries and then the most common keys take
+    precedence, so that one client cannot crowd out what the others share. It is sorted by key.
     """
-    values: dict[str, str] = {}
-    clients: Counter[str] = Counter()
-    conflicting: set[str] = set()
+    votes: dict[str, Counter[str]] = {}
     for header in headers:
         for key, value in passthrough(header.metadata).items():
-            clients[key] += 1
-            if values.setdefault(key, value) != value:
-                conflicting.add(key)
-    agreed = sorted(values.keys() - conflicting, key=lambda key: (-clients[key], key))
-    return dict(sorted(_within_limit({key: values[key] for key in agreed}).items()))
+            votes.setdefault(key, Counter())[value] += 1
+    kept = [key for key in votes if len(votes[key]) == 1 or key in LOADER_KEYS]
+    kept.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
+    merged = dict(inherited or {})
+    merged |= {key: votes[key].most_common(1)[0][0] for key in kept}
+    return dict(sorted(_within_limit(merged).items()))
 
 
 def _within_limit(metadata: Mapping[str, str]) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """List a round's updates, validate their headers, and determine whether there is a quorum.
 
 A round lists its prefix many times, so collection has two stages. *Inspection* reads one
-candidate's header, never checks its values, and depends on no other update. It runs in parallel,
+candidate's header and a few adapter scales, and depends on no other update. It runs in parallel,
 and its result is cached until the listing shows another ETag, time or config file. *Matching*
 compares the inspected updates with each other or with the base model. A new update can change the
 majority, so matching starts over whenever the inspected updates or the base's layout change. It
@@ -64,6 +64,8 @@ from gradsharding.rounds.collection.masked import match_masked, statement_of
 from gradsharding.rounds.collection.membership import RoundMembers
 from gradsharding.rounds.collection.memory.reading_room import ReadingRoom
 from gradsharding.rounds.collection.memory.tensor_limit import Tensors
+from gradsharding.rounds.collection.site_settings import SAMPLED_ALPHAS, read_settings
+from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.secure.phases import FOLDER
 from gradsharding.secure.roster import Roster
 from gradsharding.store import Bucket, ObjectInfo
@@ -176,7 +178,7 @@ class CollectorLimits(NamedTuple):
 
     ``workers`` objects are inspected concurrently, with at most ``header_bytes_in_flight`` bytes
     of unparsed headers in memory. The prefix may contain ``max_listed`` objects. ``pool`` creates
-    the workers.
+    the workers. Up to ``max_alphas`` scales are read from each adapter, or all with None.
     """
 
     max_listed: int = DEFAULT.max_listed
@@ -184,6 +186,7 @@ class CollectorLimits(NamedTuple):
     workers: int = 64
     header_bytes_in_flight: int = 16 * 1024**2
     pool: type[ThreadPoolExecutor] = ThreadPoolExecutor
+    max_alphas: int | None = SAMPLED_ALPHAS
 
 
 @dataclass
@@ -238,6 +241,7 @@ class Collector:
         spec: RoundSpec,
         max_listed: int = DEFAULT.max_listed,
         output: Bucket | None = None,
+        max_alphas: int | None = SAMPLED_ALPHAS,
     ) -> Collector:
         """Create the collector for a round. ``output`` is needed if it differs from ``bucket``."""
         updates = spec.updates
@@ -257,7 +261,7 @@ class Collector:
             spec.secure.roster if spec.secure else None,
             best_metric=spec.best_metric,
         )
-        limits = CollectorLimits(max_listed)
+        limits = CollectorLimits(max_listed, max_alphas=max_alphas)
         return Collector(bucket, updates.prefix, aggregation.weighting, rules, limits)
 
     def collect(
@@ -429,6 +433,10 @@ class Collector:
             meaning = marked_meaning(header.metadata)
             if candidate.configs:  # a loader would use these, whatever the header specifies
                 meaning = (meaning or {}) | self._reader.meaning(candidate)
+            objects = [UpdateObject(file.key, file.etag) for file in files or (info,)]
+            reader = UpdateReader(self._bucket, objects)
+            # The values of a masked update are noise.
+            settings = read_settings(header, reader, 0 if statement else self._limits.max_alphas)
         except ObjectGone:
             return None
         except StoreRefused as error:
@@ -457,6 +465,7 @@ class Collector:
             tuple(sorted(metrics.items())),
             statement,
             sys.intern(marked_frozen(header.metadata)),
+            settings,
         )
 
 

@@ -51,6 +51,8 @@ class Update:
     """In a secure round, its site's signed statement, which has not been checked yet."""
     frozen: str = ""
     """The unparsed sketches of the weights under its adapter, if it has any."""
+    settings: tuple[tuple[str, str], ...] = ()
+    """The names and values of the settings that the round warns about if they differ."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +125,8 @@ class Collected:
     """Length of an update's presigned URL without its key, or 0 if there are too few to matter."""
     etags: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The ETag of every listed object, by key. Empty if the round has no list of members."""
+    model_metadata: Mapping[str, str] = field(default_factory=dict)
+    """The ``passthrough`` metadata of ``updates.model``, if it is readable."""
 
     @property
     def notices(self) -> list[Rejection]:

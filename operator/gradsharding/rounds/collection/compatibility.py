@@ -24,6 +24,7 @@ from gradsharding.rounds.collection.collected import Accepted, Collected, Reject
 from gradsharding.rounds.collection.folders import CHECKPOINT
 from gradsharding.rounds.collection.frozen_weights import frozen_warnings
 from gradsharding.rounds.collection.rounded import rounding_warnings
+from gradsharding.rounds.collection.site_settings import settings_warnings
 
 if TYPE_CHECKING:
     from gradsharding.rounds.collection.expected_model import ExpectedModel
@@ -138,8 +139,16 @@ def match_updates(
         *expected.warnings(layout, updates),
         *frozen_warnings(updates, wanted.name),
         *rounding_warnings(layout, updates, content),
+        *settings_warnings((wanted.name(update.key), update.settings) for update in updates),
     )
-    return Collected(len(checked), layout, accepted, rejections(), warnings=warnings)
+    return Collected(
+        len(checked),
+        layout,
+        accepted,
+        rejections(),
+        warnings=warnings,
+        model_metadata=expected.metadata,
+    )
 
 
 def _weighted(

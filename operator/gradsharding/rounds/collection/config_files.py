@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple
 
@@ -17,8 +17,11 @@ from gradsharding.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL
 from gradsharding.documents.evaluation import SUFFIX as EVALUATIONS_SUFFIX
 from gradsharding.documents.keys import MANIFEST_SUFFIX, ROUND_STORE_SUFFIX, SERIES_SUFFIX
 from gradsharding.errors import ModelWarning, RoundFailed, StoreRefused
+from gradsharding.formats.config_dtype import CONFIG_FILE, main_dtype, stated_dtypes
 from gradsharding.formats.header import listed
 from gradsharding.formats.names import is_config_path
+from gradsharding.formats.precision import rounds_values
+from gradsharding.planning.inputs.layout import Tensor
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.state.overlap import read_each
 from gradsharding.store import Bucket
@@ -72,10 +75,13 @@ def config_warnings(bucket: Bucket, spec: RoundSpec) -> tuple[ModelWarning, ...]
     return _warnings(_select(bucket, spec).left_out)
 
 
-def copy_config(bucket: Bucket, spec: RoundSpec) -> tuple[list[str], tuple[ModelWarning, ...]]:
+def copy_config(
+    bucket: Bucket, spec: RoundSpec, tensors: Sequence[Tensor] = ()
+) -> tuple[list[str], tuple[ModelWarning, ...]]:
     """Copy the files. Returns the names that exist next to the output afterwards, and warnings.
 
     The weights are complete without them, so deleted or denied files do not fail the round.
+    ``tensors`` are those of the output.
     """
     try:
         sizes = _list_sizes(bucket, spec)
@@ -88,10 +94,15 @@ def copy_config(bucket: Bucket, spec: RoundSpec) -> tuple[list[str], tuple[Model
         return [], (ModelWarning(WarningCode.CONFIG_LEFT_OUT, message),)
     target = _folder_of(spec.output.key)
     large_file = threading.Lock()
+    mismatches: list[ModelWarning] = []
 
     def copy(name: str) -> bool:
         with large_file if sizes[name] > MAX_SMALL_BYTES else nullcontext():
-            return _ensure_copied(bucket, target + name, f"{spec.output.config_from}{name}")
+            body = _ensure_copied(bucket, target + name, f"{spec.output.config_from}{name}")
+            # With a base, the output has the dtypes that the config's author chose.
+            if body and name == CONFIG_FILE and spec.aggregation.base is None:
+                mismatches.extend(_dtype_warnings(body, tensors))
+            return body is not None
 
     copied = []
     for name, exists in zip(names, read_each(copy, names), strict=True):
@@ -99,7 +110,20 @@ def copy_config(bucket: Bucket, spec: RoundSpec) -> tuple[list[str], tuple[Model
             copied.append(name)
         else:
             left_out.setdefault("deleted or access denied", []).append(name)
-    return copied, _warnings(left_out)
+    return copied, (*_warnings(left_out), *mismatches)
+
+
+def _dtype_warnings(config: bytes, tensors: Sequence[Tensor]) -> Iterator[ModelWarning]:
+    """Only warn, because the sites of a series load by this config and may lack the memory."""
+    stated = stated_dtypes(config)
+    dtype = main_dtype(tensor[:3] for tensor in tensors) if stated else None
+    if dtype is not None and all(rounds_values(other, dtype) for other in stated):
+        yield ModelWarning(
+            WarningCode.CONFIG_MISMATCH,
+            f"the output is {dtype}, but {CONFIG_FILE} of spec.output.configFrom states "
+            f"{min(stated)}, so transformers rounds the weights when it loads them. To keep their "
+            "precision, pass dtype to from_pretrained, or change it in the config",
+        )
 
 
 def _select(bucket: Bucket, spec: RoundSpec) -> ConfigFiles:
@@ -204,14 +228,14 @@ def _folder_of(key: str) -> str:
     return key[: key.rfind("/") + 1]
 
 
-def _ensure_copied(bucket: Bucket, key: str, source: str) -> bool:
-    """Copy the source unless the key exists, and return whether it exists afterwards."""
+def _ensure_copied(bucket: Bucket, key: str, source: str) -> bytes | None:
+    """Copy the source unless the key exists. Returns the bytes copied, or None on failure."""
     try:
-        if bucket.stat(key) is None:
-            body = bucket.get(source)
-            if body is None:
-                return False
+        if bucket.stat(key) is not None:
+            return b""
+        body = bucket.get(source)
+        if body is not None:
             bucket.put_new(key, body)
     except StoreRefused:
-        return False
-    return True
+        return None
+    return body

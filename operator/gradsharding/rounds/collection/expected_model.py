@@ -25,7 +25,7 @@ from gradsharding.formats.differences import unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
 from gradsharding.formats.model_config import CONFIG_FILES, difference
-from gradsharding.planning.inputs.layout import Selection, TensorLayout
+from gradsharding.planning.inputs.layout import Selection, TensorLayout, passthrough
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collection.candidates import read_meaning
@@ -134,6 +134,11 @@ class ExpectedModel:
     def holds_deltas(self) -> bool:
         """Whether the model is marked as deltas, as in a series whose clients add each output."""
         return self.header is not None and is_marked_deltas(self.header.metadata)
+
+    @cached_property
+    def metadata(self) -> dict[str, str]:
+        """The model's ``passthrough`` metadata. Empty if it is unknown."""
+        return {} if self.header is None else passthrough(self.header.metadata)
 
     @cached_property
     def _shapes(self) -> dict[str, tuple[int, ...]]:

@@ -1,13 +1,17 @@
 """Build the first plan from collected updates, or explain why there is no quorum. No I/O."""
 
+import json
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from gradsharding.api.sections import ROTATING
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.keys import prefix_of
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.formats import suffixes
 from gradsharding.formats.metadata.content import CONTENT
+from gradsharding.formats.metadata.loaders import loader_entries
+from gradsharding.formats.model_config import difference, diffusers_meaning
 from gradsharding.formats.names import member_of
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.planning.inputs.dtypes import logical_dtypes
@@ -19,7 +23,7 @@ from gradsharding.planning.outputs.split import split_as
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import PlanRequest, first_plan
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.reason import Reason
+from gradsharding.reason import Reason, WarningCode
 from gradsharding.rounds.collection.agreement import ContentRules, holds_deltas
 from gradsharding.rounds.collection.candidates import conversion_hint, describe_ignored
 from gradsharding.rounds.collection.collect import select
@@ -57,8 +61,11 @@ def propose(
         _require_every_update(spec, collected, surplus)
     reason = SURPLUS if seed is None else SURPLUS_ROTATING
     headers = [accepted.update.header for accepted in collected.accepted]
+    starting = collected.model_metadata if base_model is None else base_model.metadata
+    inherited = loader_entries(starting, {tensor.name for tensor in collected.layout.tensors})
     # With noise, do not publish metadata that could reveal an individual client.
-    metadata = dict(merge_metadata(headers) if spec.aggregation.noise is None else PYTORCH)
+    is_private = spec.aggregation.noise is not None
+    metadata = {**PYTORCH, **inherited} if is_private else merge_metadata(headers, inherited)
     if secure is not None and base_model is not None:  # masked files have none to pass on
         metadata = dict(base_model.metadata)
     if holds_deltas([accepted.update for accepted in chosen], ContentRules.of(spec)):
@@ -94,13 +101,27 @@ def propose(
         ignored=collected.ignored,
         base_model=base_model,
         split=split_as(collected.layout, headers, spec.output.key) if spec.output.split else (),
-        warnings=collected.warnings,
+        warnings=(*collected.warnings, *_adapter_warnings(inherited, collected)),
         members=collected.attendance.members if collected.attendance else (),
         absent=collected.attendance.absent if collected.attendance else (),
         secure=secure,
     )
     tuning = replace(tuning, signature_bytes=collected.signature_bytes or tuning.signature_bytes)
     return replace(first_plan(spec, request, tuning), prefixes=tuple(late))
+
+
+def _adapter_warnings(inherited: Mapping[str, str], collected: Collected) -> Iterator[ModelWarning]:
+    """Warn if the updates contradict the starting model's config, which other sites rely on."""
+    expected = diffusers_meaning(inherited)
+    configs = dict.fromkeys(accepted.update.config for accepted in collected.accepted)
+    for config in filter(None, configs) if expected else ():
+        if differs := difference(json.loads(config), expected):
+            yield ModelWarning(
+                WarningCode.CONFIG_MISMATCH,
+                f"in the updates, {differs}, the value in the header of the starting model. The "
+                "adapter may load at the wrong strength: train with the starting model's config",
+            )
+            return
 
 
 def _require_every_update(

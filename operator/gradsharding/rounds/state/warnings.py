@@ -5,6 +5,7 @@ They depend only on the spec and on tensor names and dtypes, never on a client's
 
 from __future__ import annotations
 
+import glob
 import re
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
@@ -13,12 +14,16 @@ from gradsharding.abbreviation import and_more
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.errors import ModelWarning
 from gradsharding.formats import quoted
+from gradsharding.formats.header import listed
+from gradsharding.formats.tensor_roles import spectral_vectors
+from gradsharding.formats.unnamed import unnamed_warning
 from gradsharding.planning.inputs.layout import Selection
 from gradsharding.reason import WarningCode
 from gradsharding_reducer.task import DELTAS, has_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Set as AbstractSet
 
     from gradsharding.planning.plan import Plan
 
@@ -27,6 +32,7 @@ MAX_CHARACTERS = 999
 
 _MAX_EXAMPLES = 3
 _MAX_PATTERNS = 4
+_MAX_BUFFERS = 14
 _LAST_COMPONENT = re.compile(r"[./]\w{1,30}(:0)?$", re.ASCII)
 
 
@@ -40,6 +46,8 @@ def warnings_of(plan: Plan, more: Iterable[ModelWarning] = ()) -> tuple[ModelWar
             *plan.warnings,
             *_statistics(plan),
             *_unmatched_buffers(plan),
+            *_unnamed_statistics(plan),
+            *_spectral_norm(plan),
             *_without_noise(plan),
             *_low_precision(plan),
             *_without_momentum(plan),
@@ -119,6 +127,57 @@ def _unmatched_buffers(plan: Plan) -> Iterator[ModelWarning]:
         )
 
 
+def _changes_parameters(plan: Plan) -> bool:
+    """Check whether a step or noise moves the tensors that are not marked as statistics."""
+    method = plan.aggregation
+    is_mean = method.lacks_momentum(plan.method.parameters, single_step=False)
+    return plan.noise_multiplier is not None or (method.needs_base and not is_mean)
+
+
+def _unnamed_statistics(plan: Plan) -> Iterator[ModelWarning]:
+    if plan.buffers is None and _changes_parameters(plan):
+        shapes = {tensor.name: tensor.shape for tensor in plan.layout.combined}
+        if warning := unnamed_warning(shapes):
+            yield warning
+
+
+def _spectral_norm(plan: Plan) -> Iterator[ModelWarning]:
+    layout = plan.layout
+    names = {tensor.name for tensor in layout.tensors}
+    vectors = spectral_vectors(names)
+    if not vectors:
+        return
+    message = (
+        f"the vectors of spectral norm ({_listed(sorted(vectors))}) do not fit the aggregated "
+        "weights, so outputs can be too large in evaluation mode. Before you evaluate the model, "
+        "run about 20 forward passes in training mode"
+    )
+    if _changes_parameters(plan) and vectors - layout.statistics - layout.copied:
+        patterns = _exact_patterns(vectors | layout.statistics, names)
+        message += (
+            ". The round also treats them as parameters: to prevent that, start with "
+            f"aggregation.buffers or --buffers set to {listed(patterns, _MAX_BUFFERS)}"
+        )
+    yield ModelWarning(WarningCode.SPECTRAL_NORM, message)
+
+
+def _exact_patterns(wanted: AbstractSet[str], names: AbstractSet[str]) -> list[str]:
+    """Select the wanted names by their endings, or in full where other names have that ending."""
+    too_broad = set(map(_pattern_of, names - wanted))
+    patterns = {name: _pattern_of(name) for name in wanted}
+    return sorted(
+        {
+            glob.escape(name) if pattern in too_broad else pattern
+            for name, pattern in patterns.items()
+        }
+    )
+
+
+def _pattern_of(name: str) -> str:
+    last = _LAST_COMPONENT.search(name)
+    return f"*{last[0]}" if last else name
+
+
 def _without_noise(plan: Plan) -> Iterator[ModelWarning]:
     if plan.noise_multiplier is None:
         return
@@ -185,9 +244,7 @@ def _stale_updates(plan: Plan) -> Iterator[ModelWarning]:
 
 def _how_to_exclude(plan: Plan, names: Sequence[str]) -> str:
     """Suggest patterns that select exactly these tensors, and state the effect of using them."""
-    patterns = sorted(
-        {f"*{last[0]}" if (last := _LAST_COMPONENT.search(name)) else name for name in names}
-    )
+    patterns = sorted(set(map(_pattern_of, names)))
     what = "their names"
     if len(patterns) <= _MAX_PATTERNS and all(len(pattern) <= 40 for pattern in patterns):
         selection = Selection(patterns)

@@ -1,0 +1,73 @@
+"""The metadata of other libraries that decides how a file loads, such as an adapter's scale."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping
+
+DIFFUSERS_ADAPTER = "lora_adapter_metadata"
+"""A PEFT config as JSON. Without it, diffusers takes an adapter's rank for its ``lora_alpha``."""
+
+_KOHYA_ARGUMENTS = "ss_network_args"
+_COMPARED_ARGUMENTS = ("algo", "rs_lora", "conv_alpha", "block_alphas", "conv_block_alphas")
+"""Other arguments, such as dropout, affect only training or show in the tensors' shapes."""
+_COMPARED_KEYS = (
+    "ss_network_alpha",
+    "ss_v2",
+    "ss_base_model_version",
+    "modelspec.architecture",
+    "modelspec.prediction_type",
+)
+
+LOADER_KEYS = frozenset(
+    {DIFFUSERS_ADAPTER, _KOHYA_ARGUMENTS, "ss_network_module", "ss_network_dim", *_COMPARED_KEYS}
+)
+"""Those of diffusers, and those that kohya's scripts write even with ``--no_metadata``."""
+
+
+def loader_entries(metadata: Mapping[str, str], names: Container[str]) -> dict[str, str]:
+    """Select what a loader needs from the metadata of a model with these tensor names."""
+
+    def is_tie(key: str, value: str) -> bool:
+        """safetensors' ``save_model`` maps each name that it omits to the one that it keeps."""
+        return key not in names and value in names and not value.isdecimal()  # unlike an epoch
+
+    return {
+        key: value for key, value in metadata.items() if key in LOADER_KEYS or is_tie(key, value)
+    }
+
+
+def json_fields(text: str | bytes) -> dict[str, Any]:
+    """Parse another library's JSON object. Anything else has no fields."""
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+    return document if isinstance(document, dict) else {}
+
+
+def kohya_settings(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings of kohya's scripts on which the sites should agree.
+
+    They record the command line, which ``--dim_from_weights`` overrides, so they prove nothing.
+    """
+    arguments = json_fields(metadata[_KOHYA_ARGUMENTS]) if _KOHYA_ARGUMENTS in metadata else {}
+    stated = {key: metadata.get(key) for key in _COMPARED_KEYS}
+    stated |= {name: arguments.get(name) for name in _COMPARED_ARGUMENTS}
+    return {
+        name: setting_text(value)
+        for name, value in stated.items()
+        if isinstance(value, (str, int, float)) and value not in ("None", "Dynamic")
+    }
+
+
+def setting_text(value: str | float) -> str:
+    """Give a setting one bounded spelling, so that ``16`` equals ``16.0``."""
+    text = str(value)[:200]
+    try:
+        return f"{float(text):g}"
+    except ValueError:
+        return text

@@ -1,0 +1,92 @@
+"""Warn if sites differ in a setting that changes their model, but does not justify a rejection."""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from gradsharding.errors import ModelWarning
+from gradsharding.formats import quoted
+from gradsharding.formats.metadata.loaders import kohya_settings, setting_text
+from gradsharding.formats.metadata.pooling import POOLING
+from gradsharding.planning.inputs.layout import placed
+from gradsharding.reason import WarningCode
+from gradsharding_reducer.task import Extent
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from gradsharding.formats import TensorEntry, UpdateHeader
+    from gradsharding.rounds.collection.update_reader import UpdateReader
+
+Settings = tuple[tuple[str, str], ...]
+"""The name and value of each setting."""
+
+SAMPLED_ALPHAS = 4
+"""An adapter has an alpha for each of hundreds of layers, and each takes a request to read."""
+
+_ALPHA = ".alpha"
+_FACTORS = (".lora_down.weight", ".lora_A.weight", ".hada_w1_b", ".lokr_w2_b")
+"""A matrix of LoRA, LoHa or LoKr. Without one, a tensor named ``alpha`` is an ordinary weight."""
+_STRUCT_CODES = {"F64": "<d", "F32": "<f", "F16": "<e", "BF16": "<f", "I64": "<q", "I32": "<i"}
+_ROUNDING = 0.01
+"""One alpha in BF16 and in F32 differs by less than this share, and so does a delta from it."""
+
+
+def read_settings(header: UpdateHeader, reader: UpdateReader, max_alphas: int | None) -> Settings:
+    """Read an update's settings from its metadata and its alphas. Raises what ``reader`` raises."""
+    settings = kohya_settings(header.metadata)
+    if pooling := header.metadata.get(POOLING):
+        settings["pooling"] = setting_text(pooling)
+    for tensor in _alphas(header.tensors)[:max_alphas]:
+        length = tensor.end - tensor.start
+        if tensor.dtype in _STRUCT_CODES and tensor.name not in header.encodings:
+            data = reader.read(placed((Extent(0, length, 0, tensor.start),), header), 0, length)
+            if tensor.dtype == "BF16":  # the upper half of a float32
+                data = bytes(2) + data
+            (alpha,) = struct.unpack(_STRUCT_CODES[tensor.dtype], data)
+            settings[tensor.name] = setting_text(alpha)
+    return tuple(settings.items())
+
+
+def _alphas(tensors: Sequence[TensorEntry]) -> list[TensorEntry]:
+    """List the scales of an adapter's layers, starting with one for each rank and kernel size."""
+    scalars = [tensor for tensor in tensors if tensor.name.endswith(_ALPHA)]
+    shapes = {tensor.name: tensor.shape for tensor in tensors} if scalars else {}
+    seen: Counter[tuple[int, ...]] = Counter()
+    ranked = []
+    for tensor in sorted(scalars):
+        layer = tensor.name.removesuffix(_ALPHA)
+        shape = next((shapes[layer + end] for end in _FACTORS if layer + end in shapes), None)
+        if shape is not None and math.prod(tensor.shape) == 1:
+            kind = shape[:1] + shape[2:]
+            seen[kind] += 1
+            ranked.append((seen[kind], tensor))
+    return [tensor for _, tensor in sorted(ranked)]
+
+
+def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWarning]:
+    """Name the first setting in which two sites differ, given each site's name and settings."""
+    first: dict[str, tuple[str, str]] = {}
+    for site, settings in sites:
+        for name, value in settings:
+            first_site, expected = first.setdefault(name, (site, value))
+            if not _agree(value, expected):
+                yield ModelWarning(
+                    WarningCode.CONFIG_MISMATCH,
+                    f"{quoted(name)} is {quoted(expected)} in {quoted(first_site)}, but "
+                    f"{quoted(value)} in {quoted(site)}. The output can have only one value, so "
+                    "it may not work as they were trained: train all with the same setting",
+                )
+                return
+
+
+def _agree(value: str, other: str) -> bool:
+    try:
+        return value == other or math.isclose(
+            float(value), float(other), rel_tol=_ROUNDING, abs_tol=_ROUNDING
+        )
+    except ValueError:
+        return False

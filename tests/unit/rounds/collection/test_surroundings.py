@@ -1,0 +1,140 @@
+"""A round keeps or compares what surrounds the weights, and warns about what it cannot know."""
+
+import json
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from support.adapters import ADAPTER, LORA, diffusers_metadata, kohya_adapter, spectral_layers
+from support.role_models import BASE, NOISE, aggregate, changes
+from support.round_kit import OUTPUT, PREFIX, checkpoint
+
+from gradsharding.client.sources.model_folder import config_metadata
+from gradsharding.rounds.state.warnings import warnings_in
+
+TWO = {"updates_minCount": 2, "updates_maxCount": 2}
+AFTER_MODEL = TWO | {"updates_model": {"key": BASE}}
+
+
+def put(bucket, key, tensors, metadata=None):
+    bucket.put(key, safetensors.numpy.save(tensors, {"num_examples": "1"} | (metadata or {})))
+
+
+def fill(bucket, tensors, *metadata, base_metadata=None):
+    put(bucket, BASE, tensors, base_metadata)
+    for number, own in enumerate(metadata or (None, None)):
+        put(bucket, f"{PREFIX}{number}.safetensors", tensors, own)
+
+
+def warned(bucket, platform, **fields):
+    document = aggregate(bucket, platform, **fields | TWO)
+    return {warning.code: warning.message for warning in warnings_in(document)}
+
+
+def output_metadata(bucket):
+    body = bucket.get(OUTPUT)
+    return json.loads(body[8 : 8 + int.from_bytes(body[:8], "little")])["__metadata__"]
+
+
+def test_site_with_another_lora_alpha_is_outvoted(bucket, platform):
+    usual = diffusers_metadata()
+    reordered = diffusers_metadata(target_modules=["to_k", "to_q"])
+    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), usual, reordered)
+    (rejected,) = aggregate(bucket, platform, **TWO)["rejected"]
+    assert rejected["key"] == f"{PREFIX}0.safetensors"
+    assert "'lora_alpha' is 4 instead of 16" in rejected["reason"]
+    assert output_metadata(bucket)[ADAPTER] == usual[ADAPTER]
+
+
+@pytest.mark.parametrize("fields", [AFTER_MODEL, changes("FedAdam"), changes(**NOISE)])
+def test_output_inherits_what_loaders_need(bucket, platform, fields):
+    needed = diffusers_metadata() | {"ss_v2": "False", "tied.weight": "to_q.lora_A.weight"}
+    fill(bucket, LORA | {"3": np.ones(1, "f4")}, base_metadata=needed | {"epoch": "3"})
+    assert warned(bucket, platform, **fields) == {}
+    assert output_metadata(bucket).items() >= needed.items()
+    assert "epoch" not in output_metadata(bucket)
+
+
+def test_round_with_noise_publishes_no_sites_adapter_config(bucket, platform):
+    own = diffusers_metadata(revision="private")
+    fill(bucket, LORA, own, own, base_metadata=diffusers_metadata())
+    warned(bucket, platform, **changes(**NOISE))
+    assert output_metadata(bucket)[ADAPTER] == diffusers_metadata()[ADAPTER]
+
+
+def test_update_that_contradicts_the_starting_model_is_reported(bucket, platform):
+    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), None, base_metadata=diffusers_metadata())
+    message = warned(bucket, platform, **AFTER_MODEL)["ConfigMismatch"]
+    assert "'lora_alpha' is 4 instead of 16" in message
+
+
+def test_sample_of_alphas_includes_convolutions_in_any_file(bucket, platform):
+    for site, alpha in (("a", 1), ("b", 8)):
+        tensors = kohya_adapter([16] * 9)
+        tensors["up.lora_down.weight"] = np.ones((4, 8, 3, 3), "f4")
+        tensors["up.alpha"] = np.array(alpha)
+        for name, body in checkpoint(tensors).items():
+            bucket.put(f"{PREFIX}{site}/{name}", body)
+    assert "'up.alpha' is '1' in 'a', but '8' in 'b'" in warned(bucket, platform)["ConfigMismatch"]
+
+
+def test_pooling_travels_with_an_uploaded_folder(bucket, platform, tmp_path):
+    (tmp_path / "1_Pooling").mkdir()
+    marks = []
+    for mode in ("mean", "cls"):
+        (tmp_path / "1_Pooling/config.json").write_text(json.dumps({"pooling_mode": mode}))
+        marks.append(config_metadata(tmp_path))
+    fill(bucket, LORA, *marks)
+    assert "'mean' in '0', but 'cls' in '1'" in warned(bucket, platform)["ConfigMismatch"]
+
+
+BATCH_NORM = [(4, 3), (4,), (4,)]
+DILOCO = changes("FedAvgM", serverLearningRate=0.7, serverMomentum=0.9, nesterov=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "shapes", "fields", "is_warned"),
+    [
+        ("{}", BATCH_NORM, DILOCO, True),
+        ("arr_{}", BATCH_NORM, changes(**NOISE), True),
+        ("{}", BATCH_NORM, changes(), False),
+        ("{}", BATCH_NORM, changes("FedAvgM"), False),
+        ("{}", BATCH_NORM, changes("FedAdam", buffers=[]), False),
+        ("{}.moving_variance", BATCH_NORM, DILOCO, False),
+        ("{}", [(4, 4), (4,)] * 6, DILOCO, False),
+    ],
+)
+def test_unnamed_statistics_are_reported(bucket, platform, name, shapes, fields, is_warned):
+    fill(bucket, {name.format(i): np.ones(shape, "f4") for i, shape in enumerate(shapes)})
+    assert ("BuffersUnmatched" in warned(bucket, platform, **fields)) == is_warned
+
+
+PATTERNS = ["*._u", "*._v", "*.running_var", "*.weight_u", "old.weight_v"]
+
+
+def test_spectral_norm_keeps_its_roles_and_gets_exact_patterns(bucket, platform):
+    fill(bucket, spectral_layers(1))
+    document = aggregate(bucket, platform, **changes("FedAdam") | TWO)
+    (warning,) = warnings_in(document)
+    assert warning.code == "SpectralNorm"
+    assert warning.message.endswith(", ".join(map(repr, PATTERNS)))
+    assert document["buffers"]["tensors"] == ["bn.running_var"]
+
+
+@pytest.mark.parametrize("fields", [changes(), changes("FedAdam", buffers=PATTERNS)])
+def test_unstepped_spectral_norm_needs_only_forward_passes(bucket, platform, fields):
+    fill(bucket, spectral_layers(1))
+    message = warned(bucket, platform, **fields)["SpectralNorm"]
+    assert "4 tensors" in message
+    assert "buffers" not in message
+
+
+@pytest.mark.parametrize(
+    ("stated", "fields", "is_warned"),
+    [("bfloat16", {}, True), ("float32", {}, False), ("bfloat16", changes("FedAdam"), False)],
+)
+def test_config_that_rounds_the_output_is_reported(bucket, platform, stated, fields, is_warned):
+    fill(bucket, LORA)
+    bucket.put("start/config.json", json.dumps({"dtype": stated}).encode())
+    found = warned(bucket, platform, output_configFrom="start/", **fields)
+    assert list(found) == ["ConfigMismatch"] * is_warned
