@@ -155,11 +155,13 @@ class PinnedSite:
     def record_input(self, digest: str) -> None:
         """Add to ``inputs``, before the trainer of an entered round gets it.
 
+        It also counts if this process has left the round, because a later one may enter it again.
+
         Raises:
             ResourceError: The record is damaged or cannot be written.
             StoreRefused: Another process is using it.
         """
-        if self.entered is not None and not self.entered.is_closed:
+        if self.entered is not None:
             pointer = self.entered.pointer
             roster = self._pinned_roster(pointer)
             self._ledger.add_input(roster, pointer.round, digest)

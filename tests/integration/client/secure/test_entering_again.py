@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.secure_sites import BASE, STEPS, eventually, trained
 
+from gradsharding.api.pointer import SeriesState
 from gradsharding.client.errors import TooLate
 from gradsharding.client.secure.ledger import Ledger
 from gradsharding.secure.phases import Phase, ProtocolError
@@ -63,6 +64,26 @@ def test_site_does_not_mask_if_its_trainer_got_something_else_before_the_restart
     changes = {"model": other} if changed == "model" else {"rounds": 1}
     board.announce(to="d", **changes)
     board.fetch("d")
+    board.announce()
+    restart(board, "d")
+    board.show(Phase.KEYS, b"{}", to="d")  # so that a site that masks does not wait
+    with pytest.raises(ProtocolError, match="two downloads"):
+        board.sites["d"].upload(trained("d"))
+
+
+@pytest.mark.parametrize("closed_by", ["site", "pointer"])
+def test_model_that_arrives_after_leaving_also_counts_after_a_restart(board, closed_by):
+    other = board.put_model("other", {**BASE, "w": BASE["w"] + 1})
+    board.announce(to="d", model=other)
+    board.wait("d")
+    board.messages("d")
+    if closed_by == "site":
+        board.sites["d"].leave_round()
+    else:
+        board.announce(to="d", model=other, state=SeriesState.AGGREGATING)
+        with pytest.raises(TimeoutError):
+            board.wait("d")
+    board.sites["d"].download(board.folder / "d.safetensors")
     board.announce()
     restart(board, "d")
     board.show(Phase.KEYS, b"{}", to="d")  # so that a site that masks does not wait
