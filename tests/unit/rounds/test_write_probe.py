@@ -241,6 +241,24 @@ def test_denied_abort_warns_once_and_ends_the_probes(bucket, platform, caplog):
     assert caplog.text.count("s3:AbortMultipartUpload") == 1
 
 
+def test_probes_resume_once_the_denied_abort_succeeds(bucket, caplog):
+    bucket.store.credentials = replace(bucket.store.credentials, access_key="denied-briefly")
+    parts = Parts(bucket)
+    for _ in range(2):
+        round_, clock = waiting_round(bucket)
+        fail_aborts(bucket, StoreRefused("denied", "HTTP403"))
+        clock.now += 15
+        round_.reconcile(Calls())
+        assert len(unfinished_keys(bucket)) == 1
+        del bucket.abort_upload
+        parts.sizes.clear()
+        clock.now += 15
+        round_.reconcile(Calls())
+        assert parts.sizes
+        assert not unfinished_keys(bucket)
+    assert caplog.text.count("s3:AbortMultipartUpload") == 1
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("error", [StoreUnreachable("503"), StoreRefused("", "ExpiredToken")])
 def test_next_probe_aborts_what_an_outage_left(bucket, error, restarts):

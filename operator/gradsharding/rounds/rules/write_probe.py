@@ -41,9 +41,14 @@ _RETRY_SECONDS = 60.0
 _F32_BYTES = 4
 _DENIED_CODES = ("AccessDenied", "HTTP403")
 
-_may_not_abort: set[tuple[str, str, str]] = set()
-"""The origins, buckets and access keys whose probes would stay. It outlasts a round, or each round
-of a series would warn again and leave another upload behind."""
+_Identity = tuple[str, str, str]
+"""An origin, a bucket and an access key."""
+
+_denied_aborts: dict[_Identity, tuple[str, str]] = {}
+"""The key and ID of the upload that each identity could not abort, and so stopped probing. It
+outlasts a round, or each round of a series would leave another upload behind."""
+
+_warned: set[_Identity] = set()
 
 
 class WriteProbe:
@@ -94,6 +99,7 @@ class WriteProbe:
     def check(self, collected: Collected | None, *, expects_updates: bool) -> None:
         """Probe the store. Raises StoreNotWritable or StoreUnreachable."""
         try:
+            self._retry_denied_abort()
             self._abort_leftovers()
             self._probe(self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES)
         except StoreNotWritable:
@@ -117,7 +123,7 @@ class WriteProbe:
         self._due = inf
         self._needs_last_probe = False
 
-    def _identity(self) -> tuple[str, str, str]:
+    def _identity(self) -> _Identity:
         bucket = self._context.updates
         return bucket.origin, bucket.name, bucket.signing_credentials().access_key
 
@@ -147,7 +153,7 @@ class WriteProbe:
 
     def _write(self, size: int) -> float:
         """Write and discard a part, and return the seconds that the part took."""
-        if self._identity() in _may_not_abort:
+        if self._identity() in _denied_aborts:
             return 0.0
         context = self._context
         upload = context.updates.create_upload(self._key)
@@ -158,8 +164,18 @@ class WriteProbe:
         finally:
             self._abort(upload)
 
+    def _retry_denied_abort(self) -> None:
+        """Resume the probes if the denial has passed, as after a gateway's fault or a new policy."""
+        identity = self._identity()
+        if (denied := _denied_aborts.get(identity)) is None:
+            return
+        key, upload = denied
+        with suppress(StoreError):
+            self._context.updates.abort_upload(key, upload)
+            _denied_aborts.pop(identity, None)
+
     def _abort_leftovers(self) -> None:
-        if not self._may_have_leftovers or self._identity() in _may_not_abort:
+        if not self._may_have_leftovers or self._identity() in _denied_aborts:
             return
         self._may_have_leftovers = False
         with suppress(StoreError):
@@ -170,17 +186,17 @@ class WriteProbe:
         try:
             self._context.updates.abort_upload(self._key, upload)
         except StoreError as error:
+            self._may_have_leftovers = True
             if isinstance(error, StoreRefused) and error.code in _DENIED_CODES:
-                self._stop_probing(error)
-            else:
-                self._may_have_leftovers = True
+                self._stop_probing(upload, error)
 
-    def _stop_probing(self, error: StoreRefused) -> None:
+    def _stop_probing(self, upload: str, error: StoreRefused) -> None:
         identity = self._identity()
-        if identity not in _may_not_abort:
-            _may_not_abort.add(identity)
+        _denied_aborts.setdefault(identity, (self._key, upload))
+        if identity not in _warned:
+            _warned.add(identity)
             _log.warning(
                 "rounds no longer test whether the store is full, because each test would leave an "
-                "unfinished upload. Grant s3:AbortMultipartUpload, and restart the runner. %s",
+                "unfinished upload. The tests resume once you grant s3:AbortMultipartUpload. %s",
                 error,
             )
