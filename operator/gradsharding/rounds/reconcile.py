@@ -170,7 +170,9 @@ class Round:
         timing = options.timing
         self._collector = Collector.of(updates, spec, tuning.max_listed, output)
         self._exchange = (
-            SecureCollection(spec, updates, self._collector, clock, timing, tuning.max_listed)
+            SecureCollection(
+                spec, updates, self._collector, clock, monotonic, timing, tuning.max_listed
+            )
             if spec.secure
             else None
         )

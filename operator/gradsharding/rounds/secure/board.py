@@ -60,7 +60,7 @@ class Board:
         self._prefix = prefix
         self._checked: dict[str, Message] = {}
         self._left: set[str] = set()
-        """The members with a valid notice. No site returns to a round, so each is read once."""
+        """The members with a valid notice. A site cannot withdraw one, so each is read once."""
         self._invalid_notices: dict[str, str] = {}
         """The ETag of each member's last invalid notice."""
 

@@ -58,6 +58,7 @@ class SecureCollection:
         bucket: Bucket,
         collector: Collector,
         clock: Callable[[], float],
+        monotonic: Callable[[], float],
         timing: Timing,
         max_listed: int,
     ) -> None:
@@ -67,15 +68,18 @@ class SecureCollection:
         self._roster = spec.secure.roster
         self._collector = collector
         self._clock = clock
+        self._monotonic = monotonic
         self._timing = timing
         self._cadence = ListingCadence(timing.in_series())
         self._opened: dict[Phase, float] = {}
+        """In Unix seconds, because the end of a phase is compared with the stored deadline."""
         self._list = partial(bucket.list, self._prefix, max_listed)
         self._awaited: list[dict[str, str | None]] = []
         """For each awaited site, the keys of its message and notice, with any unusable ETags."""
         self._arrivals = Arrivals(bucket)
         self._usable = 0
-        self._opened_last = 0.0
+        self._opened_last = -inf
+        """When the phase that the round waits for opened, on the monotonic clock."""
         self.peek_delay = inf
         """Seconds until the next ``peek`` is due."""
         self._problems: dict[tuple[str, str], str] = {}
@@ -103,13 +107,13 @@ class SecureCollection:
 
         Many sites answer just after a phase has opened, so a listing then waits for the last one.
         """
-        begun = self._clock()
+        begun = self._monotonic()
         if begun - self._opened_last >= AGE_RATIO * self._timing.shortest:
             has_arrival = self._arrivals.check_next(self._awaited)
-            self._schedule_peek(begun)
+            self._schedule_peek(self._monotonic() - begun)
             return has_arrival
         etags = {info.key: info.etag for info in self._list()}
-        self._schedule_peek(begun)
+        self._schedule_peek(self._monotonic() - begun)
         return all(
             any(etags.get(key) != etag for key, etag in known.items()) for known in self._awaited
         )
@@ -120,10 +124,9 @@ class SecureCollection:
         keys = (message_key(self._prefix, phase, name), notice_key(self._prefix, name))
         return {key: listing[key].etag if key in listing else None for key in keys}
 
-    def _schedule_peek(self, begun: float) -> None:
-        time = self._clock()
+    def _schedule_peek(self, took: float) -> None:
+        time = self._monotonic()
         timing = self._timing
-        took = time - begun
         quick = max(timing.phase_poll, took, (time - self._opened_last) / AGE_RATIO)
         usual = self._cadence.after(
             self._awaited, now=time, took=took, left=inf, updates=self._usable, ignored=0
@@ -291,10 +294,11 @@ class SecureCollection:
         # Without a quorum, a removed member may still be added again.
         if poll.begun < until and (attendees.awaited or not has_quorum):
             left = max(0.0, until - time)
-            delay = min(timing.listing_pause(time - opened), left)
+            age = time - opened
+            delay = min(timing.listing_pause(age), left)
             self._usable = len(attendees.usable)
-            self._opened_last = opened
-            self._schedule_peek(poll.begun)
+            self._opened_last = self._monotonic() - age
+            self._schedule_peek(time - poll.begun)
             return waiting_step(attendees, self.collected, until, delay)
         if not has_quorum:
             absent = tuple(

@@ -243,7 +243,7 @@ class SeriesStepper:
                 position = positions.abandoning(running)
                 return Decision(position, RETRY_SECONDS, DeleteRound(running))
             case Reconnect(running):
-                # The pointer stays open, because a secure site never enters a round twice.
+                # The pointer stays open, or the sites of a secure round would drop out of it.
                 position = positions.reconnecting(running)
                 return Decision(position, RETRY_SECONDS, DeleteRound(running))
             case Resize(running):
@@ -419,7 +419,7 @@ class SeriesStepper:
     def _must_stay_open(self, defer: Defer, rounds: Rounds) -> bool:
         """Return whether a pause has met a secure round that is announced, but was never run.
 
-        Closing it would make its sites leave, and they never enter a round twice.
+        Closing it would make its sites leave, and a running site never returns to a round.
         """
         stored = self.session.pointer.stored
         if self.session.series.secure is None or stored is None or defer.cause is not None:
