@@ -127,7 +127,8 @@ class Reason(StrEnum):
         "The round has missed its quorum because sites have sent nothing. It keeps its updates and "
         "has a new deadline, since its series has `onSilentMembers: Wait`.",
         "Check the sites that the message names, and their route to the store. If they have left, "
-        "lower `minCount`. To give the round up, set `spec.onSilentMembers` to `Fail`.")
+        "lower `minCount`; a secure series may need them removed or replaced instead, as the "
+        "message says. To give the round up, set `spec.onSilentMembers` to `Fail`.")
     SECRET_UNUSABLE = "SecretUnusable", blocked(
         "A Secret is missing, lacks a required key, or is not readable by the operator.",
         "Fix the Secret named in the message.")

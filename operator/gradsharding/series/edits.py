@@ -10,6 +10,7 @@ from gradsharding.api.members import Member, in_sample
 from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
+from gradsharding.secure.roster import default_threshold
 from gradsharding.series.records import immutable_fields
 
 
@@ -58,8 +59,15 @@ def lowers_quorum(series: SeriesSpec, round_: RoundSpec) -> bool:
 def awaits_silent_in(series: SeriesSpec, round_: RoundSpec | None) -> bool:
     """Return whether a collecting round renews its deadline for silent members.
 
-    A secure round never lowers its quorum, so it must end for a lower one to apply.
+    A running secure round keeps its quorum, so it must end for a lower one to apply. A default
+    threshold that only follows a removal is no reason to end it, since the remaining members may
+    fill its quorum. If they are too few, the round itself stops waiting.
     """
     if not series.awaits_silent:
         return False
-    return round_ is None or round_.secure is None or not lowers_quorum(series, round_)
+    if round_ is None or round_.secure is None or series.secure is None:
+        return True
+    threshold = series.secure.threshold or default_threshold(len(round_.secure.roster.names))
+    min_count = series.round(series.first_round, None).updates.min_count
+    quorum_without_removals = max(min_count, threshold)
+    return quorum_without_removals >= round_.least_updates or not lowers_quorum(series, round_)

@@ -17,6 +17,7 @@ from gradsharding.rounds.collection.eligibility import Lateness
 from gradsharding.rounds.collection.silence import Silence, find_silence
 from gradsharding.rounds.state.step import Calls
 from gradsharding.secure.phases import Phase, message_key
+from gradsharding.secure.roster import default_threshold
 from gradsharding.series.spec_warnings import spec_warnings
 
 SECONDS = 60
@@ -210,3 +211,39 @@ def test_secure_wait_is_limited_once_enough_sites_respond(bucket, clock):
     for _ in range(4):
         clock.now = coordinator.poll().until
     assert coordinator.poll().finished.reason == Reason.QUORUM_NOT_MET
+
+
+@pytest.mark.parametrize(
+    ("names", "min_count", "present", "advice"),
+    [
+        ("abc", 2, "ab", "replace them"),
+        ("abcde", 2, "abc", "remove them"),
+        ("abcde", 5, "abc", "remove them"),
+        ("abcde", 5, "abcd", "lower minCount"),
+    ],
+)
+def test_secure_advice_names_what_sets_the_quorum(bucket, clock, names, min_count, present, advice):
+    roster = make_roster(names, threshold=default_threshold(len(names)))
+    sites = Sites(bucket, roster)
+    limits = secure_spec(roster, updates_minCount=min_count)
+    coordinator = Coordinator(bucket, limits, clock, **WAITING)
+    sites.act(present)
+    clock.now = coordinator.poll().until
+    message = coordinator.poll().blocker.message
+    assert f"If they have left, {advice}" in message
+    assert ("pin the new roster" in message) == (advice != "lower minCount")
+
+
+def test_step_of_the_clock_does_not_change_the_peeks_of_a_secure_round(bucket, clock):
+    roster = make_roster("abc", threshold=3)
+    Sites(bucket, roster)
+    monotonic = Clock()
+    coordinator = Coordinator(bucket, secure_spec(roster), clock, monotonic=monotonic, **WAITING)
+    coordinator.poll()
+    clock.now += 5
+    monotonic.now += 5
+    coordinator.round._exchange.peek()
+    delay = coordinator.round._exchange.peek_delay
+    clock.now -= 3600
+    coordinator.round._exchange.peek()
+    assert coordinator.round._exchange.peek_delay >= delay

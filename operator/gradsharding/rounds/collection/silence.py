@@ -19,6 +19,7 @@ from gradsharding.reason import Blocker, Reason
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members
+from gradsharding.secure.roster import MIN_MEMBERS
 
 MAX_LIMITED_RENEWALS = 3
 
@@ -30,6 +31,8 @@ class Silence:
     names: tuple[str, ...] = ()
     is_limited: bool = False
     """Whether enough sites for a quorum have responded, although not all with a usable update."""
+    remedy: str = "lower minCount"
+    """The edit that lets the series go on without the silent sites."""
 
     def blocker(self, progress: str, limited_renewals: int) -> Blocker:
         """Explain a renewed deadline, given the round's usual status message."""
@@ -42,8 +45,8 @@ class Silence:
             limit = f"Enough sites for a later round have responded (renewals left: {left}). "
         message = (
             f"the round keeps its updates and has a new deadline, because {who}. {limit}Check the "
-            "sites and their route to the store, lower minCount, or set spec.onSilentMembers to "
-            f"Fail ({progress})"
+            f"sites and their route to the store. If they have left, {self.remedy}. To give the "
+            f"round up, set spec.onSilentMembers to Fail ({progress})"
         )
         return Blocker(Reason.MEMBERS_SILENT, message)
 
@@ -79,7 +82,18 @@ def secure_silence(
         return silence
     invited = {member.name for member in members}.intersection(spec.secure.roster.names)
     present = invited.difference(silence.names)
-    return replace(silence, is_limited=len(present) >= spec.least_updates)
+    silence = replace(silence, is_limited=len(present) >= spec.least_updates)
+    threshold = spec.secure.roster.threshold
+    if threshold < spec.updates.min_count and len(present) >= threshold:
+        return silence  # only minCount is too high, and lowering it keeps the roster
+    return replace(silence, remedy=_roster_remedy(len(members) - len(silence.names)))
+
+
+def _roster_remedy(remaining: int) -> str:
+    edit = "remove them from spec.members, and lower a minCount or threshold that the rest miss"
+    if remaining < MIN_MEMBERS:
+        edit = f"replace them in spec.members, which needs at least {MIN_MEMBERS} entries"
+    return f"{edit}; all sites must then pin the new roster"
 
 
 def _is_finished(rejection: Rejection) -> bool:
