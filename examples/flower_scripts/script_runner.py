@@ -59,6 +59,17 @@ class Script:
         return {name: sys.modules.pop(name) for name in loaded if name.split(".")[0] in packages}
 
 
+@contextmanager
+def own_hydra() -> Iterator[None]:
+    """Let a script use ``@hydra.main`` while another is running. Hydra allows one per process."""
+    module = sys.modules.get("hydra.core.global_hydra")
+    if module is None:
+        yield
+        return
+    with patch.object(module.GlobalHydra.instance(), "hydra", None):
+        yield
+
+
 def _folder_of(name: str) -> Path | None:
     """Return the folder from which a module or package was imported, if any."""
     module = sys.modules[name]

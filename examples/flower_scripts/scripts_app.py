@@ -2,16 +2,20 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import chdir
+from pathlib import Path
 from typing import NoReturn
+from unittest.mock import patch
 
 import flwr.simulation
 from flwr.app import Context, Message
 from flwr.client import Client, ClientApp
 from flwr.server import Grid, History, ServerApp
 from flwr.server.compat import start_grid
-from script_runner import Script
+from script_runner import Script, own_hydra
 
 server_app = ServerApp()
+PROJECT = Path.cwd()  # Hydra may move a running script to its output folder.
 
 
 class ClientStarted(BaseException):
@@ -22,13 +26,25 @@ class ClientStarted(BaseException):
         self.main_module = sys.modules["__main__"]  # where pickle looks for the script's classes
 
 
+def reject_flower_0(positional: tuple, arguments: dict) -> None:
+    if positional or isinstance(arguments.get("config"), dict) or "num_rounds" in arguments:
+        sys.exit(
+            "the script is written for Flower 0.x, which is too old: upgrade it to Flower 1, with "
+            "server_address=... and config=ServerConfig(num_rounds=...)"
+        )
+
+
 def capture_client(
-    *, client: Client | None = None, client_fn: Callable | None = None, **_others: object
+    *positional: object,
+    client: Client | None = None,
+    client_fn: Callable | None = None,
+    **others: object,
 ) -> NoReturn:
+    reject_flower_0(positional, others)
     raise ClientStarted(ClientApp(client_fn or (lambda _context: client.to_client())))
 
 
-def reject_server(**_arguments: object) -> NoReturn:
+def reject_server(*_positional: object, **_arguments: object) -> NoReturn:
     raise ValueError("only the script that --run-config names as server may call start_server")
 
 
@@ -52,11 +68,13 @@ def main(grid: Grid, context: Context) -> None:
     simulation = context.run_config["simulation"]
     script = Script(simulation or context.run_config["server"])
 
-    def start_server(**arguments: object) -> History:
+    def start_server(*positional: object, **arguments: object) -> History:
+        reject_flower_0(positional, arguments)
         note("if a client object keeps state between rounds, a trial needs --max-trainers 1")
         return run_rounds(grid, arguments)
 
     def start_simulation(*, client_fn: Callable, num_clients: int, **arguments: object) -> History:
+        reject_flower_0((), arguments)
         if not simulation:
             raise ValueError("name a script that calls start_simulation as simulation, not server")
         if num_clients != len(list(grid.get_node_ids())):
@@ -96,14 +114,22 @@ class ScriptClientApp(ClientApp):
 
     def __call__(self, message: Message, context: Context) -> Message:
         if self.running_simulation:
-            return self.running_simulation(message, context)
+            return call_simulated(self.running_simulation, message, context)
         simulation = context.run_config["simulation"]
         key = simulation or context.node_id  # A simulation's client_fn serves all sites.
         if key not in self._loaded:
             self._loaded[key] = load_client(simulation or client_command(context))
         script, app = self._loaded[key]
         with script.active():
-            return app(message, context)
+            return call_simulated(app, message, context) if simulation else app(message, context)
+
+
+def call_simulated(app: ClientApp, message: Message, context: Context) -> Message:
+    """Pass the partition as text, as ``start_simulation`` does. Newer runtimes pass integers."""
+    names = ("partition-id", "num-partitions")
+    texts = {name: str(value) for name, value in context.node_config.items() if name in names}
+    with patch.object(context, "node_config", {**context.node_config, **texts}):
+        return app(message, context)
 
 
 def client_command(context: Context) -> str:
@@ -116,9 +142,10 @@ def client_command(context: Context) -> str:
 
 def load_client(command: str) -> tuple[Script, ClientApp]:
     """Run a script until it starts its client, and return the script and a ClientApp."""
-    script = Script(command)
     try:
-        script.run()
+        with chdir(PROJECT), own_hydra():
+            script = Script(command)
+            script.run()
     except ClientStarted as started:
         script.main_module = started.main_module
         return script, started.app

@@ -39,6 +39,45 @@ except Exception:
     print("no connection")
 """
 
+TEXT_PARTITION = """
+import flwr as fl
+from client import Regression
+from server import CONFIG, create_strategy, save
+
+
+def client_fn(context):
+    assert context.node_config["num-partitions"] == "3"
+    return Regression(["0", "1", "2"].index(context.node_config["partition-id"])).to_client()
+
+
+save(
+    fl.simulation.start_simulation(
+        client_fn=client_fn, num_clients=3, config=CONFIG, strategy=create_strategy()
+    )
+)
+"""
+
+# What @hydra.main does around a function: it takes the process's only slot, and may change folder.
+WITH_HYDRA = """
+import os, runpy, sys, types
+
+slot = types.SimpleNamespace(hydra=None)
+module = types.ModuleType("hydra.core.global_hydra")
+module.GlobalHydra = types.SimpleNamespace(instance=lambda: slot)
+slot = sys.modules.setdefault(module.__name__, module).GlobalHydra.instance()
+assert slot.hydra is None, "GlobalHydra is already initialized"
+slot.hydra = script = os.path.abspath(sys.argv.pop(1))
+before = os.getcwd()
+os.makedirs("outputs", exist_ok=True)
+os.chdir("outputs")
+try:
+    runpy.run_path(script, run_name="__main__")
+    assert slot.hydra == script
+finally:
+    slot.hydra = None
+    os.chdir(before)
+"""
+
 
 @pytest.fixture
 def project(tmp_path):
@@ -89,6 +128,34 @@ def test_sites_in_one_worker_have_their_own_modules(simulate, project, assert_ag
     config = "client='-m hospital.main {partition-id+1}'"
     simulate("--sites", "3", "--max-trainers", "1", "--run-config", config)
     assert_agrees_with_flower("server")
+
+
+def test_simulation_gets_its_partition_as_text(simulate, project, assert_agrees_with_flower):
+    (project / "texts.py").write_text(TEXT_PARTITION)
+    simulate("--sites", "3", "--max-trainers", "1", "--run-config", "simulation='texts.py'")
+    assert_agrees_with_flower("simulation")
+
+
+def test_server_and_client_may_both_use_hydra(simulate, project):
+    (project / "main.py").write_text(WITH_HYDRA)
+    config = "server='main.py server.py' client='main.py client.py {partition-id}'"
+    simulate("--sites", "3", "--max-trainers", "1", "--run-config", config)
+    assert (project / "outputs/history.json").exists()
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "server.start_server(config={'num_rounds': 3})",
+        "server.start_server('127.0.0.1:8080')",
+        "simulation.start_simulation(client_fn=print, num_clients=2, num_rounds=3)",
+    ],
+)
+def test_script_for_flower_0_is_rejected(simulate, project, call):
+    (project / "server.py").write_text(f"import flwr.simulation\nflwr.{call}")
+    output = simulate("--sites", "2", status=2)
+    assert "too old" in " ".join(output.split())
+    assert "Traceback" not in output
 
 
 @pytest.mark.parametrize(
