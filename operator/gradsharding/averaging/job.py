@@ -14,6 +14,7 @@ from gradsharding.averaging.settings import SHARDS, method_warnings
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ModelWarning, RoundFailed, UpdateError
 from gradsharding.formats.config_dtype import CONFIG_FILE, main_dtype, with_dtype
+from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER
 from gradsharding.formats.names import has_library_name, is_library_piece, weights_stem
 from gradsharding.formats.tensor_roles import spectral_vectors, statistics
 from gradsharding.formats.unnamed import LIST_POSITIONS
@@ -100,7 +101,7 @@ class Job:
             if is_folder and inputs.has_config:
                 self.configs = config_files(inputs.bucket.as_bucket(), spec)
                 self._warnings += config_warnings(inputs.bucket.as_bucket(), spec)
-            elif is_folder:
+            elif is_folder and DIFFUSERS_ADAPTER not in self.plan.metadata:  # it is the config
                 self._warnings.append(_NO_CONFIG)
         except RoundFailed as error:
             raise UpdateError(self._reworded(str(error))) from None

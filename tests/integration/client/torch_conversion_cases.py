@@ -83,6 +83,16 @@ def case_views_and_bfloat16(folder):
     assert_state(send(saved(state, folder / "a.pt"))[0], state)
 
 
+def case_second_name_of_a_shared_layer_is_reported(folder):
+    state = torch.nn.Sequential(MODEL[0], MODEL[0]).state_dict()
+    _, (warning,) = send(saved(state, folder / "shared.pth"))
+    assert warning.code == "TensorsLeftOut"
+    assert "'1.weight'" in warning.message
+    assert "load_aggregate" in warning.message
+    (folder / "config.json").write_text("{}")  # from which transformers restores the tie
+    assert not send(saved(state, folder / "pytorch_model.bin"))[1]
+
+
 def case_bare_tensor(folder):
     assert_state(send(saved(torch.ones(2), folder / "a.pt"))[0], {"array": torch.ones(2)})
 

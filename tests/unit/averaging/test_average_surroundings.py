@@ -69,6 +69,10 @@ def test_unreadable_adapter_config_fails_nothing(text):
     assert sdk.average(inputs, OUTPUT).warnings == ()
 
 
+def test_adapter_with_its_config_in_the_header_needs_no_config_file():
+    assert sdk.average([file("a", LORA, diffusers_metadata())], "out").warnings == ()
+
+
 def test_base_gives_its_adapter_config():
     base = file("base", LORA, diffusers_metadata())
     sdk.average([file("a", LORA)], OUTPUT, base=base, content="Weights")

@@ -230,3 +230,22 @@ def test_list_matches_the_names_of_savez(tmp_path):
     delta = save_update(ones, tmp_path / "delta.safetensors", num_examples=1, as_delta=model)
     assert list(load(delta)) == list(load(model))
     np.testing.assert_equal(load_aggregate(twelve_arrays(), delta, as_delta=True), ones)
+
+
+class KerasVariable:
+    """Has its dtype as text, and slices that NumPy cannot convert, as with the PyTorch backend."""
+
+    dtype = "float32"
+    shape = (2,)
+
+    def __array__(self, dtype=None, copy=None):
+        return np.array([1, 2], np.float32)
+
+    def __getitem__(self, index):
+        raise RuntimeError("the tensor requires grad")
+
+
+def test_keras_variables_are_saved_and_loaded(tmp_path):
+    path = save_update([KerasVariable()], tmp_path / "a.safetensors", num_examples=1)
+    (loaded,) = load_aggregate([KerasVariable()], path)
+    np.testing.assert_array_equal(loaded, np.array([1, 2], np.float32), strict=True)

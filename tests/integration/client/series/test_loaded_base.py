@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.adapters import ADAPTER, diffusers_metadata
 from support.memory_store import MemoryStore
 from support.stepped_series import POINTER, SteppedSeries, model_key, noise, update_key
 from support.sweeps import soak
@@ -37,14 +38,14 @@ each_transfer = pytest.mark.parametrize("compression", [None, "Int8"])
 def start(tmp_path):
     with MemoryStore() as store:
 
-        def start_series(compression=None, initial=INITIAL, **updates):
+        def start_series(compression=None, initial=INITIAL, metadata=None, **updates):
             series = SteppedSeries(store.bucket("federation"), tmp_path, updates=updates)
             spec = series.resource["spec"]
             spec["template"]["aggregation"] = {"method": "FedAdam"}
             spec["template"]["output"]["statePrefix"] = "{round}/state/"
             spec["compression"] = compression
             series.spec = parse_series(series.resource)
-            series.bucket.put(model_key(0), safetensors.numpy.save(initial))
+            series.bucket.put(model_key(0), safetensors.numpy.save(initial, metadata))
             series.publish()
             return series
 
@@ -92,6 +93,27 @@ def test_frozen_and_skipped_tensors_stay_exact_under_fedadam(start, tmp_path, co
     assert np.array_equal(final["mtp.fc.weight"], INITIAL["mtp.fc.weight"])
     assert (final["head"] > 1).all()
     assert series.messages == []
+
+
+@each_transfer
+def test_counter_that_a_frozen_batch_norm_lacks_is_carried(start, compression):
+    series = start(compression, INITIAL | {"norm.num_batches_tracked": np.array(7)})
+    client = series.client()
+    series.download(client)
+    client.upload(INITIAL | {"head": INITIAL["head"] + 1}, num_examples=1)
+    series.close(others=0)
+    assert stored(series, model_key(1))["norm.num_batches_tracked"] == 7
+
+
+@each_transfer
+def test_adapter_config_of_the_initial_model_reaches_every_output(start, compression):
+    series = start(compression, metadata=diffusers_metadata())
+    client = series.client()
+    for number in (1, 2):
+        tensors = loaded(series, client, np.float32)
+        client.upload(tensors | {"head": tensors["head"] + 1}, num_examples=1)
+        series.close(others=0)
+        assert ADAPTER.encode() in series.bucket.get(model_key(number))
 
 
 def test_corrected_weight_takes_the_step_but_rounds_to_the_trainers_value(tmp_path):
