@@ -95,9 +95,9 @@ def run_server(
                 return
             moment = "after the last round" if has_started else "before its strategy started"
             message = f"the ServerApp raised {type(error).__name__} {moment}: {error}"
-            # As in Python itself, sys.exit("why") needs no traceback.
-            is_explained = isinstance(error, SystemExit) and isinstance(error.code, str)
-            raise SetupError(message) from (None if is_explained else error)
+            if isinstance(error, SystemExit) and isinstance(error.code, str):
+                raise SetupError(message) from None  # Python shows no traceback for it either
+            raise SetupError(message) from error
     if not has_started:
         raise SetupError(
             "the ServerApp has no rounds to run: its main() must call strategy.start()."
