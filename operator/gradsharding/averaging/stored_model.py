@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from bisect import bisect_right
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ import numpy as np
 
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.formats.header import AdditionalFile
+from gradsharding.formats.metadata.loaders import json_fields
 from gradsharding.formats.tensor_roles import is_untrained
 from gradsharding_reducer.task import DTYPES
 
@@ -81,11 +81,7 @@ class StoredModel:
 
     def document(self, name: str) -> dict[str, Any]:
         """Parse a file as a JSON object. Anything else gives an empty one."""
-        try:
-            document = json.loads(self.file(name))
-        except (ValueError, RecursionError):
-            return {}
-        return document if isinstance(document, dict) else {}
+        return json_fields(self.file(name))
 
     def _read(self, start: int, length: int) -> bytes:
         files = (AdditionalFile(0, self.header.data_start), *self.header.further)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from gradsharding.abbreviation import and_more
 from gradsharding.formats.header import quoted
+from gradsharding.formats.tensor_roles import is_untrained
 from gradsharding_reducer.task import has_state
 
 TensorKind = tuple[str, str, tuple[int, ...]]
@@ -70,7 +71,12 @@ def difference(
         if exact is not None and name not in exact and has_state(own) and has_state(other):
             dtypes[name] = other, other
     kinds += _dtypes(dtypes)
-    return _message(kinds) or None
+    message = _message(kinds)
+    unshared = [(name, wanted[name][1]) for name in missing]
+    unshared += [(name, found[name][1]) for name in unexpected]
+    if unshared and all(is_untrained(name, shape) for name, shape in unshared):
+        message += " (a round can omit constants and counters with updates.tensors.exclude)"
+    return message or None
 
 
 def _renamed(

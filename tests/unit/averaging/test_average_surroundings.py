@@ -73,6 +73,13 @@ def test_adapter_with_its_config_in_the_header_needs_no_config_file():
     assert sdk.average([file("a", LORA, diffusers_metadata())], "out").warnings == ()
 
 
+def test_oversized_adapter_config_is_reported():
+    metadata = diffusers_metadata(target_modules=["to_q"] * 9000)
+    (warning,) = sdk.average([file("a", LORA, metadata)], OUTPUT).warnings
+    assert warning.code == "ConfigLeftOut"
+    assert ADAPTER in warning.message
+
+
 def test_base_gives_its_adapter_config():
     base = file("base", LORA, diffusers_metadata())
     sdk.average([file("a", LORA)], OUTPUT, base=base, content="Weights")

@@ -17,8 +17,9 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
-from gradsharding.formats.metadata.loaders import LOADER_KEYS
+from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER, LOADER_KEYS
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
+from gradsharding.formats.model_config import diffusers_meaning, encoded
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding_reducer.task import (
     DTYPES,
@@ -42,6 +43,9 @@ METADATA_BYTES = 64 * 1024
 
 RESERVED_PREFIX = "gradsharding."
 """Prefix of the metadata keys that are reserved for the round."""
+
+OVERSIZED_CONFIG = RESERVED_PREFIX + "oversized_config"
+"""Takes the place of an adapter config that ``passthrough`` drops, so that the round can warn."""
 
 
 class Tensor(NamedTuple):
@@ -283,7 +287,10 @@ def passthrough(metadata: Mapping[str, str]) -> dict[str, str]:
         key for key in metadata if not key.startswith(RESERVED_PREFIX) and key != NUM_EXAMPLES
     ]
     allowed.sort(key=lambda key: (key not in LOADER_KEYS, key))
-    return _within_limit({key: metadata[key] for key in allowed})
+    kept = _within_limit({key: metadata[key] for key in allowed})
+    if OVERSIZED_CONFIG in metadata or DIFFUSERS_ADAPTER in metadata.keys() - kept.keys():
+        kept[OVERSIZED_CONFIG] = ""
+    return kept
 
 
 def merge_metadata(
@@ -292,20 +299,29 @@ def merge_metadata(
     """Merge the clients' ``passthrough`` metadata, keeping the keys that have no conflict.
 
     A key that loaders need gets its most common value despite a conflict, since equal settings have
-    many spellings. The ``inherited`` entries of the starting model apply where no client has the key.
+    many spellings. A client that lacks an ``inherited`` entry of the starting model votes for it.
 
     If the result would exceed ``METADATA_BYTES``, those entries and then the most common keys take
     precedence, so that one client cannot crowd out what the others share. It is sorted by key.
     """
+    starting = dict(inherited or {})
     votes: dict[str, Counter[str]] = {}
     for header in headers:
-        for key, value in passthrough(header.metadata).items():
+        for key, value in (starting | passthrough(header.metadata)).items():
             votes.setdefault(key, Counter())[value] += 1
     kept = [key for key in votes if len(votes[key]) == 1 or key in LOADER_KEYS]
     kept.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
-    merged = dict(inherited or {})
-    merged |= {key: votes[key].most_common(1)[0][0] for key in kept}
-    return dict(sorted(_within_limit(merged).items()))
+    elected = {key: _most_common(key, votes[key], starting.get(key)) for key in kept}
+    return dict(sorted(_within_limit(starting | elected).items()))
+
+
+def _most_common(key: str, votes: Counter[str], inherited: str | None) -> str:
+    """Count all spellings of one adapter config together. The inherited value wins a tie."""
+    meanings = {value: encoded(diffusers_meaning({key: value})) for value in votes}
+    support = Counter(meanings[value] for value in votes.elements())
+    return max(
+        votes, key=lambda value: (support[meanings[value]], votes[value], value == inherited)
+    )
 
 
 def _within_limit(metadata: Mapping[str, str]) -> dict[str, str]:

@@ -74,7 +74,7 @@ class BaseModelPlan:
     vectors: tuple[StateVector, ...]
     patch: PatchOutput | None = None
     metadata: Mapping[str, str] = field(default_factory=dict, compare=False)
-    """The base's own. Not stored here: a secure round's plan adopts it for the output."""
+    """The base's own. Not stored here: the plan holds what the output inherits of it."""
 
     @property
     def written(self) -> tuple[StateVector | PatchOutput, ...]:

@@ -64,7 +64,7 @@ from gradsharding.rounds.collection.masked import match_masked, statement_of
 from gradsharding.rounds.collection.membership import RoundMembers
 from gradsharding.rounds.collection.memory.reading_room import ReadingRoom
 from gradsharding.rounds.collection.memory.tensor_limit import Tensors
-from gradsharding.rounds.collection.site_settings import SAMPLED_ALPHAS, read_settings
+from gradsharding.rounds.collection.site_settings import SAMPLED_ALPHAS, Settings, read_settings
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.secure.phases import FOLDER
 from gradsharding.secure.roster import Roster
@@ -171,6 +171,8 @@ class UpdateRules(NamedTuple):
     """In a secure round, the members whose masked updates count, and their weights."""
     best_metric: str | None = None
     """The metric to keep of an update that has too many."""
+    compares_settings: bool = True
+    """Masked values say nothing, and with noise a warning must not publish a site's values."""
 
 
 class CollectorLimits(NamedTuple):
@@ -260,6 +262,7 @@ class Collector:
             late,
             spec.secure.roster if spec.secure else None,
             best_metric=spec.best_metric,
+            compares_settings=spec.secure is None and aggregation.noise is None,
         )
         limits = CollectorLimits(max_listed, max_alphas=max_alphas)
         return Collector(bucket, updates.prefix, aggregation.weighting, rules, limits)
@@ -433,10 +436,11 @@ class Collector:
             meaning = marked_meaning(header.metadata)
             if candidate.configs:  # a loader would use these, whatever the header specifies
                 meaning = (meaning or {}) | self._reader.meaning(candidate)
-            objects = [UpdateObject(file.key, file.etag) for file in files or (info,)]
-            reader = UpdateReader(self._bucket, objects)
-            # The values of a masked update are noise.
-            settings = read_settings(header, reader, 0 if statement else self._limits.max_alphas)
+            settings: Settings = ()
+            if self._rules.compares_settings:
+                objects = [UpdateObject(file.key, file.etag) for file in files or (info,)]
+                reader = UpdateReader(self._bucket, objects)
+                settings = read_settings(header, reader, self._limits.max_alphas)
         except ObjectGone:
             return None
         except StoreRefused as error:

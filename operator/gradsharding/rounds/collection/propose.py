@@ -10,12 +10,12 @@ from gradsharding.documents.keys import prefix_of
 from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.formats import suffixes
 from gradsharding.formats.metadata.content import CONTENT
-from gradsharding.formats.metadata.loaders import loader_entries
+from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER, loader_entries
 from gradsharding.formats.model_config import difference, diffusers_meaning
 from gradsharding.formats.names import member_of
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.planning.inputs.dtypes import logical_dtypes
-from gradsharding.planning.inputs.layout import merge_metadata
+from gradsharding.planning.inputs.layout import METADATA_BYTES, OVERSIZED_CONFIG, merge_metadata
 from gradsharding.planning.inputs.participant import ExcludedUpdate, Participant
 from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.outputs.base_model import BaseModelPlan
@@ -38,6 +38,12 @@ SURPLUS = "maxCount was reached before it"
 
 SURPLUS_ROTATING = "maxCount was reached, and other updates rank higher in this round's rotation"
 """The same with ``selection: Rotating``."""
+
+_CONFIG_DROPPED = ModelWarning(
+    WarningCode.CONFIG_LEFT_OUT,
+    f"the output lacks {DIFFUSERS_ADAPTER}, which exceeds {METADATA_BYTES >> 10} KiB, so the adapter "
+    "may load at the wrong strength: copy that key from the header of the initial adapter",
+)
 
 
 def propose(
@@ -68,6 +74,10 @@ def propose(
     metadata = {**PYTORCH, **inherited} if is_private else merge_metadata(headers, inherited)
     if secure is not None and base_model is not None:  # masked files have none to pass on
         metadata = dict(base_model.metadata)
+    warnings = [*collected.warnings, *_adapter_warnings(inherited, collected)]
+    if OVERSIZED_CONFIG in {*metadata, *starting} and DIFFUSERS_ADAPTER not in metadata:
+        warnings.append(_CONFIG_DROPPED)
+    metadata.pop(OVERSIZED_CONFIG, None)
     if holds_deltas([accepted.update for accepted in chosen], ContentRules.of(spec)):
         metadata[CONTENT] = DELTAS
     dtypes: list[tuple[str, ...]] = [()] * len(chosen)
@@ -101,7 +111,7 @@ def propose(
         ignored=collected.ignored,
         base_model=base_model,
         split=split_as(collected.layout, headers, spec.output.key) if spec.output.split else (),
-        warnings=(*collected.warnings, *_adapter_warnings(inherited, collected)),
+        warnings=warnings,
         members=collected.attendance.members if collected.attendance else (),
         absent=collected.attendance.absent if collected.attendance else (),
         secure=secure,

@@ -10,6 +10,7 @@ from support.role_models import BASE, NOISE, aggregate, changes
 from support.round_kit import OUTPUT, PREFIX, checkpoint
 
 from gradsharding.client.sources.model_folder import config_metadata
+from gradsharding.planning.inputs.layout import OVERSIZED_CONFIG
 from gradsharding.rounds.state.warnings import warnings_in
 
 TWO = {"updates_minCount": 2, "updates_maxCount": 2}
@@ -66,6 +67,53 @@ def test_update_that_contradicts_the_starting_model_is_reported(bucket, platform
     fill(bucket, LORA, diffusers_metadata(lora_alpha=4), None, base_metadata=diffusers_metadata())
     message = warned(bucket, platform, **AFTER_MODEL)["ConfigMismatch"]
     assert "'lora_alpha' is 4 instead of 16" in message
+
+
+@pytest.mark.parametrize("others", [1, 2])
+def test_one_site_does_not_replace_the_config_that_others_inherit(bucket, platform, others):
+    usual = diffusers_metadata()
+    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), *[None] * others, base_metadata=usual)
+    aggregate(bucket, platform, **AFTER_MODEL)
+    assert output_metadata(bucket)[ADAPTER] == usual[ADAPTER]
+
+
+@pytest.mark.parametrize("odd", ["{", '{"r": 4}'])
+def test_incomparable_config_loses_to_one_in_several_spellings(bucket, platform, odd):
+    first = diffusers_metadata(target_modules=["to_q", "to_k"])
+    second = diffusers_metadata(target_modules=["to_k", "to_q"])
+    fill(bucket, LORA, {ADAPTER: odd}, first, second)
+    aggregate(bucket, platform, **TWO)
+    assert output_metadata(bucket)[ADAPTER] == first[ADAPTER]
+
+
+OVERSIZED = diffusers_metadata(target_modules=["to_q"] * 9000)
+
+
+@pytest.mark.parametrize(
+    ("own", "starting", "fields"),
+    [(OVERSIZED, None, {}), (None, OVERSIZED, AFTER_MODEL), (None, OVERSIZED, changes("FedAdam"))],
+)
+def test_oversized_adapter_config_is_reported(bucket, platform, own, starting, fields):
+    fill(bucket, LORA, own, own, base_metadata=starting)
+    assert ADAPTER in warned(bucket, platform, **fields)["ConfigLeftOut"]
+    assert not {ADAPTER, OVERSIZED_CONFIG} & output_metadata(bucket).keys()
+
+
+def test_round_with_noise_publishes_no_sites_alpha_or_setting(bucket, platform):
+    put(bucket, BASE, kohya_adapter([16]))
+    for alpha in (16, 4):
+        metadata = {"ss_base_model_version": f"private-{alpha}"}
+        put(bucket, f"{PREFIX}{alpha}.safetensors", kohya_adapter([alpha]), metadata)
+    assert warned(bucket, platform, **changes(**NOISE)) == {}
+
+
+@pytest.mark.parametrize("fields", [TWO, changes("FedAdam") | TWO])
+@pytest.mark.parametrize(("name", "has_remedy"), [("bn.num_batches_tracked", True), ("w", False)])
+def test_rejection_for_a_missing_counter_names_a_remedy(bucket, platform, fields, name, has_remedy):
+    fill(bucket, LORA | {name: np.array(7)})
+    put(bucket, f"{PREFIX}frozen.safetensors", LORA)
+    (rejected,) = aggregate(bucket, platform, **fields)["rejected"]
+    assert ("updates.tensors.exclude" in rejected["reason"]) == has_remedy
 
 
 def test_sample_of_alphas_includes_convolutions_in_any_file(bucket, platform):
