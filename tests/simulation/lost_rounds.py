@@ -80,11 +80,19 @@ class LostRounds:
         if number in self._exchanged:
             return "dropouts" if self._has_dropouts(number, declined) else None
         unusable = declined | ledger.rejected_late(number)
-        responded = unusable | ledger.delivered(number)
+        responded = unusable | ledger.delivered(number) | self._with_keys(number)
         has_responses = bool(unusable) and len(responded) >= ledger.current_quorum
-        if has_responses and world.attendance.deadlines_waited(number) >= 1 + MAX_RENEWALS:
+        share = 0.5 if world.series.secure else 1  # a secure round renews at half time
+        has_waited = world.attendance.deadlines_waited(number) >= share * (1 + MAX_RENEWALS)
+        if has_responses and has_waited:
             return "the limit on renewals"
         return None
+
+    def _with_keys(self, number):
+        """Return the sites that have sent their keys for a secure round."""
+        world = self._world
+        folder = f"{number}/updates/.secure/keys/"
+        return {name for name in world.sites if f"{folder}{name}.json" in world.ledger.objects}
 
     def _has_dropouts(self, number, declined):
         """Return whether a site has left, or is cut off without the runner's knowledge."""

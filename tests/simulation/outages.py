@@ -116,6 +116,9 @@ class Outages:
         prefix = UPDATES_PREFIX.match(key)
         if self.quota is None or prefix is None or not _is_large_write(operation, key):
             return False
+        has_survivors = f"{prefix[0]}.secure/update.json" in self._ledger.objects
+        if operation == "put_part" and has_survivors:
+            return False  # a secure round now probes with the size of a message, which still fits
         return len(self._ledger.stored_updates(int(prefix[1]))) >= self.quota
 
     def check_runner(self, name, operation, key):
