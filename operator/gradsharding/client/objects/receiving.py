@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import shutil
-import sys
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TextIO
+from typing import TYPE_CHECKING, NamedTuple, TextIO
 
 from gradsharding.client.connection.operations import read_range_into
 from gradsharding.client.connection.parallel import is_cancelled, run_all, stop_if_cancelled
@@ -35,12 +33,10 @@ if TYPE_CHECKING:
 
     from gradsharding.client.connection.access import Access
     from gradsharding.client.objects.options import DownloadOptions
+    from gradsharding.client.objects.verifying import Readable, Verifier
     from gradsharding.model_files.growing import GrowingFile
     from gradsharding.store.wire.response import Response
 
-
-_HASHED_BYTES = 256 << 10
-"""Small enough to stay in the CPU's cache between reading and hashing."""
 
 sync_data = getattr(os, "fdatasync", os.fsync)
 """Flush a file's data to disk. macOS and Windows have only the slower fsync."""
@@ -62,16 +58,6 @@ class Source(NamedTuple):
 def source_of(key: str, stored: Response, parts: Sequence[tuple[int, str]] = ()) -> Source:
     """Describe an object from the response to a HEAD request."""
     return Source(key, stored.size, stored.etag, parts, stored.has_md5_etag)
-
-
-class Readable(Protocol):
-    """The methods of a binary file that verification needs."""
-
-    def seek(self, offset: int, whence: int = ..., /) -> int:
-        """Move to an offset from the start or the end, and return the position."""
-
-    def read(self, size: int, /) -> bytes:
-        """Return up to ``size`` bytes, and none only at the end."""
 
 
 class Partial(ABC):
@@ -259,7 +245,7 @@ class PartialDownload:
         if (published := self._partial.published()) is None:
             return None
         with published as file:
-            checked = self._check(file, self._new_verifier())
+            checked = self._check(file, self._new_verifier(is_doubtful=True))
         return checked if checked != "length" else None
 
     def finish(self) -> str:
@@ -363,57 +349,16 @@ class PartialDownload:
         finally:
             self._verifying.release()
 
-    def _new_verifier(self) -> Verifier:
+    def _new_verifier(self, *, is_doubtful: bool = False) -> Verifier:
+        # Imported here, so that importing the client stays fast.
+        from gradsharding.client.objects.verifying import Verifier
+
         if self._source.has_md5_etag and not self._source.parts:
             return Verifier([(self._size, self._source.etag)], "md5")
-        return Verifier(self._source.parts)
+        return Verifier(self._source.parts, is_doubtful=is_doubtful)
 
     def _check(self, file: Readable, verifier: Verifier) -> str | None:
         """Return the kind of check that the file passed, or None if it failed."""
         if not (self._source.parts or self._source.has_md5_etag):
             return "length"
         return verifier.algorithm if verifier.finish(file) else None
-
-
-class Verifier:
-    """Compare a file with the sizes and digests of its parts, in one pass that can pause."""
-
-    def __init__(self, parts: Iterable[tuple[int, str]], algorithm: str = "sha256") -> None:
-        self.algorithm = algorithm
-        self._unmatched = deque(parts)
-        self._digest = hashlib.new(algorithm, usedforsecurity=False)
-        self._part_start = self._position = 0
-        self._differs = False
-
-    def update(self, block: bytes | memoryview) -> None:
-        """Add the file's next bytes."""
-        rest = memoryview(block)
-        while self._unmatched:
-            size, expected = self._unmatched[0]
-            taken = rest[: self._part_start + size - self._position]
-            self._digest.update(taken)
-            self._position += len(taken)
-            if self._position < self._part_start + size:
-                return
-            self._differs |= self._digest.hexdigest() != expected
-            self._unmatched.popleft()
-            self._part_start = self._position
-            rest = rest[len(taken) :]
-            self._digest = hashlib.new(self.algorithm, usedforsecurity=False)
-        self._differs |= len(rest) > 0
-
-    def matches(self) -> bool:
-        """Check whether the bytes so far are exactly the parts."""
-        self.update(b"")  # completes an empty part
-        return not (self._differs or self._unmatched)
-
-    def advance(self, file: Readable, end: int) -> None:
-        """Read on to offset ``end``, or to the first difference."""
-        file.seek(self._position)
-        while not self._differs and (block := file.read(min(end - self._position, _HASHED_BYTES))):
-            self.update(block)
-
-    def finish(self, file: Readable) -> bool:
-        """Read the rest, and check that the file consists of exactly the parts."""
-        self.advance(file, sys.maxsize)
-        return self.matches() and file.seek(0, os.SEEK_END) == self._position

@@ -13,8 +13,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from gradsharding.client.objects.receiving import Partial, Readable, Write, sync_data
+from gradsharding.client.objects.receiving import Partial, Write, sync_data
 from gradsharding.client.objects.shard_layout import Shard, ShardLayout
+from gradsharding.client.objects.verifying import Readable
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import StoreRefused
 from gradsharding.formats import safetensors

@@ -1,4 +1,4 @@
-"""Hash the bytes of an upload: MD5 for the store, and a cheaper fingerprint for this process."""
+"""Hash transfers: MD5 for the store, SHA-256 for models, and a cheap fingerprint for this process."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import ctypes
     from collections.abc import Iterable, Sequence
+
+    from gradsharding_reducer.kernels.sha256 import Kernel
 
 _KEY = os.urandom(16)
 
@@ -60,9 +62,18 @@ def md5_each(rows: Iterable[Sequence[bytes | memoryview]], count: int) -> list[s
     return [digest.hexdigest() for digest in digests]
 
 
+def sha256_kernel() -> Kernel | None:
+    """Return the kernel that computes several SHA-256 at once, or None if hashlib must do it."""
+    if (library := _kernels()) is None:
+        return None
+    from gradsharding_reducer.kernels.sha256 import preferred_kernel
+
+    return preferred_kernel(library)
+
+
 def _kernels() -> ctypes.CDLL | None:
     from gradsharding_reducer.kernels import library
 
-    with suppress(ValueError):  # an invalid setting for reducers must not fail an upload
+    with suppress(ValueError):  # an invalid setting for reducers must not fail a transfer
         return library()
     return None

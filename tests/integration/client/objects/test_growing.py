@@ -10,7 +10,7 @@ import pytest
 import safetensors.numpy
 
 from gradsharding.client import upload
-from gradsharding.client.objects.receiving import Verifier
+from gradsharding.client.objects.verifying import Verifier
 from gradsharding.errors import StoreUnreachable, UpdateError
 from gradsharding.model_files.growing import GrowingFile
 

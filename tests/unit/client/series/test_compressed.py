@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import gc
+import hashlib
 import json
 import os
 import shutil
@@ -128,6 +129,37 @@ def test_patched_download_into_a_folder_adds_the_config(series, client, tmp_path
 def test_client_that_is_behind_applies_several_patches(series, client):
     sizes = [series.close()["patch"]["bytes"] for _ in range(3)]
     assert series.download(client).bytes_received == sum(sizes)
+
+
+def close_in_parts(series, count):
+    """Close a round whose manifest lists so many parts that a site hashes them together."""
+    document = series.aggregate()
+    key = model_key(series.round)
+    body = series.bucket.get(key)
+    size = -(-len(body) // count)
+    parts = [body[start : start + size] for start in range(0, len(body), size)]
+    document["parts"] = [
+        {"bytes": len(part), "sha256": hashlib.sha256(part).hexdigest()} for part in parts
+    ]
+    series.bucket.put(f"{key}.manifest.json", json.dumps(document).encode())
+    series.advance()
+    return document["patch"]
+
+
+def test_patched_model_of_many_parts_is_verified(series, client):
+    for count in (8, 13):  # the second overwrites a spare file
+        patch = close_in_parts(series, count)
+        assert series.download(client).bytes_received == patch["bytes"]
+    assert series.messages == []
+
+
+def test_damaged_patch_of_a_model_of_many_parts_is_rejected(series, client):
+    patch = close_in_parts(series, 8)
+    bucket = series.bucket
+    bucket.store.write(bucket.name, PATCH, flip(bucket.get(PATCH)), patch["etag"], {})
+    done = series.download(client)
+    assert done.bytes_received == done.bytes + patch["bytes"]
+    assert series.model.read_bytes() == bucket.get(model_key(1))
 
 
 def test_client_that_is_far_behind_downloads_no_patch(series, client):

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from gradsharding.client.download import Downloaded
 from gradsharding.client.objects.options import DownloadOptions, Progress
-from gradsharding.client.objects.receiving import PartialDownload, Source, Verifier
+from gradsharding.client.objects.receiving import PartialDownload, Source
 from gradsharding.client.objects.shard_files import join_shards
+from gradsharding.client.objects.verifying import Verifier
 from gradsharding.client.series.lineage import Lineage, ModelVersion
 from gradsharding.client.series.state_folder import RESUMABLE, StateFolder
 from gradsharding.client.sources.checksums import checksum_of, new_checksum
@@ -109,7 +110,7 @@ class ModelCopy:
     ) -> str:
         """Download a patch, and meanwhile rebuild the copy, which must then have these parts.
 
-        Returns the checksum of the very bytes that were compared with the parts.
+        Returns the checksum of the bytes as they were computed, so any later damage shows.
         """
         patch = transfer.share()
         rebuilt = self._state.scratch / _FILE
@@ -121,19 +122,27 @@ class ModelCopy:
             with (
                 explain_full_disk(rebuilt, "for the patched model", needed=size),
                 replacing(rebuilt, sync=False, spare=self._state.take_spare()) as file,
+                # Without a buffer, which would read ahead into what the spare file held before.
+                Path(file.name).open("rb", buffering=0) as written,
                 closing(apply_patch(self.path, patch)) as chunks,
             ):
                 for chunk in chunks:
-                    verifier.update(chunk)
                     checksum.update(chunk)
                     file.write(chunk)
+                    if verifier.has_lanes:  # they read the file, so no part is held in memory
+                        file.flush()
+                        verifier.advance(written, file.tell())
+                    else:
+                        verifier.update(chunk)
                     progress(file.tell(), size)
 
         with patch.alongside(rebuild) as rebuilding:
             self.bytes_received += transfer.run()
         rebuilding.result()
         transfer.finish()  # a patch has no checksum: the rebuilt model is verified instead
-        if not verifier.matches():
+        with rebuilt.open("rb") as finished:
+            has_parts = verifier.finish(finished)
+        if not has_parts:
             remove_file(rebuilt)
             raise UpdateError("the rebuilt model does not have the checksums in the manifest")
         self._state.replace(rebuilt, self.path)
