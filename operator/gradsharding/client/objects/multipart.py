@@ -13,7 +13,6 @@ import threading
 import time
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import groupby
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,7 +20,6 @@ from typing import TYPE_CHECKING
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.operations import NEEDS_NEW_UPLOAD, IgnoreDenied, UploadLost
 from gradsharding.client.connection.parallel import run_all
-from gradsharding.client.sources.digests import md5_batch_size
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.store.s3.multipart import MIN_PART_BYTES, joined_etag
 from gradsharding.store.wire.gateway_limits import (
@@ -121,10 +119,14 @@ class MultipartUpload:
         self._cut(self._earlier_part_bytes(stored, journal) or own_part_bytes)
         if upload == self._issued:
             self._cover(stored, journal)
-        for number, etag in stored:
+        recognized_bytes = 0
+        for number, etag, md5 in self._with_own_md5s(stored):
             recorded = journal.md5_of(number, etag)
-            span = self._spans.get(number)
-            if span and self._to.content.md5(*span).hexdigest() == (recorded or etag):
+            if md5 == (recorded or etag):
+                if number not in reusable:
+                    start, end = self._spans[number]
+                    recognized_bytes += end - start
+                    self._writer.report_recognized(recognized_bytes)
                 reusable[number] = etag
             elif self._issued is None and (recorded or journal.is_empty):
                 # The upload has other content, and its writer may still be running. An unrecorded
@@ -134,6 +136,18 @@ class MultipartUpload:
             else:
                 doubtful.add(number)
         return {number: etag for number, etag in reusable.items() if number not in doubtful}
+
+    def _with_own_md5s(
+        self, stored: list[tuple[int, str]]
+    ) -> Iterator[tuple[int, str, str | None]]:
+        """Add to each stored part this content's MD5 for it, or None if it has no such part."""
+        spans = {number: self._spans[number] for number, _ in stored if number in self._spans}
+        hashed = self._to.content.part_md5s(spans)  # lazy, so another upload is rejected early
+        md5s: dict[int, str] = {}
+        for number, etag in stored:
+            if number in spans and number not in md5s:
+                _, md5s[number] = next(hashed)
+            yield number, etag, md5s.get(number)
 
     def _cut(self, part_bytes: int) -> None:
         self._to.part_bytes = part_bytes
@@ -225,15 +239,9 @@ class MultipartUpload:
         return errors[0] if errors else None
 
     def _batches(self, numbers: list[int]) -> Iterator[_Batch]:
-        # In a batch, the first part would wait until the last one is written.
-        size = 1 if self._to.content.is_growing else md5_batch_size()
-        spans = self._spans
-        for _, group in groupby(numbers, lambda number: spans[number][1] - spans[number][0]):
-            equal = list(group)
-            for at in range(0, len(equal), size):
-                yield _Batch(
-                    self._writer, {number: spans[number] for number in equal[at : at + size]}
-                )
+        spans = {number: self._spans[number] for number in numbers}
+        for batch in self._to.content.md5_batches(spans):
+            yield _Batch(self._writer, batch)
 
     def _send_part(self, upload: str, number: int, md5: str, journal: PartJournal) -> str:
         start, end = self._spans[number]

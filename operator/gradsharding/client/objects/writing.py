@@ -154,6 +154,17 @@ class Writer:
             self._reported = max(self._reported, self._done)
             self.options.progress(self._reported, self.destination.content.size)
 
+    def report_recognized(self, size: int) -> None:
+        """Report the bytes recognized so far in an interrupted upload, which can take minutes.
+
+        The upload may still prove to be another one, so only ``count`` reports the end.
+        """
+        total = self.destination.content.size
+        with self._lock:
+            if self._reported < size < total:
+                self._reported = size
+                self.options.progress(size, total)
+
     def _report(self, start: int, sent: int) -> None:
         """Report bytes that are sent but not yet stored. Only ``count`` reports the end."""
         size = self.destination.content.size

@@ -7,11 +7,11 @@ import os
 import threading
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from itertools import accumulate
+from itertools import accumulate, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from gradsharding.client.sources.digests import Fingerprint
+from gradsharding.client.sources.digests import Fingerprint, md5_batch_size, md5_each
 from gradsharding.errors import UpdateError
 from gradsharding.formats import FRONT_BYTES, HEADER_LIMIT, format_of, safetensors, suffixes
 from gradsharding.formats.metadata.encoding import as_update, check_marked
@@ -93,12 +93,26 @@ class Content(ABC):
             digest.update(block)
         return digest
 
+    def md5_batches(
+        self, spans: Mapping[int, tuple[int, int]]
+    ) -> Iterator[dict[int, tuple[int, int]]]:
+        """Group parts, in their order, into those that ``md5_each`` can hash together."""
+        # In a batch, the first part would wait until the last one is written.
+        size = 1 if self.is_growing or len(spans) == 1 else md5_batch_size()
+        for _, group in groupby(spans, lambda number: spans[number][1] - spans[number][0]):
+            equal = list(group)
+            for at in range(0, len(equal), size):
+                yield {number: spans[number] for number in equal[at : at + size]}
+
+    def part_md5s(self, spans: Mapping[int, tuple[int, int]]) -> Iterator[tuple[int, str]]:
+        """Yield the number and hexadecimal MD5 of each part, hashing one batch at a time."""
+        for batch in self.md5_batches(spans):
+            rows = zip(*(self.blocks(*span) for span in batch.values()), strict=True)
+            yield from zip(batch, md5_each(rows, len(batch)), strict=True)
+
     def etag(self, part_bytes: int) -> str:
         """Compute the ETag that this content gets when uploaded in parts of this size."""
-        spans = self.parts(part_bytes)
-        etags: dict[int, str] = {
-            number: self.md5(*span).hexdigest() for number, span in spans.items()
-        }
+        etags = dict(self.part_md5s(self.parts(part_bytes)))
         return etags[1] if len(etags) == 1 else joined_etag(etags)
 
 

@@ -1,0 +1,66 @@
+"""An upload recognizes its stored parts several at once, and reports that as progress."""
+
+import pytest
+from support.memory_store import MemoryStore
+from support.strict_s3 import AWS
+from support.strict_s3.memory import StrictMemoryS3
+from support.upload_client import Client, Interrupted
+
+from gradsharding.client import Store
+from gradsharding.client.sources.content import MemoryContent
+from gradsharding.client.sources.digests import md5_batch_size
+from gradsharding_reducer import kernels
+
+PART = 5 << 20
+
+
+@pytest.fixture
+def client(tmp_path):
+    """A client whose upload was interrupted after three of its four parts."""
+
+    def interrupt(done, _total):
+        if done >= 3 * PART:
+            raise Interrupted
+
+    with MemoryStore() as memory, StrictMemoryS3(memory.bucket("clients"), AWS) as front:
+        store = Store(front.endpoint, "clients", "access", "secret")
+        bucket = memory.bucket("clients")
+        client = Client(front, store, bucket, tmp_path, urls=False, part_bytes=PART)
+        client.write(3 * PART)
+        with pytest.raises(Interrupted):
+            client.upload(progress=interrupt)
+        yield client
+
+
+def test_each_recognized_part_is_reported(client):
+    seen = []
+    done = client.upload(progress=lambda count, _total: seen.append(count))
+    assert seen[:3] == [PART, 2 * PART, 3 * PART]
+    assert done.bytes_sent == done.bytes - 3 * PART
+    assert client.is_intact()
+
+
+def test_upload_of_other_content_is_reported_only_as_far_as_it_matches(client):
+    client.flip(2 * PART)
+    seen = []
+
+    def record(count, _total):
+        seen.append((count, len(client.requests("UploadPart"))))
+
+    client.front.reset()
+    done = client.upload(progress=record)
+    assert [count for count, sent in seen if not sent] == [PART, 2 * PART]
+    assert seen == sorted(seen)
+    assert done.bytes_sent == done.bytes
+    assert client.is_intact()
+
+
+@pytest.mark.parametrize("setting", ["auto", "numpy"])
+def test_parts_are_hashed_in_batches_of_equal_length(monkeypatch, setting):
+    monkeypatch.setenv(kernels.VARIABLE, setting)
+    content = MemoryContent([memoryview(bytes(range(251)) * 8)])
+    spans = content.parts(100)
+    del spans[3]
+    expected = [(number, content.md5(*span).hexdigest()) for number, span in spans.items()]
+    assert list(content.part_md5s(spans)) == expected
+    assert len(next(content.md5_batches(spans))) == md5_batch_size()
