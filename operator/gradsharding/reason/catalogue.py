@@ -449,7 +449,7 @@ class Reason(StrEnum):
 
     # Verification
 
-    EQUAL = "Equal", verification("The output is bit-identical to the reference.")
+    EQUAL = "Equal", verification("The output, or its sample, is bit-identical to the reference.")
     DIFFERENT = "Different", verification("The output differs. The message names the first element.")
     NO_MANIFEST = "NoManifest", verification("The round is unfinished or its manifest was deleted.")
     MANIFEST_UNREADABLE = "ManifestUnreadable", verification("The manifest is damaged or edited.")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations
 
 from gradsharding.errors import RoundFailed
@@ -13,7 +13,8 @@ from gradsharding.reason import Reason
 from gradsharding.verification import reference
 from gradsharding.verification.manifest import CommittedRound, UsedUpdate
 from gradsharding.verification.reading import Read, split_runs
-from gradsharding.verification.values import Values
+from gradsharding.verification.values import Values, verbatim
+from gradsharding.verification.workers import Fetch, Reader, Workers
 from gradsharding_reducer.task import DELTAS, WEIGHTS, Run
 
 
@@ -25,7 +26,8 @@ def measured_of(round_: CommittedRound) -> list[UsedUpdate]:
 
 def check_choice(
     round_: CommittedRound,
-    readers: Sequence[Callable[[Run], Values]],
+    workers: Workers,
+    readers: Sequence[Reader],
     layout: TensorLayout,
     elements: int,
 ) -> None:
@@ -38,14 +40,13 @@ def check_choice(
     parameters = round_.parameters
     document = round_.manifest.document
     candidates = measured_of(round_)
-    sums: list[list[float]] = [[] for i in range(len(readers)) for _ in readers[i + 1 :]]
-    for block in _tiles(layout, elements // len(readers)):
-        found = reference.squared_distances(block.dtype, [read(block) for read in readers])
-        for total, more in zip(sums, found, strict=True):
-            reference.extend_sum(total, more)
-    scores = reference.krum_scores(
-        [math.fsum(terms) for terms in sums], len(readers), int(parameters["byzantine"])
-    )
+
+    def measure(block: Run, fetch: Fetch) -> list[list[float]]:
+        return reference.squared_distances(block.dtype, list(fetch(block, readers)))
+
+    blocks = _tiles(layout, elements // len(readers))
+    distances = _sums(workers, measure, blocks, math.comb(len(readers), 2))
+    scores = reference.krum_scores(distances, len(readers), int(parameters["byzantine"]))
     chosen = reference.krum_choice(method.name, scores, **parameters)
     if {candidates[i].key for i in chosen} != {
         participant.key for participant in round_.participants
@@ -61,7 +62,8 @@ def check_choice(
 def measured_factors(
     round_: CommittedRound,
     max_norm: float,
-    readers: Sequence[Callable[[Run], Values]],
+    workers: Workers,
+    readers: Sequence[Reader],
     base: Read | None,
     layout: TensorLayout,
     elements: int,
@@ -70,14 +72,15 @@ def measured_factors(
 
     Raises RoundFailed if a norm or factor differs from the manifest.
     """
-    sums: list[list[float]] = [[] for _ in readers]
-    for block in _tiles(layout, elements):
-        from_base = base(block) if base is not None else None
-        for total, read in zip(sums, readers, strict=True):
-            reference.extend_sum(total, reference.squared_norm(block.dtype, read(block), from_base))
+
+    def measure(block: Run, fetch: Fetch) -> list[list[float]]:
+        from_base, clients = _base_and_clients(block, fetch, base, readers)
+        return [reference.squared_norm(block.dtype, client, from_base) for client in clients]
+
+    squares = _sums(workers, measure, _tiles(layout, elements), len(readers))
     factors = []
-    for terms, row in zip(sums, round_.manifest.document["participants"], strict=True):
-        norm = math.sqrt(math.fsum(terms))
+    for square, row in zip(squares, round_.manifest.document["participants"], strict=True):
+        norm = math.sqrt(square)
         factors.append(reference.clip_factor(norm, max_norm))
         if round_.manifest.noise_multiplier is not None:
             continue  # the manifest omits norms, which would leak what the noise hides
@@ -88,29 +91,70 @@ def measured_factors(
     return factors
 
 
+def recorded_factors(round_: CommittedRound, max_norm: float) -> list[float]:
+    """Derive each participant's clipping factor from its norm in the manifest, which is trusted.
+
+    Raises RoundFailed if the manifest's factor does not follow from that norm.
+    """
+    factors = []
+    for row in round_.manifest.document["participants"]:
+        norm = row.get("norm")
+        round_.require(isinstance(norm, int | float) and norm >= 0)
+        factor = reference.clip_factor(norm, max_norm)
+        if row.get("factor") != factor:
+            raise round_.modified(f"the factor of {row['key']} does not follow from its norm")
+        factors.append(factor)
+    return factors
+
+
 def measured_gram(
-    readers: Sequence[Callable[[Run], Values]],
+    workers: Workers,
+    readers: Sequence[Reader],
     base: Read | None,
     layout: TensorLayout,
     elements: int,
 ) -> list[list[float]]:
     """Derive the deltas' inner products from norms and distances, which round as the round's did."""
     pairs = list(combinations(range(len(readers)), 2))
-    norm_terms: list[list[float]] = [[] for _ in readers]
-    distance_terms: list[list[float]] = [[] for _ in pairs]
-    for block in _tiles(layout, elements // len(readers)):
-        from_base = base(block) if base is not None else None
-        clients = [read(block) for read in readers]
-        for total, client in zip(norm_terms, clients, strict=True):
-            reference.extend_sum(total, reference.squared_norm(block.dtype, client, from_base))
-        found = reference.squared_distances(block.dtype, clients)
-        for total, more in zip(distance_terms, found, strict=True):
-            reference.extend_sum(total, more)
-    norms = [math.fsum(terms) for terms in norm_terms]
+
+    def measure(block: Run, fetch: Fetch) -> list[list[float]]:
+        from_base, bodies = _base_and_clients(block, fetch, base, readers)
+        clients = list(bodies)
+        squares = [reference.squared_norm(block.dtype, client, from_base) for client in clients]
+        return squares + reference.squared_distances(block.dtype, clients)
+
+    blocks = _tiles(layout, elements // len(readers))
+    sums = _sums(workers, measure, blocks, len(readers) + len(pairs))
+    norms = sums[: len(readers)]
+    distances = sums[len(readers) :]
     gram = [[norm] * len(norms) for norm in norms]  # only the diagonal stays
-    for (i, j), terms in zip(pairs, distance_terms, strict=True):
-        gram[i][j] = gram[j][i] = (norms[i] + norms[j] - math.fsum(terms)) / 2
+    for (i, j), distance in zip(pairs, distances, strict=True):
+        gram[i][j] = gram[j][i] = (norms[i] + norms[j] - distance) / 2
     return gram
+
+
+def _base_and_clients(
+    block: Run, fetch: Fetch, base: Read | None, readers: Sequence[Reader]
+) -> tuple[bytes | None, Iterator[Values]]:
+    if base is None:
+        return None, fetch(block, readers)
+    bodies = fetch(block, [base, *readers])
+    return verbatim(next(bodies)), bodies
+
+
+def _sums(
+    workers: Workers,
+    measure: Callable[[Run, Fetch], list[list[float]]],
+    blocks: Iterable[Run],
+    count: int,
+) -> list[float]:
+    """Evaluate ``count`` sums exactly. ``measure`` returns a block's terms for each of them."""
+    sums: list[list[float]] = [[] for _ in range(count)]
+    with workers.map(measure, blocks) as results:
+        for found in results:
+            for terms, more in zip(sums, found, strict=True):
+                reference.extend_sum(terms, more)
+    return [math.fsum(terms) for terms in sums]
 
 
 def _tiles(layout: TensorLayout, elements: int) -> Iterator[Run]:

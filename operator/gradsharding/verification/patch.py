@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from gradsharding.errors import RoundFailed, UpdateError
 from gradsharding.formats import UpdateHeader
@@ -42,7 +42,6 @@ class Patch:
         self._layout = layout
         self._encodings = encodings
         self._starts = {tensor.name: tensor.start for tensor in header.tensors}
-        self.size = info.size - header.data_start
         self.borders = frozenset(
             at
             for tensor in layout.combined
@@ -55,8 +54,15 @@ class Patch:
         """Return the quantization of a block, or None if the patch holds the model's bytes."""
         return self._encodings.get(self._layout.tensor_at(block.start).name)
 
+    def size(self, blocks: Sequence[Run]) -> int:
+        """Return the bytes that the patch has for these blocks."""
+        return sum(span.end - span.start for span in map(self._span, blocks))
+
     def read(self, block: Run) -> bytes:
         """Implement ``Compared``."""
+        return read_output_block(self._output, self._info, self._data_start, self._span(block))
+
+    def _span(self, block: Run) -> Run:
         tensor = self._layout.tensor_at(block.start)
         encoding = self.encoding(block)
         start = block.start - tensor.start
@@ -64,8 +70,8 @@ class Patch:
         if encoding is not None:
             width = DTYPES[block.dtype]
             start, end = (quantized.encoded_bytes(encoding, at // width) for at in (start, end))
-        at = self._data_start + self._starts[tensor.name]
-        return read_output_block(self._output, self._info, at, Run("U8", start, end))
+        at = self._starts[tensor.name]
+        return Run("U8", at + start, at + end)
 
     def difference(self, block: Run, at: int, actual: bytes, expected: bytes) -> FirstDifference:
         """Implement ``Compared``. A scale or sign has the position of its block's first element."""

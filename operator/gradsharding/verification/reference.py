@@ -33,6 +33,8 @@ _NUMPY = {
     "U64": "<u8", "U32": "<u4", "U16": "<u2", "U8": "u1", "BOOL": "u1",
 }  # fmt: skip
 
+_EXPONENT_BITS = np.uint64(0x7FF << 52)
+
 
 def capped(weights: Sequence[int], share: float) -> list[int]:
     """Cap the weights at the largest limit for which none exceeds ``share`` of their sum.
@@ -92,8 +94,9 @@ def _mean(
     scaled = _scaled(weights, factors)
     total = scaled[0] * widen(dtype, next(clients))
     for weight, data in zip(scaled[1:], clients, strict=True):
-        total = total + weight * widen(dtype, data)
-    return total / np.float64(sum(weights))
+        total += weight * widen(dtype, data)
+    total /= np.float64(sum(weights))
+    return total
 
 
 def _scaled(weights: Sequence[int], factors: Sequence[float] | None) -> list[np.float64]:
@@ -393,14 +396,15 @@ def widen(dtype: str, data: Values) -> NDArray[np.float64]:
         return data.values
     if dtype == "BF16":  # the upper half of a float32
         upper = np.frombuffer(data, "<u2").astype(np.uint32)
-        return (upper << np.uint32(16)).view(np.float32).astype(np.float64)
+        upper <<= np.uint32(16)
+        return upper.view(np.float32).astype(np.float64)
     return np.frombuffer(data, _NUMPY[dtype]).astype(np.float64)
 
 
 def narrow(dtype: str, mean: NDArray[np.float64]) -> bytes:
     """Round NaN-free float64 once to the dtype, ties to even, and return little-endian bytes."""
     if dtype == "BF16":
-        return _to_bfloat16(mean).tobytes()
+        return _to_bfloat16(np.asarray(mean, np.float64)).tobytes()
     rounded: NDArray[Any] = np.rint(mean) if dtype[0] in "IU" else mean
     return rounded.astype(_NUMPY[dtype]).tobytes()
 
@@ -410,10 +414,14 @@ def _to_bfloat16(mean: NDArray[np.float64]) -> NDArray[np.uint16]:
 
     Scaling by powers of two is exact, so only ``rint`` rounds.
     """
-    # C leaves the exponent of an infinity unspecified.
-    _, exponent = np.frexp(np.where(np.isinf(mean), 0.0, mean))
-    unit = np.maximum(exponent - 8, -133)
-    nearest = np.ldexp(np.rint(np.ldexp(mean, -unit)), unit)
+    # Without its sign and fraction, a float64 is the largest power of two in its magnitude.
+    power = (mean.view(np.uint64) & _EXPONENT_BITS).view(np.float64)
+    # The upper limit keeps the unit of an infinity finite.
+    unit = power.clip(2.0**-126, 2.0**128)
+    unit *= 2.0**-7
+    nearest = mean / unit
+    np.rint(nearest, out=nearest)
+    nearest *= unit
     # Each value is exactly a float32 whose lower half is zero.
     upper: NDArray[np.uint16] = (nearest.astype("<f4").view("<u4") >> np.uint32(16)).astype("<u2")
     return upper
@@ -421,8 +429,10 @@ def _to_bfloat16(mean: NDArray[np.float64]) -> NDArray[np.uint16]:
 
 def first_difference(left: bytes, right: bytes) -> int | None:
     """Return the index of the first differing byte of two equally long strings, or None."""
+    if left == right:
+        return None
     different = np.frombuffer(left, np.uint8) != np.frombuffer(right, np.uint8)
-    return int(different.argmax()) if different.any() else None
+    return int(different.argmax())
 
 
 def element(dtype: str, data: bytes) -> str:

@@ -22,11 +22,13 @@ class StateVectors(NamedTuple):
     """The vectors of the previous round. Those missing at the end count as zeros."""
     written: Sequence[CheckedOutput] = ()
 
-    @property
-    def size(self) -> int:
-        """Total bytes of their data."""
+    def size(self, runs: Sequence[Run]) -> int:
+        """Return the bytes that all vectors have for these runs of the model."""
+        if not self.written:
+            return 0
+        spans = map(self.written[0].span, runs)
         count = len(self.before) + len(self.written)
-        return count * self.written[0].layout.size if self.written else 0
+        return count * sum(span.end - span.start for span in spans)
 
 
 def state_of(round_: CommittedRound, layout: TensorLayout) -> StateVectors:

@@ -24,3 +24,8 @@ def verbatim(data: Values) -> bytes:
     """Return elements that are never encoded, such as integers or the tensors of a base model."""
     assert not isinstance(data, Decoded)
     return data
+
+
+def stored_bytes(data: Values) -> int:
+    """Return the size of the elements in the store."""
+    return data.stored if isinstance(data, Decoded) else len(data)

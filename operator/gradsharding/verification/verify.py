@@ -1,27 +1,22 @@
 """Recompute a committed output from the updates in its manifest and compare it bit by bit.
 
-Data is processed in blocks, so memory use depends on neither model size nor number of updates.
+Each thread holds one block, so memory use depends on neither model size nor number of updates.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice, pairwise
-from typing import TypeVar
+from random import Random, SystemRandom
 
 from gradsharding.custom_methods.method_file import Reference
 from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.reason import WarningCode
 from gradsharding.store import Bucket, ObjectInfo
-from gradsharding.verification import quantized, reference
+from gradsharding.verification.comparison import ComparedBlock, Comparison, compare_copy
 from gradsharding.verification.custom import custom_step, function_of
-from gradsharding.verification.expected import Block, Expected
+from gradsharding.verification.expected import Expected
 from gradsharding.verification.manifest import CommittedRound, UsedUpdate
 from gradsharding.verification.measured import (
     check_choice,
@@ -29,29 +24,21 @@ from gradsharding.verification.measured import (
     measured_gram,
     measured_of,
     noise_of,
+    recorded_factors,
 )
-from gradsharding.verification.outputs import CheckedOutput, Compared
+from gradsharding.verification.outputs import CheckedOutput
 from gradsharding.verification.outputs import FirstDifference as FirstDifference
 from gradsharding.verification.patch import patch_of
-from gradsharding.verification.reading import (
-    Read,
-    model_reader,
-    plain_reader,
-    split_runs,
-    update_reader,
-)
-from gradsharding.verification.roles import Role, roles_of, shared_bytes
+from gradsharding.verification.reading import model_reader, plain_reader, split_runs, update_reader
+from gradsharding.verification.roles import roles_of
+from gradsharding.verification.sampling import Sample, Trusted, trusted_by_sample
+from gradsharding.verification.scope import Scope
 from gradsharding.verification.state import state_of
-from gradsharding.verification.values import Decoded, Values, verbatim
+from gradsharding.verification.workers import Watch, Workers, default_threads
 from gradsharding_reducer.methods.base import Shape
-from gradsharding_reducer.task import Run
 
-READS_AHEAD = 4
-
-Body = TypeVar("Body", bound=Values)
-
-Watch = Callable[[int, int], None]
-"""Callback receiving (bytes_read, total_bytes)."""
+MAX_HELD_BLOCKS = 8
+"""The most full blocks that a thread holds. A mean of more updates adds them as they arrive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +50,14 @@ class Verified:
         bytes_read: Bytes of tensor data read from the store.
         output: The verified object.
         difference: The first difference, or None if all bits are equal.
+        sample: What was checked, or None if no sample was requested.
     """
 
     participants: int
     bytes_read: int
     output: ObjectInfo
     difference: FirstDifference | None
+    sample: Sample | None = None
 
 
 def verify(
@@ -81,6 +70,9 @@ def verify(
     noise_secret: bytes | None = None,
     method_file: Reference | None = None,
     argument: str = "method",
+    sample: float | None = None,
+    random: Random | None = None,
+    threads: int | None = None,
 ) -> Verified:
     """Compare an output, its state and its patch with the reference, up to the first difference.
 
@@ -88,13 +80,16 @@ def verify(
         updates: The bucket that contains the updates.
         output: The bucket that contains the output and its manifest.
         key: The output's key.
-        watch: Callback receiving (bytes_read, total_bytes).
-        block_elements: Elements to compare at a time. The default is 8 MiB as float64, of which
-            NumPy holds three copies. Methods that hold all updates at once get four times as many
-            elements, divided among the updates, so that reads do not become too short.
+        watch: Callback receiving (bytes_read, total_bytes), in the caller's thread.
+        block_elements: Elements that a thread compares at a time. The default is 8 MiB as float64.
+            Methods that hold all updates at once get four times as many elements, divided among
+            the updates, so that reads do not become too short.
         noise_secret: The secret of a round that added noise.
         method_file: The file of a round's custom method. No other code is ever loaded.
         argument: How messages name ``method_file``.
+        sample: The percentage of the model to compare, above 0. None and 100 check everything.
+        random: Chooses the sample. Nobody who wrote the output can predict the default.
+        threads: The number of blocks to compare at once. The default depends on the cores.
 
     Returns:
         The result, including the first difference if there is one.
@@ -103,13 +98,16 @@ def verify(
         RoundFailed: The output cannot be verified. The reason is NoManifest, ManifestUnreadable,
             MethodUnknown, NoOutput, ForeignOutput, OutputChanged, NoiseSecretNeeded, UpdateGone
             or UpdateUnreadable.
-        ResourceError: ``method_file`` is missing or not the round's, or its function fails.
+        ResourceError: ``method_file`` is missing or not the round's, or its function fails. Or
+            the round cannot be verified by a sample.
         StoreError: A request to the store failed.
     """
     round_ = CommittedRound(output, key)
     manifest = round_.manifest
     participants = round_.participants
     method = round_.method
+    percent = None if sample == 100 else sample
+    trusted = () if percent is None else trusted_by_sample(round_)
     function = function_of(round_, method_file, argument)
     info = round_.stat(key, "although its manifest does: rerun the round")
     header, read_model = model_reader(round_, info)
@@ -148,157 +146,80 @@ def verify(
     if max_norm is not None:
         planned = replace(layout, statistics=roles.statistics, quantized=roles.quantized)
         noise = noise_of(round_, planned, max_norm, noise_secret)
-    has_norms = max_norm is not None or method.needs_gram
+    step = block_elements
+    if method.shape is Shape.GATHER:
+        step = 4 * block_elements // len(participants) + 1
+    whole = Scope.whole(layout, roles, patch, step)
+    scope = whole
+    if percent is not None:
+        scope = whole.sampled(percent, block_elements, random or SystemRandom())
+    has_norms = (max_norm is not None or method.needs_gram) and Trusted.NORMS not in trusted
+    checks_choice = method.chooses and Trusted.SELECTION not in trusted
     center = base if has_norms and not deltas else None
-    candidates = [*map(open_update, measured_of(round_))] if method.chooses else []
+    candidates = [*map(open_update, measured_of(round_))] if checks_choice else []
     measured = [*candidates, *(clients if has_norms else ())]
+    runs = scope.aggregated_runs
     to_read = (
-        sum(update.size(layout.runs) for update in clients)
+        sum(update.size(runs) for update in clients)
         + sum(update.size(roles.measured.runs) for update in measured)
         + (roles.measured.bytes_combined if center else 0)
-        + layout.size * (2 if base else 1)
-        + state.size
-        + (patch.size if patch else 0)
+        + scope.size * (2 if base else 1)
+        + state.size(runs)
+        + (patch.size(runs) if patch else 0)
     )
-    counter = ReadCounter(to_read, watch)
+    workers = Workers(threads or default_threads(), to_read, watch)
+    tally = _Tally()
+
+    def result() -> Verified:
+        checked = None if sample is None else Sample(sample, tally.equal_bytes, whole.size, trusted)
+        return Verified(len(participants), workers.bytes_read, info, tally.difference, checked)
+
     if layout.copied and base:
-        found = _changed_copy(model, base, counter, block_elements)
-        if found is not None:
-            return Verified(len(participants), counter.bytes_read, info, found)
-    if method.chooses:
-        readers = [counter.reader(update.read) for update in candidates]
-        check_choice(round_, readers, roles.measured, 4 * block_elements)
-    readers = [counter.reader(update.read) for update in clients]
-    origin = None if center is None else counter.reader(center)
+        copied = split_runs(scope.copied, block_elements)
+        with workers.map(partial(compare_copy, model, base), copied) as found:
+            tally.add(found)
+        if tally.difference is not None:
+            return result()
+    if checks_choice:
+        readers = [update.read for update in candidates]
+        check_choice(round_, workers, readers, roles.measured, 4 * block_elements)
+    readers = [update.read for update in clients]
     gram = []
     if method.needs_gram:
-        gram = measured_gram(readers, origin, roles.measured, 4 * block_elements)
+        gram = measured_gram(workers, readers, center, roles.measured, 4 * block_elements)
     custom = None if function is None else custom_step(updates, round_, function, gram)
     factors = None
-    if max_norm is not None:
+    if max_norm is not None and Trusted.NORMS in trusted:
+        factors = recorded_factors(round_, max_norm)
+    elif max_norm is not None:
         factors = measured_factors(
-            round_, max_norm, readers, origin, roles.measured, block_elements
+            round_, max_norm, workers, readers, center, roles.measured, block_elements
         )
-    is_fresh = [not participant.staleness for participant in participants]
-    has_stale = not all(is_fresh)
-    if has_stale:
+    if any(participant.staleness for participant in participants):
         clipping = zip(factors or [1.0] * len(participants), participants, strict=True)
         factors = [factor * participant.discount for factor, participant in clipping]
     expected = Expected(method, round_.parameters, weights, deltas, factors, noise, patch, custom)
-    before = [base, *state.before] if base else []
-    written: list[Compared] = [model, *state.written, *([patch] if patch else [])]
-    reads = [
-        *before,
-        *(update.read for update in clients),
-        *(compared.read for compared in written),
-    ]
-    step = (
-        4 * block_elements // len(participants) + 1
-        if method.shape is Shape.GATHER
-        else block_elements
-    )
-    step += -step % quantized.BLOCK if patch else 0
-    borders = sorted(patch.borders) if patch else []
-
-    def blocks() -> Iterator[tuple[Run, Role]]:
-        for run, role in roles.runs:
-            yield from ((block, role) for block in split_runs(_split(run, borders), step))
-
-    jobs = (partial(read, block) for block, _ in blocks() for read in reads)
-    with closing(_prefetched(jobs)) as ahead:
-        bodies = counter.each(ahead)
-        for block, role in blocks():
-            earlier = [*map(verbatim, islice(bodies, len(before)))]
-            values = islice(bodies, len(clients))
-            if role is Role.QUANTIZED:
-                named = zip(participants, values, strict=True)
-                due = Block(shared_bytes(round_, layout, block, named, next(iter(earlier), None)))
-            elif role is Role.FROZEN:
-                deque(values, maxlen=0)  # skip them
-                due = Block(earlier[0] if earlier else bytes(block.end - block.start))
-            elif mean and role is Role.STATISTIC:
-                due = expected.absolute(block, values)
-            elif has_stale and (role is Role.STATISTIC or not reference.is_float(block.dtype)):
-                due = expected.of_fresh(block, values, earlier, is_fresh)
-            elif role is Role.STATISTIC:
-                due = expected.statistic(block, values, earlier)
-            else:
-                due = expected.combined(block, values, earlier)
-            spans = (vector.span(block) for vector in state.written)
-            kept = due.state[: len(state.written)]
-            vectors = kept or [bytes(span.end - span.start) for span in spans]
-            patched = [due.patch or due.model] if patch else []
-            for compared, wanted in zip(written, [due.model, *vectors, *patched], strict=True):
-                actual = verbatim(next(bodies))
-                at = reference.first_difference(actual, wanted)
-                if at is not None:
-                    found = compared.difference(block, at, actual, wanted)
-                    return Verified(len(participants), counter.bytes_read, info, found)
-    return Verified(len(participants), counter.bytes_read, info, None)
+    fits_in_memory = len(clients) * step <= MAX_HELD_BLOCKS * block_elements
+    # A custom method divides a block itself, into calls of the reducer's width.
+    uses_chunks = fits_in_memory and custom is None
+    comparison = Comparison(round_, expected, readers, base, state, model, uses_chunks)
+    # Nothing promises that a user's function can run in several threads.
+    with workers.map(comparison.compare, scope.blocks(), is_thread_safe=custom is None) as found:
+        tally.add(found)
+    return result()
 
 
-class ReadCounter:
-    """Count the bytes that are read and report each increase."""
+@dataclass(slots=True)
+class _Tally:
+    """The model's bytes that were found equal, and the difference that ended the comparison."""
 
-    def __init__(self, total: int, watch: Watch) -> None:
-        self.bytes_read = 0
-        self._total = total
-        self._watch = watch
+    equal_bytes: int = 0
+    difference: FirstDifference | None = None
 
-    def each(self, bodies: Iterable[Body]) -> Iterator[Body]:
-        """Yield the bodies, counting each as it is consumed."""
-        for body in bodies:
-            self._add(body)
-            yield body
-
-    def reader(self, read: Callable[[Run], Body]) -> Callable[[Run], Body]:
-        """Wrap a reader so that its bytes are counted."""
-
-        def counted(block: Run) -> Body:
-            body = read(block)
-            self._add(body)
-            return body
-
-        return counted
-
-    def _add(self, body: Values) -> None:
-        self.bytes_read += body.stored if isinstance(body, Decoded) else len(body)
-        self._watch(self.bytes_read, self._total)
-
-
-def _changed_copy(
-    model: CheckedOutput, base: Read, counter: ReadCounter, elements: int
-) -> FirstDifference | None:
-    """Find the first element that differs from the base among the tensors copied from it."""
-    blocks = list(split_runs(model.layout.copied_runs, elements))
-    jobs = (partial(read, block) for block in blocks for read in (base, model.read))
-    with closing(_prefetched(jobs)) as ahead:
-        bodies = counter.each(ahead)
-        for block in blocks:
-            wanted = next(bodies)
-            actual = next(bodies)
-            at = reference.first_difference(actual, wanted)
-            if at is not None:
-                return model.difference(block, at, actual, wanted)
-    return None
-
-
-def _split(run: Run, borders: Sequence[int]) -> list[Run]:
-    """Split a run at those of the sorted offsets that lie inside it."""
-    inside = borders[bisect_right(borders, run.start) : bisect_left(borders, run.end)]
-    return [Run(run.dtype, *ends) for ends in pairwise([run.start, *inside, run.end])]
-
-
-def _prefetched(jobs: Iterable[Callable[[], Body]]) -> Generator[Body]:
-    """Yield the jobs' results in order, running ``READS_AHEAD`` of them concurrently."""
-    pool = ThreadPoolExecutor(READS_AHEAD, thread_name_prefix="verify")
-    waiting: deque[Future[Body]] = deque()
-    try:
-        for job in jobs:
-            waiting.append(pool.submit(job))
-            if len(waiting) > READS_AHEAD:
-                yield waiting.popleft().result()
-        while waiting:
-            yield waiting.popleft().result()
-    finally:
-        pool.shutdown(cancel_futures=True)
+    def add(self, compared: Iterable[ComparedBlock]) -> None:
+        """Count blocks up to the first that differs."""
+        for block, difference in compared:
+            if difference is not None:
+                self.difference = difference
+                return
+            self.equal_bytes += block.end - block.start

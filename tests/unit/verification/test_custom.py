@@ -255,3 +255,10 @@ def test_changed_line_ends_are_named(bucket, aggregate, path, old, new, named):
         difference(bucket, path)
     with pytest.raises(MethodUnavailable, match=f"line ends.* {named}"):
         load(declared, path)
+
+
+def test_sample_is_refused_if_the_function_takes_gram(bucket, aggregate, path):
+    fill(bucket)
+    aggregate(path)
+    with pytest.raises(ResourceError, match="gram"):
+        difference(bucket, path, sample=10)

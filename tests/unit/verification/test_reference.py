@@ -104,3 +104,20 @@ def test_extend_sum_compacts_exactly():
         assert len(terms) < MAX_SUM_TERMS + 3000
     assert len(terms) < 10_000
     assert math.fsum(terms) == math.fsum(itertools.chain.from_iterable(blocks))
+
+
+def test_bf16_rounds_every_value_and_every_tie():
+    bits = np.arange(0x7F80, dtype="<u2")  # all finite values without a sign
+    values = reference.widen("BF16", bits.tobytes())
+    ties = (values + np.append(values[1:], 2.0**128)) / 2
+    cases = [
+        (values, bits),
+        (np.nextafter(ties, 0), bits),
+        (ties, bits + bits % 2),
+        (np.nextafter(ties, np.inf), bits + 1),
+        (np.array([5e-324, 1e308, np.inf]), np.array([0, 0x7F80, 0x7F80], "<u2")),
+    ]
+    with np.errstate(over="ignore"):
+        for exact, rounded in cases:
+            assert reference.narrow("BF16", exact) == rounded.tobytes()
+            assert reference.narrow("BF16", -exact) == (rounded | 0x8000).tobytes()

@@ -24,6 +24,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding verify series.yaml --round 3
 
+  gradsharding verify series.yaml --sample 5
+
   gradsharding verify trial
 
   gradsharding verify series.yaml --method fednova.py
@@ -48,6 +50,15 @@ def verify(
         ),
     ] = None,
     method: CustomMethodFile = None,
+    sample: Annotated[
+        float | None,
+        typer.Option(
+            "--sample",
+            metavar="PERCENT",
+            help="Recompute only this share of the model, in random parts that differ between "
+            "runs. Default: check everything.",
+        ),
+    ] = None,
 ) -> int:
     """Recompute a finished round's output from the updates in its manifest, and compare it bit for
     bit."""
@@ -58,19 +69,24 @@ def verify(
         from gradsharding.cli.sources import opened_source
         from gradsharding.cli.ui.display import byte_bar
         from gradsharding.cli.ui.terminal import format_bytes, print_error, print_json, print_table
-        from gradsharding.sdk.inspection.verify import execute_verify
+        from gradsharding.sdk.inspection.verify import check_sample, execute_verify
         from gradsharding.sdk.session.round_choice import checked_resource
 
+        check_sample("--sample", sample)
         with opened_source(round_file, runtime) as source:
             resource = checked_resource(source.resource, source.runtime, number, output_key)
             bar = byte_bar("comparing with plain numpy")
-            result = execute_verify(resource, source.runtime, wiring.verify, bar, number=number)
+            result = execute_verify(
+                resource, source.runtime, wiring.verify, bar, number=number, sample=sample
+            )
     if as_json:
         print_json(result.to_dict())
     elif result.succeeded:
         read = f"{format_bytes(result.bytes_read)} in {result.seconds:.1f} s"
         round_rows = [] if result.round is None else [("round", str(result.round))]
-        print_table([*round_rows, ("equal", result.message), ("read", read)])
+        is_complete = result.sample is None or result.sample.is_complete
+        label = "equal" if is_complete else "sample"
+        print_table([*round_rows, (label, result.message), ("read", read)])
     if not result.succeeded:
         print_error("error", result.message)
     return DONE if result.succeeded else FAILED

@@ -8,11 +8,18 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import RoundFailed
 from gradsharding.reason import Reason
 from gradsharding.rounds.results import committed_manifest
-from gradsharding.sdk.session.arguments import VARIABLE, check_callback, check_text, secret_for
+from gradsharding.sdk.session.arguments import (
+    VARIABLE,
+    UsageError,
+    check_callback,
+    check_text,
+    secret_for,
+)
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.round_choice import (
     any_round,
@@ -28,6 +35,7 @@ if TYPE_CHECKING:
     from gradsharding.api.spec import RoundSpec
     from gradsharding.custom_methods.method_file import Reference
     from gradsharding.store import Bucket
+    from gradsharding.verification.sampling import Sample
     from gradsharding.verification.verify import FirstDifference, Verified
 
 
@@ -36,7 +44,7 @@ class VerifyResult:
     """The comparison of an output with the reference.
 
     Attributes:
-        succeeded: Whether the output is bit-identical to the reference.
+        succeeded: Whether the output, or else its sample, is bit-identical to the reference.
         message: The outcome in words.
         bucket: The output's bucket.
         key: The output's key.
@@ -48,6 +56,8 @@ class VerifyResult:
         difference: The first element that differs (`tensor`, `position`, `output` and
             `reference`), or None.
         round: The round's number in its series, or None for a single round.
+        sample: What a sample has checked (`requested_percent`, `checked_percent`, `checked_bytes`,
+            `total_bytes` and `trusted`), or None if no sample was requested.
     """
 
     succeeded: bool
@@ -61,6 +71,7 @@ class VerifyResult:
     seconds: float
     difference: FirstDifference | None
     round: int | None = None
+    sample: Sample | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding verify --json` prints."""
@@ -79,6 +90,7 @@ class VerifyResult:
             "seconds": round(self.seconds, 3),
             "difference": self.difference._asdict() if self.difference else None,
             **({} if self.round is None else {"round": self.round}),
+            **({} if self.sample is None else {"sample": self.sample.to_dict()}),
         }
 
 
@@ -92,6 +104,7 @@ def verify_round(
     progress: Callable[[int, int], object] | None = None,
     round_number: int | None = None,
     method: Reference | None = None,
+    sample: float | None = None,
 ) -> VerifyResult:
     """Recompute a round's output with NumPy and compare it bit for bit.
 
@@ -110,6 +123,9 @@ def verify_round(
         round_number: The round of a series. Defaults to the last successful one.
         method: The path of a custom method's file, which runs in this process if it has the digest
             in the manifest.
+        sample: Recompute only this percentage of the model, in random parts that differ between
+            calls. Below 100, the norms of a clipped round and the selection of a method such as
+            Krum are taken from the manifest. Defaults to checking everything.
 
     Returns:
         The comparison. A difference is reported here and does not raise.
@@ -118,17 +134,29 @@ def verify_round(
         RoundFailed: The manifest, the output or an update is missing, changed or unreadable.
             The reason is `Pruned` if the retention of a series deleted what is needed.
         ResourceError: The resource is unreadable or invalid, or the noise secret or the custom
-            method's file is missing or wrong.
+            method's file is missing or wrong. Or `sample` is below 100, but the round added noise
+            or its method takes `gram`.
         StoreError: The store is unreachable or denies access.
         UsageError: An argument is invalid.
     """
     from gradsharding.verification.verify import verify  # imports NumPy
 
     check_callback("progress", progress)
+    check_sample("sample", sample)
     runtime = Runtime(profile, endpoint, method=method)
     checked = checked_resource(read_resource(resource), runtime, round_number, output_key)
     watching = nullcontext(progress or (lambda _done, _total: None))
-    return execute_verify(checked, runtime, verify, watching, noise_secret, round_number)
+    return execute_verify(checked, runtime, verify, watching, noise_secret, round_number, sample)
+
+
+def check_sample(name: str, value: object) -> None:
+    """Raise UsageError unless the value is None or a percentage that checks something."""
+    if value is None:
+        return
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= 100:
+        raise UsageError(
+            f"{name} must be a percentage above 0 and at most 100, not {describe_value(value)}."
+        )
 
 
 def execute_verify(
@@ -138,6 +166,7 @@ def execute_verify(
     watching: AbstractContextManager[Callable[[int, int], object]],
     noise_secret: str | None = None,
     number: int | None = None,
+    sample: float | None = None,
 ) -> VerifyResult:
     """Verify a round for the SDK or the CLI."""
     started = time.monotonic()
@@ -162,19 +191,11 @@ def execute_verify(
                 noise_secret=secret,
                 method_file=runtime.method,
                 argument=runtime.argument("method"),
+                sample=sample,
             )
-    difference = verified.difference
-    if difference is None:
-        count = verified.participants
-        outcome = f"is bit-identical to the reference for {count} update{'s' * (count != 1)}"
-    else:
-        outcome = (
-            f"differs first in tensor {difference.tensor!r} at {list(difference.position)}: "
-            f"the output has {difference.output}, the reference {difference.reference}"
-        )
     return VerifyResult(
-        succeeded=difference is None,
-        message=f"{bucket}/{key} {outcome}",
+        succeeded=verified.difference is None,
+        message=f"{bucket}/{key} {_outcome(verified)}",
         bucket=bucket,
         key=key,
         etag=verified.output.etag,
@@ -182,9 +203,33 @@ def execute_verify(
         participants=verified.participants,
         bytes_read=verified.bytes_read,
         seconds=time.monotonic() - started,
-        difference=difference,
+        difference=verified.difference,
         round=number,
+        sample=verified.sample,
     )
+
+
+def _outcome(verified: Verified) -> str:
+    """Describe the result, and claim no more than was checked."""
+    difference = verified.difference
+    sample = verified.sample
+    if difference is not None:
+        # An earlier difference may lie outside the sample.
+        is_sampled = sample is not None and sample.requested_percent < 100
+        verb = "differs" if is_sampled else "differs first"
+        return (
+            f"{verb} in tensor {difference.tensor!r} at {list(difference.position)}: "
+            f"the output has {difference.output}, the reference {difference.reference}"
+        )
+    count = verified.participants
+    reference = f"the reference for {count} update{'s' * (count != 1)}"
+    if sample is None or sample.is_complete:
+        return f"is bit-identical to {reference}"
+    clauses = [f"matches {reference} in a random sample of {sample.checked_percent}% of its bytes"]
+    if sample.checked_bytes < sample.total_bytes:
+        clauses.append("the rest was not checked")
+    clauses += [f"the manifest was trusted for the updates' {what}" for what in sample.trusted]
+    return "; ".join(clauses)
 
 
 def _default_round(series: SeriesSpec, output: Bucket) -> int:

@@ -114,7 +114,7 @@ def run_round(bucket, platform, name, patch=None, *, base=True, content="Deltas"
     return document
 
 
-def check(bucket, key=OUTPUT, block_elements=1500):
+def check(bucket, key=OUTPUT, block_elements=1500, threads=None):
     """Verify a round. If it is equal, the progress must end at its announced total."""
     progress = []
     verified = verify(
@@ -124,6 +124,7 @@ def check(bucket, key=OUTPUT, block_elements=1500):
         lambda *counts: progress.append(counts),
         noise_secret=SECRET,
         block_elements=block_elements,
+        threads=threads,
     )
     if verified.difference is None:
         assert progress[-1] == (verified.bytes_read, verified.bytes_read)
@@ -346,7 +347,8 @@ def test_memory_does_not_grow_with_a_tensor(bucket, platform):
     run_round(bucket, platform, "clipped", "Int4")
     tracemalloc.start()
     try:
-        assert check(bucket, block_elements=8192) is None
+        # Each thread holds a block, and their default number depends on the machine.
+        assert check(bucket, block_elements=8192, threads=1) is None
         assert tracemalloc.get_traced_memory()[1] < values["w"].nbytes / 2
     finally:
         tracemalloc.stop()
