@@ -36,6 +36,9 @@ def volume_refusal(error: Any, function: FunctionSpec) -> RoundFailed | None:
     message = _message(error)
     if error.status not in (400, 403, 422) or not is_about_volume(message, function):
         return None
+    # In a dry run, Knative also tries to create a pod. Other pods may fill a quota only for now.
+    if "exceeded quota" in message:
+        return None
     if _EMPTY_DIR_DISABLED.search(message):
         remedy = f"set kubernetes.podspec-volumes-emptydir to enabled {_in_config('features')}"
         return RoundFailed(Reason.FEATURE_DISABLED, with_volume_advice(message, function, remedy))

@@ -86,8 +86,15 @@ def test_forbidden_volume_names_its_remedies(method, status, message, reason, re
         assert text in caught.value.message
 
 
-@pytest.mark.parametrize("error", [refusal(409, "exists"), refusal(422, "an owner is required")])
-def test_early_check_judges_only_the_volume(error):
+@pytest.mark.parametrize(
+    "error",
+    [
+        refusal(409, "exists"),
+        refusal(422, "an owner is required"),
+        refusal(400, "dry run failed: exceeded quota: small, requested: ephemeral-storage=1Gi"),
+    ],
+)
+def test_early_check_reports_only_a_lasting_ban_of_the_volume(error):
     api = call_with_refusal("check_usable", error)
     assert (api.calls, api.services) == (["get", "validate"], {})
 
