@@ -3,6 +3,7 @@
 The store needs 14 GB of disk, so these tests run only with E2E_LONG=1.
 """
 
+import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -168,14 +169,17 @@ class WithinAPart:
         return request.client == self._address
 
 
-def kill_held_pod(place, hold):
+def kill_held_pod(place, hold, is_over):
     """Wait for a held request, and kill the pod that has sent it. Return that pod's spec."""
-    address = hold.wait(seconds=600)[0].client
+    while not hold.receives(1, seconds=1):
+        assert not is_over.is_set(), "no pod was held"
+    address = hold.requests[0].client
     (pod,) = (pod for pod in place.function_pods() if pod["status"].get("podIP") == address)
     place.kubectl("delete", "pod", pod["metadata"]["name"], "--grace-period=0", "--force")
     return pod["spec"]
 
 
+@pytest.mark.timeout(2400)
 def test_int1_with_fedadam_keeps_its_parts_in_files_and_survives_a_killed_pod(
     watched, proxy, place, tmp_path
 ):
@@ -201,10 +205,14 @@ def test_int1_with_fedadam_keeps_its_parts_in_files_and_survives_a_killed_pod(
         compression="Int1",
     )
     access = Store(store.endpoint, watched.name, *store.keys, region=store.region)
+    is_over = threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        killing = pool.submit(kill_held_pod, place, hold)
-        compressed_series.train_and_check(access, bucket, tmp_path, "Int1", round_seconds=600)
-        killed = killing.result()
+        killing = pool.submit(kill_held_pod, place, hold, is_over)
+        try:
+            compressed_series.train_and_check(access, bucket, tmp_path, "Int1", round_seconds=600)
+        finally:
+            is_over.set()
+    killed = killing.result()
     assert series.until_reason("Finished")["status"] == "True"
 
     limits = killed["containers"][0]["resources"]["limits"]

@@ -42,7 +42,7 @@ def train_and_check(store, bucket, folder, compression, round_seconds=120):
             assert (now.model.key, now.compression) == (MODEL.format(round=number - 1), compression)
             path = folder / f"model-{index}.safetensors"
             downloaded = client.download(path)
-            assert path.read_bytes() == bucket.get(now.model.key)
+            assert path.read_bytes() == _download(bucket, now.model.key)
             if number > 1:
                 assert downloaded.bytes_received < now.model.bytes / ratio
             if number > ROUNDS:
@@ -63,6 +63,12 @@ def train_and_check(store, bucket, folder, compression, round_seconds=120):
         assert ("residual" in (manifest["state_before"] or {})) == reads_residual
         assert not list(bucket.list(f"{key}.round/"))
         assert not bucket.list_uploads(f"{key}.patch")
+
+
+def _download(bucket, key):
+    """``Bucket.get`` reads only small objects."""
+    info = bucket.stat(key)
+    return bucket.read(key, 0, info.size, info.etag)
 
 
 def _trained(model, seed):
