@@ -14,7 +14,7 @@ from gradsharding.averaging.settings import SHARDS, method_warnings
 from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ModelWarning, RoundFailed, UpdateError
 from gradsharding.formats.config_dtype import CONFIG_FILE, main_dtype, with_dtype
-from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER
+from gradsharding.formats.model_config import DIFFUSERS_ADAPTER
 from gradsharding.formats.names import has_library_name, is_library_piece, weights_stem
 from gradsharding.formats.tensor_roles import spectral_vectors, statistics
 from gradsharding.formats.unnamed import LIST_POSITIONS

@@ -11,7 +11,7 @@ import numpy as np
 
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.formats.header import AdditionalFile
-from gradsharding.formats.metadata.loaders import json_fields
+from gradsharding.formats.json_text import json_fields
 from gradsharding.formats.tensor_roles import is_untrained
 from gradsharding_reducer.task import DTYPES
 

@@ -26,7 +26,8 @@ from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.execution.waker import Waker
 from gradsharding.planning.plan import Plan
 from gradsharding.platforms.base import FunctionSpec, Platform, Wakes
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.forecast import Forecast
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.context import Context

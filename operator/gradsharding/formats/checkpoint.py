@@ -31,8 +31,7 @@ from gradsharding.formats.metadata.num_examples import (
     OUTPUT_NUM_EXAMPLES,
     same_weight,
 )
-from gradsharding.formats.metadata.pooling import POOLING
-from gradsharding.formats.model_config import CONFIG
+from gradsharding.formats.model_config import CONFIG, POOLING
 from gradsharding.formats.names import is_only_piece, is_piece
 from gradsharding.formats.registry import format_of
 from gradsharding_reducer.task import canonical_json

@@ -1,4 +1,4 @@
-"""Parse untrusted JSON strictly, rejecting anything ambiguous."""
+"""Parse untrusted JSON strictly, rejecting anything ambiguous, or else leniently."""
 
 from __future__ import annotations
 
@@ -70,3 +70,12 @@ def read_versioned(text: str, key: str, version: int) -> dict[str, Any]:
             "upgrade gradsharding"
         )
     return document
+
+
+def json_fields(text: str | bytes) -> dict[str, Any]:
+    """Parse another library's JSON object. Anything else has no fields."""
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+    return document if isinstance(document, dict) else {}

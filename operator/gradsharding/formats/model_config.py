@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import quoted
-from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER, json_fields
+from gradsharding.formats.json_text import json_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -26,6 +26,12 @@ if TYPE_CHECKING:
 
 CONFIG = "gradsharding.config"
 """Metadata key of the encoded meaning, in a safetensors header or an index's ``metadata``."""
+
+DIFFUSERS_ADAPTER = "lora_adapter_metadata"
+"""Metadata key of a PEFT config. Without it, diffusers takes an adapter's rank for its ``lora_alpha``."""
+
+POOLING = "gradsharding.pooling"
+"""Metadata key of how a sentence-transformers model pools its tokens, from ``pooling_of``."""
 
 _GENERIC_NAME = "config.json"
 """Other programs use this name too. A file that no model loader could parse is one of theirs."""

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from gradsharding.api.platforms import Capabilities
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ReduceResult, ReduceTask
 

@@ -1,6 +1,5 @@
 """Reason codes for conditions, Events, command results and stored documents."""
 
-from gradsharding.reason.blocker import Blocker
 from gradsharding.reason.catalogue import Reason
 from gradsharding.reason.row import Group, Row
 from gradsharding.reason.stored import NO_REASON, AnyReason, StoredReason, read_reason
@@ -9,7 +8,6 @@ from gradsharding.reason.warning_code import WarningCode
 __all__ = [
     "NO_REASON",
     "AnyReason",
-    "Blocker",
     "Group",
     "Reason",
     "Row",

@@ -42,7 +42,8 @@ from gradsharding.planning.inputs.secure import SecurePlan
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import check_patch
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.reason import AnyReason, Blocker, Reason
+from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.base_model import (
     BaseInputs,
     are_pinned,

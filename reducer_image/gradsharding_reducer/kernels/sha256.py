@@ -73,7 +73,7 @@ class Sha256Lanes:
             row = {lane: message.read(read, self._left, size) for lane, message in begun.items()}
             for lane, message in begun.items():
                 if message.length == self._left:
-                    self._state[lane::LANES] = _INITIAL_STATE
+                    self._state[lane::LANES] = list(_INITIAL_STATE)
             self._add(row, size)
             self._left -= size
         return True

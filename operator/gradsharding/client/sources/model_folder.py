@@ -17,9 +17,10 @@ from gradsharding.client.sources.conversion import (
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import foreign, quoted
 from gradsharding.formats.header import listed
-from gradsharding.formats.metadata.pooling import POOLING, POOLING_GLOB, pooling_of
+from gradsharding.formats.metadata.pooling import POOLING_GLOB, pooling_of
 from gradsharding.formats.model_config import (
     CONFIG_FILES,
+    POOLING,
     check_config_size,
     config_mark,
     meaning_of,

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from gradsharding.formats.json_text import json_fields
+from gradsharding.formats.model_config import DIFFUSERS_ADAPTER
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
-
-DIFFUSERS_ADAPTER = "lora_adapter_metadata"
-"""A PEFT config as JSON. Without it, diffusers takes an adapter's rank for its ``lora_alpha``."""
 
 _KOHYA_ARGUMENTS = "ss_network_args"
 _COMPARED_ARGUMENTS = ("algo", "rs_lora", "conv_alpha", "block_alphas", "conv_block_alphas")
@@ -38,15 +37,6 @@ def loader_entries(metadata: Mapping[str, str], names: Container[str]) -> dict[s
     return {
         key: value for key, value in metadata.items() if key in LOADER_KEYS or is_tie(key, value)
     }
-
-
-def json_fields(text: str | bytes) -> dict[str, Any]:
-    """Parse another library's JSON object. Anything else has no fields."""
-    try:
-        document = json.loads(text)
-    except (ValueError, RecursionError):
-        return {}
-    return document if isinstance(document, dict) else {}
 
 
 def kohya_settings(metadata: Mapping[str, str]) -> dict[str, str]:

@@ -2,10 +2,7 @@
 
 import re
 
-from gradsharding.formats.metadata.loaders import json_fields
-
-POOLING = "gradsharding.pooling"
-"""Metadata key of the result of ``pooling_of``."""
+from gradsharding.formats.json_text import json_fields
 
 POOLING_CONFIG = re.compile(r"[0-9]{1,2}_Pooling/config\.json")
 POOLING_GLOB = "[0-9]*_Pooling/config.json"

@@ -38,7 +38,8 @@ from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import FIRST, store_of
 from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.planning.plan import Plan
-from gradsharding.reason import AnyReason, Blocker, Reason
+from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.rules.cleanup import remove_late

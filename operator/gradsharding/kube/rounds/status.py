@@ -9,7 +9,8 @@ from typing import Any
 from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import AnyReason, Blocker, Group, Reason
+from gradsharding.reason import AnyReason, Group, Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.report import report
 from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RejectedUpdate

@@ -20,7 +20,8 @@ from gradsharding.platforms.knative.api import Json, KnativeApi
 from gradsharding.platforms.knative.lost_pods import LostPods
 from gradsharding.platforms.knative.pods import cannot_pull, progress, ready, why_not_running
 from gradsharding.platforms.knative.timing import KnativeTiming
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 
 _REJECTED = re.compile(r"is forbidden|denied (the )?request|failed calling webhook")
 """Matches the API server's messages for a request that admission control rejected."""

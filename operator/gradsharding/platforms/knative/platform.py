@@ -44,7 +44,8 @@ from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.platforms.reducer_errors import failure_type
 from gradsharding.platforms.slots import Slots
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding_reducer.custom.check_documents import check_request
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime

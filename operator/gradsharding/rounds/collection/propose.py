@@ -10,8 +10,8 @@ from gradsharding.documents.keys import prefix_of
 from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.formats import suffixes
 from gradsharding.formats.metadata.content import CONTENT
-from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER, loader_entries
-from gradsharding.formats.model_config import difference, diffusers_meaning
+from gradsharding.formats.metadata.loaders import loader_entries
+from gradsharding.formats.model_config import DIFFUSERS_ADAPTER, difference, diffusers_meaning
 from gradsharding.formats.names import member_of
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.planning.inputs.dtypes import logical_dtypes

@@ -15,7 +15,8 @@ from gradsharding.api.members import Member
 from gradsharding.api.sections import UpdatesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.formats.names import is_piece
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members

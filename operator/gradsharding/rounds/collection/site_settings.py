@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gradsharding.errors import ModelWarning
 from gradsharding.formats import quoted
 from gradsharding.formats.metadata.loaders import kohya_settings, setting_text
-from gradsharding.formats.metadata.pooling import POOLING
+from gradsharding.formats.model_config import POOLING
 from gradsharding.planning.inputs.layout import placed
 from gradsharding.reason import WarningCode
 from gradsharding_reducer.task import Extent

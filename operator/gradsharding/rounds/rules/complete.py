@@ -9,7 +9,8 @@ from typing import NamedTuple
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.equal_parts import are_equal, part_sizes
 from gradsharding.planning.plan import Plan
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.base_model import occupied_key
 from gradsharding.rounds.rules.context import Context, Observation, Revision, fail, state_exists
 from gradsharding.rounds.rules.revise import UPLOADS_LOST, call, given_up, revise, upload_lost

@@ -9,7 +9,8 @@ from dataclasses import replace
 from gradsharding.api.platforms import PLATFORMS
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.plan import Plan
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
 from gradsharding.rounds.rules.unreadable_input import with_advice

@@ -13,7 +13,8 @@ from dataclasses import replace
 from math import inf
 
 from gradsharding.errors import StoreError, StoreNotWritable, StoreRefused, StoreUnreachable
-from gradsharding.reason import Blocker, Reason
+from gradsharding.reason import Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.step import Step

@@ -9,7 +9,8 @@ from gradsharding.errors import RoundFailed
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.reason import AnyReason, Blocker, Reason
+from gradsharding.reason import AnyReason, Reason
+from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.state.outcome import Attempt
 from gradsharding.rounds.state.rejections import RejectedUpdate
 from gradsharding.store import ObjectInfo

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from support.generating_store import Workload, generating_bucket
-from support.real_models import kimi_k2, llama_405b
+from support.real_models import kimi_k2, llama_70b, llama_405b
 from support.sweeps import soak
 
 from gradsharding.api.spec import parse_round
@@ -53,6 +53,19 @@ def test_first_and_last_parts_match_numpy_in_predicted_memory(model, method, sit
     # The prediction includes pages on their way to the disk, which are not resident in the process.
     for result in (first, last):
         assert 0.7 * predicted <= result.peak_rss_bytes <= predicted
+
+
+@pytest.mark.soak
+def test_largest_parts_in_memory_fit_the_cap():
+    """The planner leaves this round under 2 MiB, which a list of its shard's blocks would exceed."""
+    workload = Workload(llama_70b(), 2, "FedAdam")
+    with generating_bucket(workload) as (store, bucket):
+        round_ = new_round(workload, bucket)
+        plan = plan_of(round_)
+        first, last = asyncio.run(reduce_both_ends(round_, plan))
+    assert not plan.sizing.has_parts_in_files
+    assert (first.outcome, last.outcome, store.faults) == (Outcome.PARTIAL, Outcome.DONE, [])
+    assert first.peak_rss_bytes <= 1.05 * memory.usable(MEMORY_MIB)
 
 
 def new_round(workload, bucket):
