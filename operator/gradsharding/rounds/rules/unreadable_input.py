@@ -74,7 +74,11 @@ def explain_failed_collection(error: StoreError, spec: RoundSpec) -> str | None:
     if base is not None and key == base.key:
         advice = _REPAIR
     elif key.startswith(spec.prefixes) and not key.startswith(spec.updates.prefix + FOLDER):
-        advice = "delete it, and the round goes on as if its site had not sent it"
+        # An invited site may not read its own update, so it cannot see that it is gone.
+        advice = (
+            "delete it, and the round goes on as if its site had not sent it. If the round needs "
+            "that site, restart the site so that it sends another"
+        )
     else:
         return None
     return f"the store {found[0]}. {_IF_DAMAGED}: {advice}"
