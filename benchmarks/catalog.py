@@ -60,7 +60,7 @@ SUITES = {
     "part_files": Suite(
         "suites.micro.part_files",
         "How much slower is a function that keeps its parts in temporary files?",
-        "5 minutes; 5 GB of disk",
+        "8 minutes; 5 GB of disk",
     ),
     "custom_methods": Suite(
         "suites.micro.custom_methods",
