@@ -21,7 +21,7 @@ from gradsharding.planning.outputs.parts import assign_parts, cut
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.planner import PlanRequest, first_plan, next_plan
 from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
+from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.propose import propose
 from gradsharding.store.s3 import s3_bucket as s3
@@ -165,7 +165,7 @@ def test_sizing_is_stored(plan):
     assert isinstance(Plan.from_json(plan.to_json()).sizing, Sizing)
 
 
-def frozen_between_trained(memory_mib):
+def frozen_between_trained(memory_mib, tuning=DEFAULT):
     """Plan FedAdam for two trained layers of 8 MB with 100 MB of frozen weights between them."""
     sizes = {"first": 2_000_000, "frozen": 25_000_000, "last": 2_000_000}
     whole = TensorLayout.of((name, "F32", (count,)) for name, count in sizes.items())
@@ -186,6 +186,7 @@ def frozen_between_trained(memory_mib):
             [Participant(f"{i}.safetensors", "e", None, 1, extents) for i in range(5)],
             base_model=BaseModelPlan("Weights", base, tuple(vectors)),
         ),
+        tuning,
     )
 
 
@@ -199,5 +200,6 @@ def test_frozen_layers_increase_required_memory():
     with pytest.raises(
         RoundFailed, match=r"unselected.*spec\.function\.memoryMiB\D+256$"
     ) as caught:
-        frozen_between_trained(128)
+        frozen_between_trained(128, Tuning(allows_files=False))
     assert caught.value.reason == "MethodNeedsMemory"
+    assert frozen_between_trained(128).sizing.has_parts_in_files
