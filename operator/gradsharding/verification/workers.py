@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeVar
 
@@ -20,7 +21,15 @@ from gradsharding.verification.values import Values, stored_bytes
 from gradsharding_reducer.task import Run
 
 MAX_THREADS = 16
-"""Each thread holds a block, and a container may see far more cores than it has memory for."""
+
+_THREAD_BYTES = 64 << 20
+"""A bound on the blocks and reads that each thread holds."""
+
+_MEMORY_LIMITS = (
+    Path("/sys/fs/cgroup/memory.max"),
+    Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
+)
+"""Where a container sees its own limit, under cgroup v2 and v1."""
 
 READS_AHEAD = 4
 """The reads that each thread requests before it needs them."""
@@ -40,9 +49,17 @@ Fetch = Callable[[Run, Iterable[Reader]], Iterator[Values]]
 """Yield what each reader returns for a block, in order. Only a few results are held at a time."""
 
 
-def default_threads() -> int:
-    """Return one thread per core, and one that computes while another waits for the store."""
-    return min(usable_cores() + 1, MAX_THREADS)
+def default_threads(limit_files: Iterable[Path] = _MEMORY_LIMITS) -> int:
+    """Return one thread per core, and one that computes while another waits for the store.
+
+    A container sees all cores of its node, so its threads may take only half of its memory.
+    """
+    threads = min(usable_cores() + 1, MAX_THREADS)
+    for path in limit_files:
+        with suppress(OSError, ValueError):  # no such cgroup, or the text "max"
+            affordable = int(path.read_text()) // 2 // _THREAD_BYTES
+            threads = min(threads, max(1, affordable))
+    return threads
 
 
 class Workers:

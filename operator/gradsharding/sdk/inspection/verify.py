@@ -225,7 +225,8 @@ def _outcome(verified: Verified) -> str:
     reference = f"the reference for {count} update{'s' * (count != 1)}"
     if sample is None or sample.is_complete:
         return f"is bit-identical to {reference}"
-    clauses = [f"matches {reference} in a random sample of {sample.checked_percent}% of its bytes"]
+    share = sample.checked_percent or "under 0.01"
+    clauses = [f"matches {reference} in a random sample of {share}% of its bytes"]
     if sample.checked_bytes < sample.total_bytes:
         clauses.append("the rest was not checked")
     clauses += [f"the manifest was trusted for the updates' {what}" for what in sample.trusted]
