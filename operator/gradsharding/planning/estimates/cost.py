@@ -250,7 +250,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
     clients = work.sources if work.clients is None else work.clients
     readers = clients if work.readers is None else work.readers
     reading = of_readers(readers, work.size + work.header_bytes, work.files, work.patch_bytes)
-    fixed = total((1, ROUND), (outputs - 1 + work.files, VECTOR)) if outputs else MEASURING
+    fixed = total((1, ROUND), (outputs - 1, VECTOR), (work.files, FILE)) if outputs else MEASURING
     operator = total(
         (1, fixed),
         (1, repeated_checks(max(0, outputs - 1))),
@@ -458,7 +458,10 @@ MEASURING = Requests(5, 4)
 """Operator requests per revision before the last, such as a measurement pass."""
 
 VECTOR = Requests(11, 6)
-"""Operator requests per state vector or output file, each completed and checked like the model."""
+"""Operator requests per state vector or patch, each completed and checked like the model."""
+
+FILE = Requests(8, 6)
+"""Operator requests per file of a split output. Completed files are not checked again."""
 
 CLIENT = Requests(1, 0)
 """Operator requests per update file, to read its header. An index, or a header over 64 KiB, takes

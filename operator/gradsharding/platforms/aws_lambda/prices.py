@@ -16,6 +16,7 @@ from gradsharding.api.platforms import LAMBDA
 from gradsharding.planning.estimates.compare import Estimate
 from gradsharding.planning.estimates.cost import (
     BEFORE,
+    FILE,
     MEASURING,
     ROUND,
     SHARD,
@@ -149,7 +150,8 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
         (len(earlier), MEASURING),
         (sum(revision in earlier for revision, _ in shards), SHARD),
         (before, BEFORE),
-        (companions + len(files), VECTOR),
+        (companions, VECTOR),
+        (len(files), FILE),
         (1, repeated_checks(companions)),
     )
     wrote = [attempt for attempt in ran if attempt["bytes_written"]]

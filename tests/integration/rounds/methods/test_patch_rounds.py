@@ -241,7 +241,7 @@ def test_rerun_checks_the_patch(bucket):
 def test_too_little_memory_fails_before_any_update_arrives(bucket):
     bucket.put(BASE, encoded_update({"w": np.zeros(6 << 20, "f4")}, metadata={}))
     wanted = patch_spec("FedAdam", "Int4", function_memoryMiB=96)
-    finished = finish(bucket, wanted, tuning=Tuning())
+    finished = finish(bucket, wanted, tuning=Tuning(allows_files=False))
     assert finished.reason == "MethodNeedsMemory"
     assert "spec.function.memoryMiB is 96" in finished.message
     assert not failed_digests(bucket, wanted.output.key), (
@@ -249,6 +249,12 @@ def test_too_little_memory_fails_before_any_update_arrives(bucket):
     )
     enough = patch_spec("FedAdam", "Int4", function_memoryMiB=256)
     assert finish(bucket, enough, tuning=Tuning()).reason == "QuorumNotMet"
+
+
+def test_patch_that_fits_with_files_passes_the_early_check(bucket):
+    bucket.put(BASE, encoded_update({"w": np.zeros(6 << 20, "f4")}, metadata={}))
+    wanted = patch_spec("FedAdam", "Int4", function_memoryMiB=96)
+    assert finish(bucket, wanted, tuning=Tuning()).reason == "QuorumNotMet"
 
 
 def test_store_that_needs_equal_parts_fails_clearly(store, bucket):

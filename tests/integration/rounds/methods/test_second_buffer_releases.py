@@ -34,7 +34,7 @@ else:
 """
 
 PLAN = """
-import json
+import json, re
 from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import MODELS
 from gradsharding.errors import RoundFailed
@@ -44,9 +44,15 @@ for model in ("vgg16", "5gb"):
         for concurrency in (2, 16, 128):
             planned = PlannedRound(MODELS[model].layout, 20, "int1", memory_mib, concurrency)
             try:
-                found.append({"digest": planned._plan.digest})
+                plan = planned._plan
             except RoundFailed as error:
-                found.append({"error": error.message})  # it names the least memory
+                found.append({"least_mib": int(re.search(r"set it to (\\d+)", error.message)[1])})
+                continue
+            if getattr(plan.sizing, "has_parts_in_files", False):
+                footprint = plan.tasks.footprint(plan.task_bytes)
+                found.append({"least_mib": footprint.least_memory(plan.sizing.part_bytes)})
+            else:
+                found.append({"digest": plan.digest})
 print(json.dumps(found))
 """
 
@@ -94,6 +100,7 @@ def test_earlier_reducer_runs_the_round_with_one_buffer_and_the_same_bits(releas
 
 
 def test_plans_and_least_memory_are_those_of_the_earlier_release(release):
+    """Exactly the rounds that it rejected for their memory now use temporary files."""
     plans = json.loads(output_of(ROOT, PLAN))
-    assert {key for plan in plans for key in plan} == {"digest", "error"}
+    assert {key for plan in plans for key in plan} == {"digest", "least_mib"}
     assert plans == json.loads(output_of(release, PLAN))
