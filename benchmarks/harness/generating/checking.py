@@ -26,7 +26,7 @@ _CHUNK_BYTES = 256 << 10
 
 @dataclass(frozen=True, slots=True)
 class ComparedPart:
-    """What remains of a part after the comparison.
+    """The remainder of a part after the comparison.
 
     Attributes:
         header: The bytes before the tensors, which only part 1 has.

@@ -60,7 +60,7 @@ _KEY = re.compile(
     rf"(?:{UPDATES}([0-9]{{5}})/|{_BASE_FOLDER})(model\.safetensors(?:\.index\.json)?|model\.npy)?"
 )
 _UPDATE_NAME = re.compile(r"'([0-9]{5})/model'")
-"""What a round calls the update in a numbered folder."""
+"""A round's name for the update in a numbered folder."""
 
 
 class Inputs:

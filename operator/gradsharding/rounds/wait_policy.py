@@ -1,4 +1,4 @@
-"""What a round waits for instead of failing, which depends on who would repair the trouble."""
+"""Decide which trouble a round waits for instead of failing, by who would repair it."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields

@@ -14,7 +14,7 @@ from gradsharding_reducer.task import Run
 
 
 class Trusted(StrEnum):
-    """What a sample takes from the manifest, because recomputing it needs every byte."""
+    """A result that a sample takes from the manifest, because recomputing it needs every byte."""
 
     NORMS = "norms"
     SELECTION = "selection"
@@ -22,7 +22,7 @@ class Trusted(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """What a sampled verification has checked.
+    """The extent of a sampled verification.
 
     Attributes:
         requested_percent: The share that was asked for. Parts are whole, so more may be checked.

@@ -29,7 +29,7 @@ _MEMORY_LIMITS = (
     Path("/sys/fs/cgroup/memory.max"),
     Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
 )
-"""Where a container sees its own limit, under cgroup v2 and v1."""
+"""The files with a container's own limit, under cgroup v2 and v1."""
 
 READS_AHEAD = 4
 """The reads that each thread requests before it needs them."""

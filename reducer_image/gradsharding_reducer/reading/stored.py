@@ -13,7 +13,7 @@ from gradsharding_reducer.task import ReduceTask
 
 
 class Survey(NamedTuple):
-    """What an invocation must know of its blocks to allocate its buffers.
+    """The sizes of an invocation's blocks, which determine its buffers.
 
     Attributes:
         blocks: The number of blocks.

@@ -1,4 +1,4 @@
-"""How a sentence-transformers model pools its tokens. No tensor shows that."""
+"""Read the pooling mode of a sentence-transformers model, which no tensor shows."""
 
 import re
 
