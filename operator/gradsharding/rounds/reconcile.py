@@ -117,7 +117,7 @@ block nor raise."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundOptions(WaitPolicy):
-    """How a process runs a round, in addition to what it waits for.
+    """The options with which a process runs a round, in addition to its wait policy.
 
     Attributes:
         started: Start of the active and collection deadlines, in Unix seconds.

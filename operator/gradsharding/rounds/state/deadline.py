@@ -37,7 +37,7 @@ class CollectionTime:
     renewals: int = 0
     """The number of deadlines that silent members have made the round miss."""
     limited_renewals: int = 0
-    """How many of those it has missed although ``minCount`` sites had responded."""
+    """The number of those that it has missed although ``minCount`` sites had responded."""
 
     def deadline(self, seconds: float) -> float:
         """Return the Unix time at which a round with this ``deadlineSeconds`` stops waiting."""
