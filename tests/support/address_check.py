@@ -14,7 +14,13 @@ from support.address_guard import sitecustomize
 
 REFUSED_HOSTS = "TESTS_REFUSED_HOSTS"
 # Such a store comes with addresses that we cannot list: its pods, gateways and identity provider.
-GIVEN_STORES = ("GATEWAYS_STORE", "MINIO_ENDPOINT", "S3_CONTRACT_ENDPOINT", "S3_ENDPOINT")
+GIVEN_STORES = (
+    "DISTRIBUTED_MINIO_ADDRESS",
+    "GATEWAYS_STORE",
+    "MINIO_ENDPOINT",
+    "S3_CONTRACT_ENDPOINT",
+    "S3_ENDPOINT",
+)
 
 
 def guarded_path(*folders):
