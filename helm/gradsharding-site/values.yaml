@@ -87,7 +87,9 @@ runtimeClassName: ""
 # Existing ServiceAccount for the pod. Its API token is not mounted.
 serviceAccountName: ""
 
-# Extra labels for all objects and the pod.
+# Labels for all objects and the pod.
+commonLabels: {}
+# The earlier name of `commonLabels`. If both set a label, this value applies.
 labels: {}
 # Extra annotations for the pod.
 podAnnotations: {}

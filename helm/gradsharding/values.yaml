@@ -2,6 +2,9 @@
 
 # Base name of all chart objects. Defaults to the release name.
 fullnameOverride: ""
+# Labels for all objects and pods of the chart, and for the functions and rounds that the operator creates. A more
+# specific value, such as `functions.labels`, overrides them.
+commonLabels: {}
 
 # Namespaces to watch for rounds and series. Each must exist and gets a Role. Defaults to the release namespace.
 watchNamespaces: []

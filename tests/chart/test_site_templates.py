@@ -188,3 +188,21 @@ def test_values_of_the_guide_render(render):
 def test_invalid_value_is_named(template, values, named):
     done = template(values)
     assert (done.returncode, named in done.stderr) == (1, True)
+
+
+def test_common_labels_reach_every_object_and_the_pod(render):
+    objects = render(
+        commonLabels={"cost-center": "4711", "team": "a"},
+        labels={"team": "b"},
+        invitation={"create": True},
+    )
+    assert objects.keys() == {"Job", "PersistentVolumeClaim", "Secret"}
+    for labeled in (*objects.values(), objects["Job"]["spec"]["template"]):
+        assert {"cost-center": "4711", "team": "b"}.items() <= labeled["metadata"]["labels"].items()
+
+
+@pytest.mark.parametrize("name", ["app.kubernetes.io/instance", "batch.kubernetes.io/job-name"])
+def test_reserved_common_label_is_rejected(template, name):
+    done = template({"commonLabels": {name: "a"}})
+    assert done.returncode
+    assert f"commonLabels cannot set {name}" in done.stderr

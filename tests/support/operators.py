@@ -204,6 +204,7 @@ class OperatorThread:
         timing=None,
         tuning=SMALL,
         wiring=(),
+        common_labels=(),
         **settings,
     ):
         self.world = world
@@ -234,7 +235,8 @@ class OperatorThread:
         self.store = MemoryStore(min_part=MIN_PART, before=self._before)
         self.store.buckets, self.store.lock = world.store.buckets, world.store.lock
         settings.setdefault("allowed_endpoints", ("*.svc",))
-        self._settings = Settings(PodSettings("image"), port=0, **settings)
+        pods = PodSettings("image", common_labels=dict(common_labels))
+        self._settings = Settings(pods, port=0, **settings)
         self._stop, self._ready = threading.Event(), threading.Event()
         self._error = None
         self._thread = threading.Thread(target=self._run, name="operator")

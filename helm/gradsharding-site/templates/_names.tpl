@@ -27,7 +27,7 @@
 {{- end -}}
 
 {{/* Without the chart's version, which alone must not interrupt the training */}}
-{{- define "gradsharding-site.labels" -}}
+{{- define "gradsharding-site.ownLabels" -}}
 {{- $labels := dict "app.kubernetes.io/name" "gradsharding-site" -}}
 {{- $_ := set $labels "app.kubernetes.io/instance" .Release.Name -}}
 {{- $_ = set $labels "app.kubernetes.io/managed-by" .Release.Service -}}
@@ -35,5 +35,10 @@
 {{- /* On restored state, a secure site could enter a round twice and expose its update. */ -}}
 {{- $_ = set $labels "velero.io/exclude-from-backup" "true" -}}
 {{- end -}}
-{{- merge $labels (.Values.labels | default dict) | toYaml -}}
+{{- toYaml $labels -}}
+{{- end -}}
+
+{{- define "gradsharding-site.labels" -}}
+{{- $own := include "gradsharding-site.ownLabels" . | fromYaml -}}
+{{- merge $own (.Values.labels | default dict) (.Values.commonLabels | default dict) | toYaml -}}
 {{- end -}}

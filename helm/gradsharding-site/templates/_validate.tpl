@@ -40,6 +40,12 @@
 {{- fail (printf "the chart already mounts %s: remove it from volumeMounts" .mountPath) -}}
 {{- end -}}
 {{- end -}}
+{{- $own := include "gradsharding-site.ownLabels" . | fromYaml -}}
+{{- range $name, $_ := $values.commonLabels -}}
+{{- if or (hasKey $own $name) (regexMatch `^(batch\.kubernetes\.io/)?(job-name|controller-uid)$` $name) -}}
+{{- fail (printf "commonLabels cannot set %s, which is reserved for the chart or Kubernetes: remove it, or choose another name" $name) -}}
+{{- end -}}
+{{- end -}}
 {{- if and $values.proxy.url (not (regexMatch "^http://[^@\\s]+$" $values.proxy.url)) -}}
 {{- fail "proxy.url must be http://HOST:PORT. For a proxy with a password, set HTTPS_PROXY from a Secret in env" -}}
 {{- end -}}

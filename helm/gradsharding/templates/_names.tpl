@@ -17,10 +17,43 @@ app.kubernetes.io/component: operator
 {{- end -}}
 
 {{- define "gradsharding.labels" -}}
-{{ include "gradsharding.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+{{- include "gradsharding.labelsWith" (dict "root" .) -}}
+{{- end -}}
+
+{{/* An object's labels, with those of its own value. Takes: dict "extra" LABELS "root" $ */}}
+{{- define "gradsharding.labelsWith" -}}
+{{- $chart := .root.Chart -}}
+{{- $own := include "gradsharding.selector" .root | fromYaml -}}
+{{- $_ := set $own "app.kubernetes.io/version" $chart.AppVersion -}}
+{{- $_ = set $own "app.kubernetes.io/managed-by" .root.Release.Service -}}
+{{- $_ = set $own "helm.sh/chart" (printf "%s-%s" $chart.Name $chart.Version) -}}
+{{- include "gradsharding.withCommonLabels" (dict "own" $own "extra" .extra "root" .root) -}}
+{{- end -}}
+
+{{/*
+Render each label once, because Flux and Kustomize reject a repeated key. `extra` overrides `commonLabels`.
+Takes: dict "own" LABELS "extra" LABELS "root" $
+*/}}
+{{- define "gradsharding.withCommonLabels" -}}
+{{- $labels := dict -}}
+{{- range $source := list (include "gradsharding.commonLabels" .root | fromJson) .own .extra -}}
+  {{- range $name, $value := $source -}}
+    {{- $_ := set $labels $name $value -}}
+  {{- end -}}
+{{- end -}}
+{{- toYaml $labels -}}
+{{- end -}}
+
+{{/* The validated `commonLabels`, as JSON. The operator has the same rule, in kube/runtime/settings.py. */}}
+{{- define "gradsharding.commonLabels" -}}
+{{- $labels := .Values.commonLabels | default dict -}}
+{{- $reserved := `^(app\.kubernetes\.io/(name|instance|component|version|managed-by)|helm\.sh/chart|pod-template-hash|(.+\.)?(gradsharding\.dev|knative\.dev|rbac\.authorization\.k8s\.io)/.*)$` -}}
+{{- range $name, $_ := $labels -}}
+  {{- if regexMatch $reserved $name -}}
+    {{- fail (printf "commonLabels cannot set %s, which is reserved for the chart, the operator, Knative or Kubernetes: remove it, or choose another name" $name) -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $labels -}}
 {{- end -}}
 
 {{/* Render an image reference. Takes: dict "image" IMAGE_VALUES "root" $ */}}

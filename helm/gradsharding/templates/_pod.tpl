@@ -57,6 +57,7 @@ Kubernetes, all rounds would stop for five minutes.
 - {name: GRADSHARDING_AMBIENT_CREDENTIALS, value: {{ .Values.ambientCredentials | quote }}}
 - {name: GRADSHARDING_STORE_PROXY, value: {{ .Values.storeProxy | default false | quote }}}
 - {name: GRADSHARDING_SERIES_METRICS, value: {{ .Values.metrics.perSeries | default false | quote }}}
+- {name: GRADSHARDING_COMMON_LABELS, value: {{ include "gradsharding.commonLabels" . | quote }}}
 - {name: GRADSHARDING_LAMBDA_FUNCTIONS, value: {{ join " " .Values.lambda.functions | default " " | quote }}}
 - {name: GRADSHARDING_IDLE_FUNCTION_SECONDS, value: {{ .Values.functions.idleSeconds | int | quote }}}
 - {name: GRADSHARDING_FUNCTION_CPU_REQUEST, value: {{ .Values.functions.cpuRequest | quote }}}

@@ -23,11 +23,7 @@ spec:
     matchLabels: {{- include "gradsharding.selector" . | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "gradsharding.labels" . | nindent 8 }}
-        {{- with .Values.operator.podLabels }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      labels: {{- include "gradsharding.labelsWith" (dict "extra" .Values.operator.podLabels "root" .) | nindent 8 }}
       annotations:
         # EKS assigns the ServiceAccount's role at pod creation, so a role change must restart the pod.
         checksum/service-account: {{ toJson .Values.serviceAccount.annotations | sha256sum }}

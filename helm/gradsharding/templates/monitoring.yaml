@@ -6,11 +6,7 @@ kind: ServiceMonitor
 metadata:
   name: {{ $name }}
   namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "gradsharding.labels" $ | nindent 4 }}
-    {{- with .labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  labels: {{- include "gradsharding.labelsWith" (dict "extra" .labels "root" $) | nindent 4 }}
 spec:
   selector:
     matchLabels: {{- include "gradsharding.selector" $ | nindent 6 }}
@@ -27,11 +23,7 @@ kind: PrometheusRule
 metadata:
   name: {{ $name }}
   namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "gradsharding.labels" $ | nindent 4 }}
-    {{- with .labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  labels: {{- include "gradsharding.labelsWith" (dict "extra" .labels "root" $) | nindent 4 }}
 spec:
   groups:
     - name: gradsharding
@@ -104,11 +96,7 @@ kind: ConfigMap
 metadata:
   name: {{ $name }}-dashboard
   namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "gradsharding.labels" $ | nindent 4 }}
-    {{- with .labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  labels: {{- include "gradsharding.labelsWith" (dict "extra" .labels "root" $) | nindent 4 }}
 data:
   gradsharding.json: |
     {{- $.Files.Get "files/dashboard.json" | nindent 4 }}

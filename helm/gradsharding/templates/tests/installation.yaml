@@ -5,11 +5,8 @@ kind: Pod
 metadata:
   name: {{ $name }}-test
   namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "gradsharding.testSelector" . | nindent 4 }}
-    {{- with $tests.podLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+  {{- $own := include "gradsharding.testSelector" . | fromYaml }}
+  labels: {{- include "gradsharding.withCommonLabels" (dict "own" $own "extra" $tests.podLabels "root" .) | nindent 4 }}
   annotations:
     helm.sh/hook: test
     # Keep the finished pod, because `helm test --logs` reads its log.

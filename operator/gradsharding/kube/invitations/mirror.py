@@ -56,7 +56,10 @@ class _Target:
 
 
 class SecretMirror:
-    """The Secrets of one series. ``confirm_spec`` raises unless the adopted spec is current."""
+    """The Secrets of one series. ``confirm_spec`` raises unless the adopted spec is current.
+
+    Each write of an invitation also adds those ``labels`` that its Secret lacks.
+    """
 
     def __init__(
         self,
@@ -65,12 +68,14 @@ class SecretMirror:
         confirm_spec: Callable[[], Awaitable[None]],
         timing: OperatorTiming,
         clock: Callable[[], float] = time.time,
+        labels: Mapping[str, str] | None = None,
     ) -> None:
         self._api = api
         self._namespace = namespace
         self._confirm_spec = confirm_spec
         self._timing = timing
         self._clock = clock
+        self._labels = labels
         self._monotonic = monotonic_for(clock)
         self._series: SeriesSpec | None = None
         self._targets: dict[str, _Target] = {}
@@ -157,7 +162,8 @@ class SecretMirror:
             if not self._is_confirmed:
                 await self._confirm_spec()
                 self._is_confirmed = True
-            if await self._api.patch(self._namespace, name, patch_for(secret, delivery)):
+            patch = patch_for(secret, delivery, self._labels)
+            if await self._api.patch(self._namespace, name, patch):
                 fields = {"namespace": self._namespace, "series": invitation.series}
                 log.info(
                     "wrote the invitation of %r to Secret %s", invitation.member, name, extra=fields

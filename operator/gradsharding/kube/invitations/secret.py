@@ -71,10 +71,12 @@ def copy_in(secret: Mapping[str, Any]) -> Copy | None:
         return None
 
 
-def patch_for(secret: Mapping[str, Any], delivery: Delivery) -> dict[str, Any]:
+def patch_for(
+    secret: Mapping[str, Any], delivery: Delivery, labels: Mapping[str, str] | None = None
+) -> dict[str, Any]:
     """Build a merge patch that applies only to the Secret as it was read and checked."""
     content = json.dumps(delivery.invitation.to_document()) + "\n"
-    return {
+    patch: dict[str, Any] = {
         "metadata": {
             "resourceVersion": secret["metadata"]["resourceVersion"],
             "annotations": {
@@ -85,6 +87,12 @@ def patch_for(secret: Mapping[str, Any], delivery: Delivery) -> dict[str, Any]:
         },
         "data": {KEY: base64.b64encode(content.encode()).decode()},
     }
+    # The Secret's creator keeps its own values, or a GitOps tool would keep restoring them.
+    present = secret["metadata"].get("labels") or {}
+    missing = {name: value for name, value in (labels or {}).items() if name not in present}
+    if missing:
+        patch["metadata"]["labels"] = missing
+    return patch
 
 
 def _owner_of(invitation: Invitation) -> str:

@@ -17,6 +17,13 @@ PREFIX = "GRADSHARDING_"
 DEFAULT_ENDPOINTS = ("*.svc", "*.svc.cluster.local", "s3.*.amazonaws.com", "s3.*.amazonaws.com.cn")
 T = TypeVar("T")
 
+_RESERVED_LABEL = re.compile(
+    r"app\.kubernetes\.io/(name|instance|component|version|managed-by)"
+    r"|helm\.sh/chart|pod-template-hash"
+    r"|(.+\.)?(gradsharding\.dev|knative\.dev|rbac\.authorization\.k8s\.io)/.*"
+)
+"""Labels that select or configure objects. The chart has the same rule, in _names.tpl."""
+
 
 @dataclass(frozen=True, slots=True)
 class Settings:
@@ -26,7 +33,8 @@ class Settings:
     """``REDUCER_IMAGE`` (no default), ``FUNCTION_CPU_REQUEST`` (250m), ``FUNCTION_NODE_SELECTOR``,
     ``FUNCTION_TOLERATIONS``, ``FUNCTION_LABELS``, ``FUNCTION_ANNOTATIONS``,
     ``FUNCTION_PULL_SECRETS``, ``FUNCTION_SECURITY_CONTEXT``, ``FUNCTION_POD_SECURITY_CONTEXT``,
-    ``FUNCTION_AFFINITY``, ``FUNCTION_TOPOLOGY_SPREAD`` (JSON each), ``FUNCTION_PRIORITY_CLASS``."""
+    ``FUNCTION_AFFINITY``, ``FUNCTION_TOPOLOGY_SPREAD``, ``COMMON_LABELS`` (JSON each),
+    ``FUNCTION_PRIORITY_CLASS``."""
     allowed_endpoints: tuple[str, ...] = DEFAULT_ENDPOINTS
     """``ALLOWED_ENDPOINTS``: globs of host names or host:port, separated by spaces."""
     ambient_credentials: bool = False
@@ -45,6 +53,11 @@ class Settings:
     before it fails."""
     series_metrics: bool = False
     """``SERIES_METRICS``: whether /metrics has gauges for each series."""
+
+    @property
+    def common_labels(self) -> Mapping[str, str]:
+        """The labels of functions, of a series' rounds and of the members' Secrets."""
+        return self.pods.common_labels
 
 
 def read_settings(environment: Mapping[str, str]) -> Settings:
@@ -78,6 +91,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
         pull_secrets=get("FUNCTION_PULL_SECRETS", (), partial(_list, kind=str, what="names")),
         security_context=get("FUNCTION_SECURITY_CONTEXT", {}, _object),
         pod_security_context=get("FUNCTION_POD_SECURITY_CONTEXT", {}, _object),
+        common_labels=get("COMMON_LABELS", {}, _common_labels),
     )
     return Settings(
         pods=pods,
@@ -136,6 +150,17 @@ def _strings(text: str) -> Mapping[str, str]:
     if not all(isinstance(entry, str) for entry in value.values()):
         raise ValueError("must be JSON: an object whose values are strings")
     return value
+
+
+def _common_labels(text: str) -> Mapping[str, str]:
+    labels = _strings(text)
+    for name in labels:
+        if _RESERVED_LABEL.fullmatch(name):
+            raise ValueError(
+                f"cannot set {name!r}, which is reserved for the chart, the operator, Knative or "
+                "Kubernetes: remove it, or choose another name"
+            )
+    return labels
 
 
 def _object(text: str) -> Mapping[str, Any]:

@@ -124,7 +124,13 @@ class SeriesReconciler:
         self._timing = timing
         self._metrics = metrics
         self._post = post
-        self._mirror = SecretMirror(secrets, self.namespace, self._confirm_spec, timing)
+        self._mirror = SecretMirror(
+            secrets,
+            self.namespace,
+            self._confirm_spec,
+            timing,
+            labels=factory.settings.common_labels,
+        )
         self._shielding = shielding
         self._generation = meta["generation"]
         """The generation of the spec that the last reconciliation read."""
@@ -455,6 +461,7 @@ class SeriesReconciler:
         number = start.round.number
         before = session.progress.last_successful_round
         round_ = round_body(session.series, body, number, before, start.round.tries, start.spec)
+        round_["metadata"]["labels"] |= self._factory.settings.common_labels
         try:
             await self._api.create_round(self.namespace, round_)
         except Conflict:

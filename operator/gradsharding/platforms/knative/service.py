@@ -57,6 +57,8 @@ class PodSettings:
     affinity: Mapping[str, Any] = field(default_factory=dict)
     topology_spread_constraints: Sequence[Mapping[str, Any]] = ()
     priority_class_name: str = ""
+    common_labels: Mapping[str, str] = field(default_factory=dict)
+    """Labels of the Service too, and so of everything that Knative creates for it."""
 
 
 _LATER_SETTINGS = (
@@ -65,6 +67,7 @@ _LATER_SETTINGS = (
     "affinity",
     "topology_spread_constraints",
     "priority_class_name",
+    "common_labels",
 )
 
 
@@ -155,8 +158,10 @@ def build_service(
             "name": service_name(function, pods),
             "namespace": namespace,
             "labels": {
-                "app.kubernetes.io/name": "gradsharding-reducer",
                 "app.kubernetes.io/part-of": "gradsharding",
+                # Knative copies these to the route's objects, and the template's to the revision's.
+                **pods.common_labels,
+                "app.kubernetes.io/name": "gradsharding-reducer",
                 **MANAGED_BY,
                 "networking.knative.dev/visibility": "cluster-local",
             },
@@ -166,7 +171,7 @@ def build_service(
         "spec": {
             "template": {
                 "metadata": {
-                    "labels": {**pods.labels, **MANAGED_BY},
+                    "labels": {**pods.common_labels, **pods.labels, **MANAGED_BY},
                     "annotations": {
                         **pods.annotations,
                         **{

@@ -564,3 +564,13 @@ def test_status_reports_partial_metric_and_shared_prefix(world, training):
     assert codes == {"PrefixShared", "BestDirection", "BestUnavailable"}
     assert len(keys_under(world.bucket, "digits/1/updates/")) == 2
     assert world.bucket.stat("other/1/model.safetensors") is not None
+
+
+def test_rounds_get_the_common_labels(world):
+    training = Training(world)
+    world.operator(common_labels={"team": "a"})
+    training.apply()
+    training.until_round(1, "Collecting")
+    world.cluster.wait(lambda: world.exists("digits-1"), "the first round")
+    labels = world.get("digits-1")["metadata"]["labels"]
+    assert (labels["team"], labels["gradsharding.dev/series"]) == ("a", "digits")

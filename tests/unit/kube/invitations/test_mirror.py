@@ -25,6 +25,7 @@ class Secrets:
     def __init__(self):
         self.objects = {}
         self.requests = []
+        self.last_patch = None
         self.before_patch = lambda: None
         self._version = 0
 
@@ -44,6 +45,7 @@ class Secrets:
 
     async def patch(self, _namespace, name, patch):
         self.requests.append("patch")
+        self.last_patch = patch
         self.before_patch()
         version = self.objects[name]["metadata"]["resourceVersion"]
         if patch["metadata"].get("resourceVersion", version) != version:
@@ -58,11 +60,13 @@ def spec(**secret_names):
 
 
 class Operator:
-    def __init__(self, world, secrets, series=None):
+    def __init__(self, world, secrets, series=None, labels=None):
         self.series = series or spec(north="a")
         buckets = (world.bucket,) * 3
         self.keeper = AccessKeeper(self.series, buckets, tuple, world.clock, fills_secrets=True)
-        self.mirror = SecretMirror(secrets, "default", self._confirm, OperatorTiming(), world.clock)
+        self.mirror = SecretMirror(
+            secrets, "default", self._confirm, OperatorTiming(), world.clock, labels
+        )
         self.delay = self.reconcile()
 
     async def _confirm(self):
@@ -252,3 +256,9 @@ def test_series_without_a_pointer_is_told_to_add_one(world, secrets):
     operator = Operator(world, secrets)
     operator.mirror.adopt(replace(operator.series, pointer=None))
     assert "spec.pointer" in operator.warning
+
+
+def test_write_adds_only_the_labels_that_the_secret_lacks(world, secrets):
+    secrets.objects["a"]["metadata"]["labels"] = {"team": "north"}
+    Operator(world, secrets, labels={"team": "central", "cost-center": "4711"})
+    assert secrets.last_patch["metadata"]["labels"] == {"cost-center": "4711"}

@@ -77,6 +77,8 @@ def test_an_empty_variable_is_unset():
         ("FUNCTION_AFFINITY", "[]"),
         ("FUNCTION_TOPOLOGY_SPREAD", '{"maxSkew":1}'),
         ("FUNCTION_LABELS", '{"a":null}'),
+        ("COMMON_LABELS", '{"cost-center":4711}'),
+        ("COMMON_LABELS", '{"gradsharding.dev/series":"a"}'),
         ("FUNCTION_ANNOTATIONS", "{"),
         ("FUNCTION_PULL_SECRETS", '[{"name":"a"}]'),
         ("AMBIENT_CREDENTIALS", "yes"),

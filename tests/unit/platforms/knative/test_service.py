@@ -185,3 +185,19 @@ def test_later_setting_changes_name_only_when_set(field, value):
     assert service_name(FUNCTION, PODS) == "reducer-256-d5f9844e16", "as in release a93e1ec"
     changed = replace(PODS, **{field: value})
     assert service_name(FUNCTION, changed) != service_name(FUNCTION, PODS)
+
+
+def test_common_labels_reach_the_service_and_its_pods():
+    common = {"team": "a", "app.kubernetes.io/part-of": "research"}
+    pods = replace(PODS, common_labels=common, labels={"team": "b"})
+    service = build_service(FUNCTION, pods, "ns", [OWNER], USED)
+    assert common.items() <= service["metadata"]["labels"].items()
+    on_pods = service["spec"]["template"]["metadata"]["labels"]
+    assert (common | {"team": "b"}).items() <= on_pods.items()
+
+
+def test_each_change_of_the_common_labels_replaces_the_function():
+    variants = ({}, {"team": "a"}, {"team": "b"})
+    names = [service_name(FUNCTION, replace(PODS, common_labels=labels)) for labels in variants]
+    assert len(set(names)) == 3
+    assert names[0] == "reducer-256-d5f9844e16", "as in earlier releases"
