@@ -87,6 +87,10 @@ class WriteFailed(StoreUnreachable):
     """The store itself kept responding to a write with InternalError, as MinIO may on a full disk."""
 
 
+class NoWriteQuorum(StoreUnreachable):
+    """MinIO lacks the drives for a write. That is an outage, or concerns only one multipart upload."""
+
+
 def without_token(text: str) -> str:
     """Hide the random part of the key of a member's access document, which is a secret."""
     return re.sub(r"/\.[0-9a-f]{32}\.json", "/.[hidden].json", text)
@@ -164,7 +168,8 @@ def unreachable_error(
     if cause == UNRESOLVED:
         hint = "the host of a Service is SERVICE.NAMESPACE.svc; "
     hint += bare_404_hint(cause)
-    return StoreUnreachable(
+    kind = NoWriteQuorum if cause == "SlowDownWrite" else StoreUnreachable
+    return kind(
         f"The store {origin} is unreachable or failed to {_purpose(action, bucket)} "
         f"({cause}): {hint}check the endpoint and that the store is running, then "
         f"retry.{route}"
