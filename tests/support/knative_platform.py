@@ -106,6 +106,10 @@ class Api:
     async def delete_pod(self, namespace, name):
         self.calls.append(f"delete {name}")
 
+    async def drain_pod(self, namespace, name):
+        self.calls.append(f"drain {name}")
+        self.refuse("drain", None)
+
 
 class Task:
     """The subset of ReduceTask that the platform uses."""

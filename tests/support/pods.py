@@ -9,6 +9,7 @@ from kubernetes.aio.client import (
     V1ObjectMeta,
     V1Pod,
     V1PodCondition,
+    V1PodSpec,
     V1PodStatus,
 )
 
@@ -37,6 +38,16 @@ def pod(state=RUNNING, last=None, restarts=0, name="reducer", conditions=None, d
     return V1Pod(
         metadata=meta, status=V1PodStatus(container_statuses=[status], conditions=conditions)
     )
+
+
+def evicted(message, node="node-1"):
+    """An evicted pod, whose container the kubelet reports as killed after a restart."""
+    found = pod(ended("ContainerStatusUnknown"), restarts=1)
+    found.spec = V1PodSpec(containers=[], node_name=node)
+    found.status.phase = "Failed"
+    found.status.reason = "Evicted"
+    found.status.message = message
+    return found
 
 
 NO_ROOM = [

@@ -19,9 +19,9 @@ from gradsharding.kube.runtime.api import GROUP, PLURAL, SERIES_PLURAL, VERSION,
 from gradsharding.kube.runtime.availability import classify_api_error
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kubernetes_api import API_ERRORS
-from gradsharding.platforms.base import FunctionSpec
+from gradsharding.platforms.base import FunctionSpec, one_line
 from gradsharding.platforms.knative import service
-from gradsharding.platforms.knative.errors import refused
+from gradsharding.platforms.knative.errors import refused, sample_pod_rejection
 from gradsharding.reason import Reason
 
 REQUEST_SECONDS = 15.0
@@ -34,14 +34,21 @@ FUNCTION = FunctionSpec(
 )
 
 
+class _Inconclusive(Exception):
+    """A check has found something that may or may not be a problem."""
+
+
 @dataclass(frozen=True, slots=True)
 class InstallationResult:
     """The result of one check. ``problem`` gives the cause and the fix, or is empty."""
 
     subject: str
     problem: str
+    warning: str = ""
 
     def __str__(self) -> str:
+        if self.warning:
+            return f"WARN {self.subject}: {self.warning}"
         return f"FAIL {self.subject}: {self.problem}" if self.problem else f"ok   {self.subject}"
 
 
@@ -112,6 +119,11 @@ async def _check_knative(api: CustomObjectsApi, namespace: str, pods: service.Po
             dry_run="All", _request_timeout=REQUEST_SECONDS,
         )  # fmt: skip
     except ApiException as error:
+        if rejection := sample_pod_rejection(error):
+            raise _Inconclusive(
+                "Knative's sample pod was rejected. It lacks the labels and annotations of "
+                f"function pods, so those may still start: {one_line(rejection)}"
+            ) from None
         failure = refused(error)
         if not isinstance(failure, RoundFailed):
             return f"{failure}; check `kubectl get pods -n knative-serving`"
@@ -124,6 +136,8 @@ async def _check_knative(api: CustomObjectsApi, namespace: str, pods: service.Po
 async def _run(subject: str, check: Awaitable[str]) -> InstallationResult:
     try:
         return InstallationResult(subject, await check)
+    except _Inconclusive as warning:
+        return InstallationResult(subject, "", str(warning))
     except API_ERRORS as error:
         problem = classify_api_error(error, "the cluster")
         status = getattr(error, "status", None)
@@ -172,7 +186,7 @@ def _show(result: InstallationResult) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Print one line per check; return 0 if all pass, otherwise 1."""
+    """Print one line per check; return 1 if any fails, otherwise 0."""
     parser = argparse.ArgumentParser(description="Check a GradsSharding installation.")
     parser.add_argument("--operator", required=True, help="URL of the operator's Service.")
     parser.add_argument("--namespace", action="append", required=True, help="A watched namespace.")

@@ -343,7 +343,8 @@ class Reason(StrEnum):
         "Enable the `config-features` flag named in the message (with the Knative Operator: in "
         "`spec.config`).")
     FUNCTION_REJECTED = "FunctionRejected", knative(
-        "Knative rejected the Service.", "See Knative's error in the message.")
+        "Knative or an admission policy rejected the Service.",
+        "See the error in the message. Satisfy a policy, or exempt the namespace from it.")
 
     # AWS Lambda
 

@@ -1,7 +1,7 @@
 """The HTTP entry point for Knative: ``python -m gradsharding_reducer.entrypoints.http_server``.
 
 ``POST /`` runs a task or checks a custom method, and ``GET /healthz`` returns ``ok``. The
-``X-Reducer`` header of a result names the pod.
+``X-Reducer`` header of a task's result or failure names the pod.
 
 Shards run in this process (PID 1 of the container), so an out-of-memory kill ends the container
 and is visible. One shard runs at a time; other requests get 503. Logs never contain URLs.
@@ -130,17 +130,16 @@ class _Handler(BaseHTTPRequestHandler):
             return self._error(400, str(error))
         del body
         cancellation = Cancellation()
+        pod_header = {"X-Reducer": os.environ.get("HOSTNAME", "")}
         try:
             with _cancel_on_disconnect(self.connection, cancellation):
                 result = reduce(task, self.server.allowed, cancellation)
         except Exception as error:  # noqa: BLE001 - every failure becomes an error response
             failure = error_document(error)
             log_line(json.dumps({"round": task.round, "shard": task.shard, **failure}))
-            return self._respond(500, json.dumps(failure).encode(), "application/json")
+            return self._respond(500, json.dumps(failure).encode(), "application/json", pod_header)
         log_line(json.dumps({"round": task.round, "shard": task.shard, "outcome": result.outcome}))
-        return self._respond(
-            200, result.to_json(), "application/json", {"X-Reducer": os.environ.get("HOSTNAME", "")}
-        )
+        return self._respond(200, result.to_json(), "application/json", pod_header)
 
     def _check_method(self, request: bytes) -> None:
         try:

@@ -13,6 +13,7 @@ from gradsharding.kube.installation_check import main
 GROUP = "/apis/gradsharding.dev/v1alpha1"
 ROUNDS, SERIES = (f"{GROUP}/namespaces/team/aggregation{kind}" for kind in ("rounds", "series"))
 SERVICES = "/apis/serving.knative.dev/v1/namespaces/team/services"
+DENIAL = "ValidatingAdmissionPolicy 'owners' denied request: the label owner is missing"
 DROP = (0, "")
 """A response that closes the connection."""
 
@@ -65,7 +66,7 @@ def server():
 
 @pytest.fixture
 def check(server, monkeypatch, tmp_path, capsys):
-    """Run the checks with changed responses; return the exit code and the lines of failures."""
+    """Run the checks with changed responses; return the exit code and the lines that are not ok."""
     url = f"http://127.0.0.1:{server.server_port}"
     kubeconfig = {
         "current-context": "mock",
@@ -81,7 +82,8 @@ def check(server, monkeypatch, tmp_path, capsys):
     def run(changes, *flags):
         server.responses, server.posts = HEALTHY | changes, []
         code = main(["--operator", url, "--namespace", "team", "--wait", "0", *flags])
-        return code, [line for line in capsys.readouterr().out.splitlines() if "FAIL" in line]
+        lines = capsys.readouterr().out.splitlines()
+        return code, [line for line in lines if not line.startswith("ok")]
 
     return run
 
@@ -110,6 +112,7 @@ def test_healthy_installation_passes_with_a_dry_run(check, server, monkeypatch):
             "Knative",
             "kubernetes.podspec-securitycontext",
         ),
+        ({SERVICES: (403, {"message": DENIAL})}, "Knative", "commonLabels"),
         ({SERVICES: DROP}, "Knative", "unreachable"),
     ],
 )
@@ -118,6 +121,13 @@ def test_missing_component_fails_its_check(check, changes, subject, words):
     assert code == 1
     assert failure.startswith(f"FAIL {subject}")
     assert words in failure
+
+
+def test_denial_of_the_sample_pod_only_warns(check):
+    code, (warning,) = check({SERVICES: (400, {"message": f"dry run failed with {DENIAL}"})})
+    assert code == 0
+    assert warning.startswith("WARN Knative")
+    assert DENIAL in warning
 
 
 def test_knative_can_be_skipped(check):

@@ -123,3 +123,7 @@ class KnativeApi:
         await self._core.delete_namespaced_pod(
             name, namespace, grace_period_seconds=0, _request_timeout=TIMEOUT
         )
+
+    async def drain_pod(self, namespace: str, name: str) -> None:
+        """Delete a pod gracefully: it gets no more requests, and finishes the one that it has."""
+        await self._core.delete_namespaced_pod(name, namespace, _request_timeout=TIMEOUT)

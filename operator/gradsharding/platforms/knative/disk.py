@@ -1,10 +1,12 @@
 """The volume for a function's temporary files, and the remedies if it is unavailable. No I/O."""
 
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.disk_advice import disk_need, or_more_memory
+from gradsharding.platforms.knative.pods import evicted_from_full_node, node_of
 
 FOLDER = "/scratch"
 """Knative reserves some paths for itself, which in older releases include /tmp."""
@@ -16,7 +18,13 @@ _VOLUME = "scratch"
 _LOG_MIB = 128
 """The kubelet counts both containers' logs as ephemeral storage, and keeps 50 MiB of each."""
 
-_ABOUT_STORAGE = re.compile(r"empty-?dir|ephemeral-storage|disk-?pressure|volume", re.IGNORECASE)
+_ABOUT_VOLUMES = re.compile(r"empty-?dir|volume", re.IGNORECASE)
+_ABOUT_STORAGE = re.compile(r"ephemeral[- ]storage", re.IGNORECASE)
+
+POLICY_DENIAL = re.compile(r"denied (the )?request")
+"""Matches the API server's messages for a denial by an admission webhook or policy."""
+
+_SIDECAR = "queue-proxy"
 
 
 def volume_gib(function: FunctionSpec) -> int:
@@ -40,7 +48,32 @@ def add_volume(pod: dict[str, Any], gib: int) -> None:
 
 def is_about_volume(message: str, function: FunctionSpec) -> bool:
     """Whether a message of Kubernetes, Knative or a policy concerns the function's volume."""
-    return bool(function.disk_mib) and _ABOUT_STORAGE.search(message) is not None
+    if not function.disk_mib or _SIDECAR in message:
+        return False
+    return bool(_ABOUT_VOLUMES.search(message) or _ABOUT_STORAGE.search(message))
+
+
+def with_storage_advice(cause: str, function: FunctionSpec) -> str:
+    """Add the remedy to a cause for which real pods do not start, if it concerns their storage."""
+    if not _may_want_storage_limits(cause):
+        return with_volume_advice(cause, function)
+    # More memory would not help: without its volume, the reducer has no such limit either.
+    remedy = (
+        f"give Knative's {_SIDECAR} container an ephemeral-storage limit, with the default of a "
+        "LimitRange in this namespace"
+    )
+    if is_about_volume(cause, function):
+        remedy += f", and allow the reducer {volume_gib(function)} GiB for its temporary files"
+    return f"{remedy} ({cause})"
+
+
+def _may_want_storage_limits(message: str) -> bool:
+    """A policy writes its own message, which need not say which container it objects to."""
+    if not _ABOUT_STORAGE.search(message):
+        return False
+    if _SIDECAR in message:
+        return True
+    return bool(POLICY_DENIAL.search(message)) and not _ABOUT_VOLUMES.search(message)
 
 
 def with_volume_advice(cause: str, function: FunctionSpec, remedy: str = "") -> str:
@@ -51,3 +84,20 @@ def with_volume_advice(cause: str, function: FunctionSpec, remedy: str = "") -> 
         f"allow function pods an emptyDir and {volume_gib(function)} GiB of ephemeral storage"
     )
     return f"{disk_need(function)}: {or_more_memory(remedy, function)} ({cause})"
+
+
+def with_taint_advice(cause: str, pods: Iterable[Any]) -> str:
+    """Explain the scheduler's "untolerated taint(s)", given the function's pods, also ended ones.
+
+    The scheduler need not say which taint it means, and the operator may not read Nodes.
+    """
+    if "untolerated taint" not in cause:
+        return cause
+    if nodes := sorted({node_of(pod) for pod in pods if evicted_from_full_node(pod)}):
+        return (
+            f"a full disk has evicted pods from node {', '.join(nodes)}: free disk space there, "
+            f"and Kubernetes will remove the node's taint ({cause})"
+        )
+    if "Insufficient" in cause:  # some nodes are usable, and the others may be the control plane
+        return cause
+    return f"{cause} A full disk is one cause of taints: check `kubectl describe nodes`."

@@ -6,7 +6,7 @@ from typing import Any
 
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.base import FunctionSpec, Unreachable
-from gradsharding.platforms.knative.disk import is_about_volume, with_volume_advice
+from gradsharding.platforms.knative.disk import POLICY_DENIAL, is_about_volume, with_volume_advice
 from gradsharding.reason import Reason
 
 _GATED_FIELDS = (
@@ -22,6 +22,8 @@ _EMPTY_DIR_DISABLED = re.compile(
     r"EmptyDir volume support is (disabled|off)|must not set the field\(s\): .*\.emptyDir"
 )
 
+_KNATIVE_DENIAL = re.compile(r'knative\.dev" denied the request|must not set the field')
+
 
 def is_about_the_object(error: Any) -> bool:
     """Whether a 404 refers to a missing object rather than a missing API."""
@@ -31,13 +33,24 @@ def is_about_the_object(error: Any) -> bool:
         return False
 
 
+def sample_pod_rejection(error: Any) -> str:
+    """Return why a policy or a quota rejected the pod of a dry run, or an empty string.
+
+    Such a rejection proves nothing about real pods. Knative's sample pod has none of their labels
+    and annotations, and other pods may fill a quota only for now.
+    """
+    _, _, rejection = _message(error).partition("dry run failed")
+    if "exceeded quota" in rejection or POLICY_DENIAL.search(rejection):
+        return rejection.removeprefix(" with ").removesuffix(": spec.template")
+    return ""
+
+
 def volume_refusal(error: Any, function: FunctionSpec) -> RoundFailed | None:
     """Return the failure if Knative or a policy has rejected the function's volume."""
     message = _message(error)
     if error.status not in (400, 403, 422) or not is_about_volume(message, function):
         return None
-    # In a dry run, Knative also tries to create a pod. Other pods may fill a quota only for now.
-    if "exceeded quota" in message:
+    if sample_pod_rejection(error):
         return None
     if _EMPTY_DIR_DISABLED.search(message):
         remedy = f"set kubernetes.podspec-volumes-emptydir to enabled {_in_config('features')}"
@@ -61,6 +74,13 @@ def refused(error: Any) -> Exception:
         )
     if error.status == 403 and ("exceeded quota" in message or "for quota" in message):
         return Unreachable(f"a namespace quota prevents creating the function: {message}")
+    if POLICY_DENIAL.search(message) and not _KNATIVE_DENIAL.search(message):
+        # A policy chooses its own status and words, so neither says anything about the cause.
+        return RoundFailed(
+            Reason.FUNCTION_REJECTED,
+            "an admission policy rejects the function's Knative Service: exempt the namespace, or "
+            f"satisfy the policy, for example with the Helm value commonLabels ({message})",
+        )
     if error.status == 403 and "webhook" not in message:
         return RoundFailed(
             Reason.FORBIDDEN,

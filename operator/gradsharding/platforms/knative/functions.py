@@ -5,12 +5,14 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 
 import aiohttp
 
 from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.knative.api import KnativeApi
+from gradsharding.platforms.knative.broken_disks import BrokenDisks
 from gradsharding.platforms.knative.monitor import FunctionMonitor
 from gradsharding.platforms.knative.pods import evicted_for_disk, killed_for_memory
 from gradsharding.platforms.knative.preparation import SharedService
@@ -40,6 +42,7 @@ class KnativeFunctions:
     """Monotonic time of each function's last pod deletion after a kill."""
     timing: KnativeTiming = field(default_factory=KnativeTiming)
     monitors: dict[tuple[str, str], FunctionMonitor] = field(default_factory=dict)
+    disks: dict[tuple[str, str], BrokenDisks] = field(default_factory=dict)
     services: dict[tuple[str, str], SharedService] = field(default_factory=dict)
     wakes: WakeBudget = field(default_factory=WakeBudget)
 
@@ -76,6 +79,12 @@ class KnativeFunctions:
             self.monitors[namespace, name] = FunctionMonitor(self.api, namespace, name, self.timing)
         return self.monitors[namespace, name]
 
+    def disks_of(self, namespace: str, name: str) -> BrokenDisks:
+        """Return the record of a function's pods whose disk has failed."""
+        if (namespace, name) not in self.disks:
+            self.disks[namespace, name] = BrokenDisks(self.api, namespace, name, self.timing)
+        return self.disks[namespace, name]
+
     async def claim_kill(self, namespace: str, name: str) -> str:
         """Claim an unattributed out-of-memory kill and delete its pod, as Lambda would.
 
@@ -100,8 +109,8 @@ class KnativeFunctions:
                 return ""
             await asyncio.sleep(0.3)
 
-    async def claim_eviction(self, namespace: str, name: str) -> str:
-        """Claim an unattributed eviction for lack of disk space, and return its pod's name or "".
+    async def claim_eviction(self, namespace: str, name: str) -> Any:
+        """Claim an unattributed eviction for lack of disk space, and return its pod or None.
 
         Evicted pods stay listed, so each may explain only one failure.
         """
@@ -109,5 +118,5 @@ class KnativeFunctions:
             for pod in await self.api.list_pods(namespace, name):
                 if evicted_for_disk(pod) and pod.metadata.uid not in self.evicted:
                     self.evicted.add(pod.metadata.uid)
-                    return str(pod.metadata.name)
-        return ""
+                    return pod
+        return None

@@ -17,14 +17,21 @@ from kubernetes.aio.client import ApiException
 from gradsharding.kubernetes_api import API_ERRORS
 from gradsharding.platforms.base import NodeLost, not_starting, one_line
 from gradsharding.platforms.knative.api import Json, KnativeApi
+from gradsharding.platforms.knative.disk import with_taint_advice
 from gradsharding.platforms.knative.lost_pods import LostPods
-from gradsharding.platforms.knative.pods import cannot_pull, progress, ready, why_not_running
+from gradsharding.platforms.knative.pods import (
+    cannot_pull,
+    has_ended,
+    progress,
+    ready,
+    why_not_running,
+)
 from gradsharding.platforms.knative.timing import KnativeTiming
 from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
 
-_REJECTED = re.compile(r"is forbidden|denied (the )?request|failed calling webhook")
-"""Matches the API server's messages for a request that admission control rejected."""
+_REJECTED = re.compile(r"is forbidden|is invalid|denied (the )?request|failed calling webhook")
+"""Matches the API server's messages for a request that admission or validation rejected."""
 
 _BARE = re.compile(r"Error: \w+")
 
@@ -99,9 +106,10 @@ class FunctionMonitor:
     async def _inspect(self, wanted: int, read_events: bool) -> Inspection:
         listed = await self._api.list_pods(self._namespace, self._name)
         listed = await self._lost_pods.remove(listed, time.monotonic())
-        pods = [pod for pod in listed if not pod.metadata.deletion_timestamp]
+        alive = [pod for pod in listed if not has_ended(pod)]
+        pods = [pod for pod in alive if not pod.metadata.deletion_timestamp]
         count = ready(pods)
-        cause = why_not_running(pods)
+        cause = with_taint_advice(why_not_running(pods), listed)
         if pods and not count and all(why_not_running([pod]) for pod in pods):
             unpulled = [pod for pod in pods if cannot_pull(pod)]
             if unpulled and self._is_retry_due():
@@ -110,7 +118,7 @@ class FunctionMonitor:
                 self._retry_at = inf
             return Inspection(0, cause, is_blocked=True)
         if not pods:
-            return await self._inspect_service(read_events, is_draining=bool(ready(listed)))
+            return await self._inspect_service(read_events, is_draining=bool(ready(alive)))
         self._retry_at = inf
         if not cause and len(pods) < wanted:
             cause = await self._failure(await self._api.get_service(self._namespace, self._name))
@@ -128,12 +136,7 @@ class FunctionMonitor:
         service = await self._api.get_service(self._namespace, self._name)
         cause = await self._failure(service)
         if not cause and read_events:
-            # Knative reports a rejected Deployment only as an Event of the revision.
-            name = service.get("status", {}).get("latestCreatedRevisionName", self._name)
-            event = await self._last_warning(name)
-            created = datetime.fromisoformat(service["metadata"]["creationTimestamp"])
-            if event and event.last_timestamp >= created and _REJECTED.search(event.message or ""):
-                cause = f"Knative cannot deploy the function, {event.reason}: {event.message}"
+            cause = await self._rejection(service)
         if not cause:
             self._retry_at = inf
             state = condition(service, "Ready")
@@ -142,6 +145,32 @@ class FunctionMonitor:
         if self._is_retry_due() and not is_draining:
             await self._delete(service)
         return Inspection(0, cause, is_blocked=True)
+
+    async def why_unrouted(self) -> str:
+        """Return the rejection that keeps the Service from getting an address, if one is known."""
+        with suppress(*API_ERRORS):
+            return await self._rejection(await self._api.get_service(self._namespace, self._name))
+        return ""
+
+    async def _rejection(self, service: Json) -> str:
+        """Describe an object that Knative could not create, or return an empty string.
+
+        Knative reports that only as an Event of the revision, or of the route, which has the
+        Service's name.
+        """
+        names = {service.get("status", {}).get("latestCreatedRevisionName", self._name)}
+        if condition(service, "RoutesReady").get("status") != "True":
+            names.add(self._name)
+        created = datetime.fromisoformat(service["metadata"]["creationTimestamp"])
+        rejections = [
+            event
+            for name in sorted(names)
+            for event in await self._warnings(name)
+            if event.last_timestamp >= created and _REJECTED.search(event.message or "")
+        ]
+        if event := _latest(rejections):
+            return f"Knative cannot deploy the function, {event.reason}: {event.message}"
+        return ""
 
     async def _failure(self, service: Json) -> str:
         """Describe the failure of the Service's revision, or return an empty string.
@@ -153,7 +182,11 @@ class FunctionMonitor:
             return ""
         if name := service["status"].get("latestCreatedRevisionName"):
             with suppress(ApiException):  # a custom Role may lack this permission
-                failed = condition(await self._api.get_revision(self._namespace, name), "Ready")
+                revision = await self._api.get_revision(self._namespace, name)
+                # Ready may blame the container of an evicted pod instead of the current cause.
+                failed = condition(revision, "ResourcesAvailable")
+                if failed.get("status") != "False":
+                    failed = condition(revision, "Ready")
         reason = failed.get("reason", "")
         message = failed.get("message", "")
         is_over = reason == "NotOwned" or "Container failed with" in message
@@ -163,14 +196,17 @@ class FunctionMonitor:
 
     async def _last_warning(self, name: str) -> Any:
         """Return an object's latest Warning Event, or None."""
+        events = await self._warnings(name)
+        # The kubelet follows a detailed Event with a bare one, such as "Error: ErrImagePull".
+        detailed = [event for event in events if not _BARE.fullmatch(event.message or "")]
+        return _latest(detailed or events)
+
+    async def _warnings(self, name: str) -> list[Any]:
         try:
             events = await self._api.list_warnings(self._namespace, name)
         except ApiException:  # a custom Role may lack this permission
-            return None
-        dated = [event for event in events if event.last_timestamp]
-        # The kubelet follows a detailed Event with a bare one, such as "Error: ErrImagePull".
-        detailed = [event for event in dated if not _BARE.fullmatch(event.message or "")]
-        return max(detailed or dated, key=lambda event: event.last_timestamp, default=None)
+            return []
+        return [event for event in events if event.last_timestamp]
 
     def _is_retry_due(self) -> bool:
         """Whether the function has been blocked for ``timing.retry`` since the last retry."""
@@ -233,6 +269,10 @@ class PodWait:
         else:
             return None
         return Blocker(Reason.REDUCING, one_line(message))
+
+
+def _latest(events: list[Any]) -> Any:
+    return max(events, key=lambda event: event.last_timestamp, default=None)
 
 
 def condition(resource: Json, kind: str) -> Json:

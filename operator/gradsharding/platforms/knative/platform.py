@@ -7,6 +7,7 @@ hide the demand from Knative and from a node autoscaler.
 import asyncio
 import gzip
 import json
+import logging
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -32,12 +33,20 @@ from gradsharding.platforms.base import (
     Unreachable,
     WaitReason,
     not_starting,
+    one_line,
 )
 from gradsharding.platforms.disk_advice import disk_need, or_more_memory
-from gradsharding.platforms.knative.disk import FULL_DISK_REMEDY, with_volume_advice
-from gradsharding.platforms.knative.errors import is_about_the_object, refused, volume_refusal
+from gradsharding.platforms.knative.broken_disks import BrokenDisks
+from gradsharding.platforms.knative.disk import FULL_DISK_REMEDY, with_storage_advice
+from gradsharding.platforms.knative.errors import (
+    is_about_the_object,
+    refused,
+    sample_pod_rejection,
+    volume_refusal,
+)
 from gradsharding.platforms.knative.functions import KnativeFunctions
 from gradsharding.platforms.knative.monitor import FunctionMonitor, PodWait
+from gradsharding.platforms.knative.pods import evicted_from_full_node, node_of
 from gradsharding.platforms.knative.preparation import PullSecretMissing, SharedService
 from gradsharding.platforms.knative.service import build_service, service_name
 from gradsharding.platforms.method_check import require_passed
@@ -49,6 +58,8 @@ from gradsharding.reason.blocker import Blocker
 from gradsharding_reducer.custom.check_documents import check_request
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
+
+log = logging.getLogger(__name__)
 
 MAX_RESPONSE_BYTES = 32 << 20
 """Limit after decompression. Pairwise sums for 256 updates take a few megabytes."""
@@ -151,6 +162,12 @@ class KnativePlatform:
         except ApiException as error:
             if failure := volume_refusal(error, function):
                 raise failure from None
+            if rejection := sample_pod_rejection(error):
+                log.warning(
+                    "function pods may be rejected in namespace %s, as Knative's sample pod was: %s",
+                    self._namespace,
+                    one_line(rejection),
+                )
         except API_ERRORS as error:
             raise Unreachable(type(error).__name__) from None
 
@@ -202,7 +219,8 @@ class KnativePlatform:
             if service.is_name_taken:
                 raise  # the retry uses another name, so nobody has to act
             if self.trouble is None or self.trouble[0] is Reason.REDUCING:
-                self._report(not_starting(error.detail))
+                rejection = await self._monitor.why_unrouted()
+                self._report(not_starting(rejection or error.detail))
             self._is_unrouted = True
             raise
         self._is_unrouted = False
@@ -330,6 +348,7 @@ class KnativePlatform:
             raise FunctionFailed(f"the function returned an invalid result: {error}", pod) from None
         self._wait = self._new_wait()
         self._report(None)
+        self._disks.note_result()
         return replace(result, runtime=Runtime(self.name, pod, "kubernetes"))
 
     async def _raise_failure(
@@ -373,16 +392,31 @@ class KnativePlatform:
             raise OutOfMemory(detail, pod, memory_cap="kubernetes")
         error_type = failure_type(text)
         if error_type is DiskFailed:
-            raise DiskFailed(f"{detail}: {or_more_memory(FULL_DISK_REMEDY, function)}", pod)
+            await self._raise_disk_failure(detail, pod, function)
         raise error_type(f"{detail} (HTTP {status})", pod)
 
+    async def _raise_disk_failure(self, detail: str, pod: str, function: FunctionSpec) -> NoReturn:
+        """Replace the pod, unless its reducer is too old to name it with a failure."""
+        if self._disks.is_leaving(pod):  # this must not cost the shard an attempt
+            raise Unreachable("the function's pod is being replaced, because its disk failed", pod)
+        if pod and (node := await self._disks.replace(pod, function.max_concurrency)):
+            detail = f"on node {node}, {detail}"
+        raise DiskFailed(f"{detail}: {or_more_memory(FULL_DISK_REMEDY, function)}", pod)
+
     async def _raise_if_evicted(self, function: FunctionSpec) -> None:
-        if pod := await self._functions.claim_eviction(self._namespace, self._service):
-            raise DiskFailed(
-                f"{disk_need(function)}, but a pod was evicted for lack of ephemeral storage: "
-                f"{or_more_memory(FULL_DISK_REMEDY, function)}",
-                pod,
+        pod = await self._functions.claim_eviction(self._namespace, self._service)
+        if pod is None:
+            return
+        if evicted_from_full_node(pod):  # such a node also evicts pods that have no files
+            detail = (
+                f"a full disk has evicted a pod from node {node_of(pod)}: free disk space there"
             )
+        else:
+            detail = (
+                f"{disk_need(function)}, but a pod was evicted for lack of ephemeral storage: "
+                f"{or_more_memory(FULL_DISK_REMEDY, function)}"
+            )
+        raise DiskFailed(detail, pod.metadata.name)
 
     @asynccontextmanager
     async def _watched(self) -> AsyncIterator[None]:
@@ -427,7 +461,7 @@ class KnativePlatform:
         """Set the state of the pods as the round's wait reason."""
         if wait_reason is not None and self._requested is not None:
             reason, cause = wait_reason
-            wait_reason = (reason, with_volume_advice(cause, self._requested))
+            wait_reason = (reason, with_storage_advice(cause, self._requested))
         self.trouble = self._pod_wait_reason = wait_reason
 
     def _new_wait(self) -> PodWait:
@@ -436,6 +470,10 @@ class KnativePlatform:
     @property
     def _monitor(self) -> FunctionMonitor:
         return self._functions.monitor_of(self._namespace, self._service)
+
+    @property
+    def _disks(self) -> BrokenDisks:
+        return self._functions.disks_of(self._namespace, self._service)
 
     async def release(self) -> None:
         """Leave the Service for the next round. The operator removes idle Services, and Kubernetes

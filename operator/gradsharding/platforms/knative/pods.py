@@ -1,5 +1,6 @@
 """Interpret the status of function pods, given as the official client's V1Pod. No I/O."""
 
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -8,6 +9,11 @@ STUCK = {
     *PULL_FAILED, "ErrImageNeverPull", "InvalidImageName", "ImageInspectError",
     "CreateContainerConfigError", "CreateContainerError", "RunContainerError",
 }  # fmt: skip
+
+_NODE_DISK_FULL = re.compile(r"low on resource: (ephemeral-storage|inodes)|DiskPressure")
+"""Matches the kubelet's messages when it evicts or rejects a pod because of the node's disk."""
+
+_OVER_DISK_LIMIT = re.compile(r"ephemeral|EmptyDir")
 
 
 def killed_for_memory(pod: Any) -> tuple[str, int] | None:
@@ -26,9 +32,23 @@ def killed_for_memory(pod: Any) -> tuple[str, int] | None:
     return None
 
 
+def has_ended(pod: Any) -> bool:
+    """Whether the pod will never run again. An evicted one stays listed until its Service goes."""
+    return pod.status.phase in ("Failed", "Succeeded")
+
+
 def evicted_for_disk(pod: Any) -> bool:
+    """Whether the kubelet has evicted the pod for its own use of the disk, or for the node's."""
+    return evicted_from_full_node(pod) or _OVER_DISK_LIMIT.search(_eviction(pod)) is not None
+
+
+def evicted_from_full_node(pod: Any) -> bool:
     """Whether the kubelet has evicted the pod, as it does before a node's disk is quite full."""
-    return pod.status.reason == "Evicted" and "ephemeral" in (pod.status.message or "")
+    return _NODE_DISK_FULL.search(_eviction(pod)) is not None
+
+
+def _eviction(pod: Any) -> str:
+    return str(pod.status.message or "") if pod.status.reason == "Evicted" else ""
 
 
 def ready(pods: Iterable[Any]) -> int:

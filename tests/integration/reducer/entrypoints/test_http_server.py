@@ -150,9 +150,9 @@ def test_failure_returns_500_and_logs_no_url(server, shard):
     server.faults = lambda method, path, nth: (
         (lambda handler: error(handler, 416, "InvalidRange")) if path == "update-1" else None
     )
-    with serving(server) as (process, port):
-        status, reply, _ = post(port, shard.task.to_json())
-        assert status == 500
+    with serving(server, HOSTNAME="pod-1") as (process, port):
+        status, reply, headers = post(port, shard.task.to_json())
+        assert (status, headers["X-Reducer"]) == (500, "pod-1")
         assert set(reply) == {"error"}
         assert re.fullmatch(r"reading source 1: [\w ]+ 416 InvalidRange", reply["error"])
         process.terminate()

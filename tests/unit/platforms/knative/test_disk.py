@@ -9,9 +9,11 @@ from aiohttp import web
 from kubernetes.aio.client import V1ObjectMeta, V1Pod, V1PodCondition, V1PodStatus
 from support.knative_platform import FUNCTION, Task, refusal, world
 from support.parts_in_files import with_files
+from support.pods import evicted
 
 from gradsharding.errors import RoundFailed
 from gradsharding.platforms.base import DiskFailed, FunctionFailed
+from gradsharding.platforms.knative.disk import with_storage_advice
 from gradsharding.platforms.knative.service import PodSettings, build_service, service_name
 from gradsharding.reason import Reason
 
@@ -24,6 +26,12 @@ DISABLED = (
     "must not set the field(s): spec.template.spec.volumes[0].emptyDir"
 )
 POLICY = "ValidatingAdmissionPolicy 'volumes' denied request: emptyDir is not allowed"
+DRY_RUN = (
+    'admission webhook "validation.webhook.serving.knative.dev" denied the request: validation '
+    'failed: dry run failed with pods "dry-run-validation" is forbidden: '
+)
+NODE_FULL = "The node was low on resource: ephemeral-storage."
+OVER_LIMIT = 'Usage of EmptyDir volume "scratch" exceeds the limit "1Gi".'
 
 
 def pod_of(function, pods=PODS):
@@ -99,6 +107,22 @@ def test_early_check_reports_only_a_lasting_ban_of_the_volume(error):
     assert (api.calls, api.services) == (["get", "validate"], {})
 
 
+@pytest.mark.parametrize(
+    "policy", ["ValidatingAdmissionPolicy 'p' denied", 'webhook "p" denied the']
+)
+def test_denial_of_the_sample_pod_only_warns(policy, caplog):
+    denial = f"{policy} request: pods with an emptyDir need an annotation"
+    call_with_refusal("check_usable", refusal(400, DRY_RUN + denial))
+    assert denial in caplog.text
+
+
+def test_limit_range_that_rejects_the_sample_pod_is_conclusive():
+    message = f"{DRY_RUN}maximum ephemeral-storage usage per Container is 1Mi"
+    with pytest.raises(RoundFailed) as caught:
+        call_with_refusal("check_usable", refusal(400, message))
+    assert caught.value.reason is Reason.FUNCTION_REJECTED
+
+
 def test_early_check_of_a_function_without_files_only_reads():
     assert call_with_refusal("check_usable", refusal(400, DISABLED), FUNCTION).calls == ["get"]
 
@@ -139,15 +163,22 @@ def test_eviction_for_disk_space_explains_one_lost_invocation(resource, function
     assert (kinds.count(DiskFailed), kinds.count(FunctionFailed)) == (blamed, 2 - blamed)
 
 
-@pytest.mark.parametrize(("resource", "is_advised"), [("ephemeral-storage", True), ("cpu", False)])
-def test_pod_that_lacks_storage_is_reported_with_the_remedies(resource, is_advised):
-    message = f"0/3 nodes are available: 3 Insufficient {resource}."
-    waiting = V1PodCondition(type="PodScheduled", status="False", message=message)
-    pod = V1Pod(metadata=V1ObjectMeta(name="p"), status=V1PodStatus(conditions=[waiting]))
+def test_eviction_from_a_full_node_names_it_and_does_not_advise_memory():
+    errors = failures_of(502, b"EOF", [evicted(NODE_FULL)])
+    (detail,) = (error.detail for error in errors if type(error) is DiskFailed)
+    assert "node node-1" in detail
+    assert MORE_MEMORY not in detail
 
+
+def unscheduled(message):
+    waiting = V1PodCondition(type="PodScheduled", status="False", message=message)
+    return V1Pod(metadata=V1ObjectMeta(name="p"), status=V1PodStatus(conditions=[waiting]))
+
+
+def cause_of_wait(*pods):
     async def run():
         async with world(ready=False) as here:
-            here.api.pods = [pod]
+            here.api.pods = list(pods)
             platform = await here.make()
             await platform.prepare(ON_DISK)
             async with platform.turn("round"), asyncio.timeout(10):
@@ -157,5 +188,51 @@ def test_pod_that_lacks_storage_is_reported_with_the_remedies(resource, is_advis
 
     reason, cause = asyncio.run(run())
     assert reason is Reason.FUNCTIONS_NOT_STARTING
+    return cause
+
+
+@pytest.mark.parametrize(("resource", "is_advised"), [("ephemeral-storage", True), ("cpu", False)])
+def test_pod_that_lacks_storage_is_reported_with_the_remedies(resource, is_advised):
+    message = (
+        f"0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient {resource}."
+    )
+    cause = cause_of_wait(unscheduled(message))
     assert message in cause
     assert (MORE_MEMORY in cause) == is_advised
+    assert "full disk" not in cause
+
+
+@pytest.mark.parametrize("taint", ["taint(s)", "taint {node.kubernetes.io/disk-pressure: }"])
+@pytest.mark.parametrize(
+    ("evictions", "is_node_named"),
+    [
+        ([NODE_FULL], True),
+        (["Pod was rejected: The node had condition: [DiskPressure]."], True),
+        (["The node was low on resource: memory.", OVER_LIMIT], False),
+        ([], False),
+    ],
+)
+def test_tainted_node_is_explained_without_advising_memory(taint, evictions, is_node_named):
+    message = f"0/1 nodes are available: 1 node(s) had untolerated {taint}."
+    cause = cause_of_wait(*map(evicted, evictions), unscheduled(message))
+    assert message in cause
+    assert "full disk" in cause
+    assert ("node-1" in cause) == is_node_named
+    assert MORE_MEMORY not in cause
+
+
+@pytest.mark.parametrize(
+    ("cause", "function", "remedies"),
+    [
+        ("denied the request: <queue-proxy> has no ephemeral-storage limit", ON_DISK, ["LimitRange"]),
+        ("denied request: containers need an ephemeral-storage limit", ON_DISK, ["LimitRange", "1 GiB"]),
+        ("denied request: containers need an ephemeral-storage limit", FUNCTION, ["LimitRange"]),
+        ("denied request: queue-proxy must mount its volumes read-only", ON_DISK, []),
+        ("maximum ephemeral-storage usage per Container is 1Mi", ON_DISK, ["1 GiB", MORE_MEMORY]),
+        (POLICY, ON_DISK, ["1 GiB", MORE_MEMORY]),
+    ],
+)  # fmt: skip
+def test_rejected_pod_gets_only_remedies_that_work(cause, function, remedies):
+    advised = with_storage_advice(cause, function)
+    assert cause in advised
+    assert [text for text in ("LimitRange", "1 GiB", MORE_MEMORY) if text in advised] == remedies

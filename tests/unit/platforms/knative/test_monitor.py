@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 from kubernetes.aio.client import V1PodCondition
 from support.knative_platform import FUNCTION, QUICK, RESULT, Api, Task, refusal, world
-from support.pods import NO_ROOM, ended, pod, waiting
+from support.pods import NO_ROOM, ended, evicted, pod, waiting
 
 from gradsharding.platforms.base import Unreachable, one_line
 from gradsharding.platforms.knative.monitor import FunctionMonitor, Inspection, PodWait
@@ -21,6 +21,9 @@ CREATED = datetime(2026, 1, 1, tzinfo=UTC)
 READY = pod(conditions=[V1PodCondition(type="Ready", status="True")])
 STARTING = pod(waiting("ContainerCreating"))
 UNPULLED = pod(waiting("ImagePullBackOff", "no such image"))
+EVICTED = evicted("The node was low on resource: memory.")
+NO_SERVICES = 'services "f" is forbidden: exceeded quota: small, requested: services=1'
+INVALID = 'Deployment.apps "f" is invalid: requests: must be less than or equal to cpu limit'
 
 
 def fail_revision(api, reason="FailedCreate", message=QUOTA):
@@ -70,6 +73,10 @@ def inspect(api, **timing):
         (function([READY, pod(conditions=NO_ROOM)]), False, "Insufficient memory"),
         (function([STARTING, pod(conditions=NO_ROOM)]), False, "Insufficient memory"),
         (function([STARTING]), False, "ContainerCreating"),
+        (function([EVICTED, STARTING]), False, "ContainerCreating"),
+        (function([EVICTED, READY], ("FailedCreate", QUOTA)), False, QUOTA),
+        (function(warnings=[warning("InternalError", INVALID)]), True, INVALID),
+        (function(warnings=[warning("A", DENIED), warning("B", "conflict", 2)]), True, DENIED),
         (function([pod()], warnings=[warning("Unhealthy", "probe")]), False, "Unhealthy: probe"),
     ],
 )
@@ -91,6 +98,60 @@ def test_inspection_quotes_kubernetes(api, is_blocked, text):
 )
 def test_outdated_failure_does_not_block(api):
     assert not inspect(api).is_blocked
+
+
+def test_evicted_pod_neither_hides_a_quota_nor_prevents_the_retry():
+    api = function([EVICTED], ("ExitCode137", "Container failed with: "))
+    full = {"status": "False", "reason": "FailedCreate", "message": QUOTA}
+    api.revision["status"]["conditions"].append({"type": "ResourcesAvailable"} | full)
+    found = inspect(api, retry=0.0)
+    assert found.is_blocked
+    assert QUOTA in found.detail
+    assert "delete" in api.calls
+
+
+def reject_route(api):
+    """Give each Service a revision, and the Event that Knative posts only for its route."""
+
+    async def list_warnings(_namespace, name):
+        api.calls.append(f"events of {name}")
+        return [warning("CreationFailed", NO_SERVICES)] if name in api.services else []
+
+    api.list_warnings = list_warnings
+    for service in api.services.values():
+        service["metadata"]["creationTimestamp"] = CREATED.isoformat()
+        service["status"] = {"latestCreatedRevisionName": "f-00001", "conditions": []}
+        service["status"]["latestReadyRevisionName"] = "f-00001"
+
+
+def test_rejected_route_is_quoted_and_retried():
+    api = function()
+    reject_route(api)
+    assert NO_SERVICES in inspect(api, retry=0.0).detail
+    assert "delete" in api.calls
+
+
+def test_events_of_a_working_route_are_not_read():
+    api = function()
+    reject_route(api)
+    api.services["f"]["status"]["conditions"] = [{"type": "RoutesReady", "status": "True"}]
+    assert not inspect(api).is_blocked
+    assert api.calls == ["get", "events of f-00001"]
+
+
+def test_rejected_route_is_quoted_although_a_pod_is_ready():
+    async def run():
+        async with world(timing=replace(QUICK, ready=0.0)) as here:
+            platform = await here.make()
+            here.api.pods = [READY]
+            reject_route(here.api)
+            with pytest.raises(Unreachable):
+                await platform.prepare(FUNCTION)
+            return platform.trouble
+
+    reason, message = asyncio.run(run())
+    assert reason == "FunctionsNotStarting"
+    assert NO_SERVICES in message
 
 
 def test_detailed_event_is_preferred_to_later_summary():

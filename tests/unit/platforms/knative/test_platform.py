@@ -565,6 +565,10 @@ NO_FIELD = "admission webhook denied the request: must not set the field(s): spe
             "FeatureDisabled",
             "kubernetes.podspec-affinity, kubernetes.podspec-priorityclassname, kubernetes.podspec-topologyspreadconstraints",
         ),
+        ("create", refusal(403, "ValidatingAdmissionPolicy 'p' denied request: no owner"), "FunctionRejected", "commonLabels"),
+        ("create", refusal(400, 'admission webhook "p" denied the request: no timeout label'), "FunctionRejected", "no timeout label"),
+        ("create", refusal(400, 'admission webhook "webhook.serving.knative.dev" denied the request: timeoutSeconds'),
+         "TimeoutNotAllowed", "config-defaults"),
         ("create", refusal(422, "something else"), "FunctionRejected", "something else"),
     ],
 )  # fmt: skip
