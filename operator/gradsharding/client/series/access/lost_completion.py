@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store.s3.multipart import parse_completion
+from gradsharding.store.wire.error_mapping import NoWriteQuorum
 from gradsharding.store.wire.response import Response
 
 _RECENT_SECONDS = 900.0
@@ -40,6 +41,8 @@ class LostCompletion:
         started = self._clock()
         try:
             response = request()
+        except NoWriteQuorum:
+            raise  # the upload is still open, and the runner may abort it for being stuck
         except StoreUnreachable:
             self._remember(upload, started)
             raise
