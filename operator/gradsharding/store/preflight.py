@@ -2,7 +2,8 @@
 
 Some stores check the condition and write in separate steps. They respond with 412 to sequential
 writers, but let two concurrent writers succeed. Ceph RGW has two further gaps: it may ignore the
-condition in a versioned bucket, and on CompleteMultipartUpload.
+condition in a versioned bucket, and on CompleteMultipartUpload. MinIO with several server pools
+checks the condition only in the pool that it picks for the write.
 """
 
 from __future__ import annotations
@@ -26,6 +27,11 @@ _log = logging.getLogger(__name__)
 WRITERS = 8
 
 CEPH_VERSIONING_FIX = "use a bucket in which versioning was never enabled"
+
+MINIO_POOLS = (
+    "If the store is MinIO, it must have only one server pool, because conditional writes fail "
+    "with several: move the bucket to a deployment with one"
+)
 
 _proven: set[tuple[str, str]] = set()
 """Origins and buckets that passed in this process. It needs no lock: a second probe is harmless."""
@@ -102,8 +108,8 @@ def preflight(bucket: Bucket, prefix: str) -> None:
         raise StoreUnsupported(
             f"The store {bucket.origin} accepted {wins} of {writers} concurrent conditional PUTs "
             f"of one key in bucket {bucket.name!r}, but rounds need exactly one to succeed: "
-            "upgrade it, or use a store with atomic 'If-None-Match: *' (AWS S3, MinIO, "
-            "SeaweedFS 4.47 or later)."
+            "upgrade it, or use a store with atomic 'If-None-Match: *' (AWS S3, or "
+            f"SeaweedFS 4.47 or later). {MINIO_POOLS}."
         )
     _proven.add(store)
 

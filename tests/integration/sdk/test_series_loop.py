@@ -155,7 +155,7 @@ def test_rejected_pointer_writes_end_series(bucket, operation, header):
         return False
 
     setattr(bucket, operation, reject)
-    with pytest.raises(StoreRefused, match=f"{header} .*{POINTER}") as raised:
+    with pytest.raises(StoreRefused, match=f"{header} .*{POINTER}.*server pool") as raised:
         run(bucket)
     assert raised.value.code == "PreconditionFailed"
     # A round that is running continues, and its end is worth one more attempt.

@@ -60,7 +60,8 @@ def test_passing_bucket_is_probed_once(store, operations, name):
 def test_non_atomic_store_is_rejected(store, name):
     bucket = Racing(store, name)
 
-    with pytest.raises(StoreUnsupported, match=rf"{store.origin}.*8 of 8.*'{name}'.*If-None-Match"):
+    message = rf"{store.origin}.*8 of 8.*'{name}'.*If-None-Match.*server pool"
+    with pytest.raises(StoreUnsupported, match=message):
         preflight(bucket, "round/")
     assert list(bucket.list("")) == []
 

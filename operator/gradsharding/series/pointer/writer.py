@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.errors import ResourceError, StoreRefused
+from gradsharding.store.preflight import MINIO_POOLS
 
 if TYPE_CHECKING:
     from gradsharding.api.series import SeriesSpec
@@ -125,6 +126,7 @@ class PointerWriter:
             f"The store {bucket.origin} keeps rejecting "
             f"{'If-None-Match' if etag is None else 'If-Match'} on PUT of "
             f"{bucket.name}/{key} although the pointer is unchanged: "
-            "check the store with 'gradsharding doctor', and any proxy or cache in front of it.",
+            "check the store with 'gradsharding doctor', and any proxy or cache in front of it. "
+            f"{MINIO_POOLS}.",
             "PreconditionFailed",
         )

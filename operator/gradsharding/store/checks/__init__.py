@@ -23,10 +23,13 @@ __all__ = ["FACTS", "Bench", "Broken", "Fact", "Finding", "Result", "Untried", "
 
 _ATTEMPTS = 3
 
-_UPGRADE = "upgrade the store, or use AWS S3, MinIO or SeaweedFS 4.47 or later"
+_UPGRADE = (
+    "upgrade the store, or use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool"
+)
 _OTHER_STORE = f"repeat the check without any gateway; if it still fails, {_UPGRADE}"
 _HEADERS = f"make proxies forward all headers and cache nothing; without a proxy, {_UPGRADE}"
 _UNVERSIONED = f"on Ceph, {CEPH_VERSIONING_FIX}; otherwise"
+_ONE_POOL = "on MinIO, use a deployment with only one server pool;"
 _CONSISTENT = "bypass caches and lagging replicas, so that one node serves each bucket"
 _REACH = "check that presigned URLs reach the store through every proxy"
 _MINIO_USER = "sign as a user other than root, with the policy docs/policies/minio.json"
@@ -49,9 +52,9 @@ FACTS: tuple[Fact, ...] = (
     Fact("pinned-read", "A read with If-Match fails if the object was overwritten.",
          _HEADERS, objects.pinned_reads),
     Fact("conditional-write", "A PUT with If-None-Match writes only if the key does not exist.",
-         f"{_UNVERSIONED} {_HEADERS}", objects.first_write_wins),
+         f"{_ONE_POOL} {_UNVERSIONED} {_HEADERS}", objects.first_write_wins),
     Fact("one-winner", "Exactly one of several concurrent conditional PUTs succeeds.",
-         f"{_UNVERSIONED} {_OTHER_STORE}", objects.one_write_wins_at_once),
+         f"{_ONE_POOL} {_UNVERSIONED} {_OTHER_STORE}", objects.one_write_wins_at_once),
     Fact("urls", "A presigned URL supports Range and If-Match.", _HEADERS, urls.pinned_ranges),
     Fact("urls-expire", "An expired presigned URL is rejected.",
          "correct the store's clock, and disable caching in proxies", urls.expired_url_is_rejected),
@@ -91,7 +94,7 @@ FACTS: tuple[Fact, ...] = (
     Fact("parts-twice", "Uploading the same part twice is idempotent.",
          _OTHER_STORE, uploads.same_part_twice),
     Fact("complete-once", "CompleteMultipartUpload with If-None-Match keeps an existing object.",
-         f"on Ceph, upgrade to 20.2.1 or later; otherwise {_HEADERS}",
+         f"{_ONE_POOL} on Ceph, upgrade to 20.2.1 or later; otherwise {_HEADERS}",
          uploads.taken_key_is_kept,
          without="a round or a multipart upload can overwrite an object that another writer "
          "stores under the same key at the last moment"),
@@ -102,7 +105,7 @@ FACTS: tuple[Fact, ...] = (
     Fact("uploads-listed", "ListMultipartUploads returns exactly the unfinished uploads of a key.",
          _OTHER_STORE, uploads.uploads_of_one_key),
     Fact("conditional-overwrite", "A PUT with If-Match replaces only the object with that ETag.",
-         _HEADERS, objects.overwrites_what_was_read,
+         f"{_ONE_POOL} otherwise {_HEADERS}", objects.overwrites_what_was_read,
          without="a paused operator may set the pointer of a series back until the active one "
          "fixes it; if the store rejects every such PUT, a series cannot have a pointer"),
     Fact("metadata", "User metadata of an object is preserved.",
