@@ -33,6 +33,7 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.names import INDEX_NAMES, is_config_path
 from gradsharding.model_files.filesystem import remove_file, sha256_of
 from gradsharding.reason import WarningCode
+from gradsharding.store.wire.absence import Doubt
 from gradsharding.store.wire.response import Response
 from gradsharding.transfer_sizes import PIECE_BYTES
 
@@ -226,6 +227,10 @@ def download_copy(
 ) -> Downloaded:
     """Download a pointer's model for the state folder: as one file, which nothing will map."""
     request, source = _find(store, model.key, model, options, manifests)
+    # A model with a digest has a manifest, without which a pinned model would lack its config files.
+    doubt = Doubt()
+    while model.sha256 and request.manifest is None and doubt.should_retry(store.retry_policy):
+        request, source = _find(store, model.key, model, options, manifests)
     return _issue_warnings(_download_file(request, source, path))
 
 

@@ -44,16 +44,29 @@ TRANSIENT_STATUSES = OUTAGE_STATUSES | {
 TRANSIENT_CODES = frozenset(
     {
         "ClientDisconnect",  # R2, 400
+        "ClientDisconnected",
         "IncompleteBody",
         "InternalError",
         "KMS.ThrottlingException",  # AWS with SSE-KMS, 400
         "RequestTimeout",
+        "ServerBusy",
         "ServiceUnavailable",
         "SlowDown",
+        "SlowDownRead",  # MinIO without a quorum of drives
+        "SlowDownWrite",
         "ThrottlingException",
+        "TooManyRequests",
+        "XMinioBackendDown",  # 400
+        "XMinioBucketMetadataNotInitialized",
+        "XMinioIAMNotInitialized",
+        "XMinioServerNotInitialized",
     }
 )
-"""BadDigest is left to each writer, because a site must first check that its file is unchanged."""
+"""Codes with a transient status are listed too, because DeleteObjects and CompleteMultipartUpload
+can send them inside a 200. MinIO's are in https://github.com/minio/minio/blob/master/cmd/api-errors.go.
+
+BadDigest is left to each writer, because a site must first check that its file is unchanged.
+"""
 
 _FULL_CODES = frozenset(
     {

@@ -81,6 +81,10 @@ class RetryPolicy:
         report_by = started + budget_seconds * _REPORT_FACTOR
         return replace(self, report_by=report_by, min_idle_seconds=budget_seconds / 2)
 
+    def longest_backoff(self, failures: int) -> float:
+        """Return the longest pause after this many failed attempts."""
+        return min(self.longest_delay, self.first_delay * 2.0 ** (failures - 1))
+
     def timeout(self, now: float, *, is_retry: bool) -> float:
         """Return the timeout of an attempt that starts now."""
         shortest = _SHORTEST_RETRY_SECONDS if is_retry else self.min_idle_seconds
@@ -102,6 +106,9 @@ The kernel allocates twice this size, all of which counts toward the memory cap.
 still saturate a Lambda function's network, where a round trip to the store takes under 3 ms.
 """
 
+_ABSENCE_TRIES = 4
+"""Attempts that must all miss a source or the bucket, which a restarting MinIO may do by mistake."""
+
 _MAX_ETAG_MISMATCHES = 2
 _FIX_MISSING_CA = "configure its CA certificate (spec.store.caSecretName, or GRADSHARDING_CA_FILE)"
 _FIX_WRONG_CA = "the configured CA is not its issuer, so configure the issuer's certificate"
@@ -110,6 +117,14 @@ _FIX_WRONG_CA = "the configured CA is not its issuer, so configure the issuer's 
 def new_watchdog() -> Watchdog:
     """Create a watchdog for the channels of one invocation."""
     return Watchdog(lambda thread: small_threads.start([thread]))
+
+
+def _may_be_mistaken(refused: Refused) -> bool:
+    """Check whether the store misses something that the coordinator has seen and never deletes."""
+    refusal = refused.refusal
+    if refusal.status != 404:
+        return False
+    return refusal.url is UrlKind.SOURCE or refusal.code == "NoSuchBucket"
 
 
 class _Cut(Exception):
@@ -211,6 +226,7 @@ class Channel:
         receive: Callable[[http.client.HTTPResponse], T],
     ) -> T:
         tries = 0
+        doubts = 0
         while True:
             if self._cancellation.requested:
                 raise cancelled()
@@ -241,6 +257,13 @@ class Channel:
                     raise Refused(Outcome.SOURCE_GONE, refusal) from None
                 tries += 1
                 self._back_off(request, tries, error, time.monotonic() - begun)
+            except Refused as refused:
+                self._drop(address)
+                doubts += 1
+                if doubts >= _ABSENCE_TRIES or not _may_be_mistaken(refused):
+                    raise
+                self.retries += 1
+                self._cancellation.sleep(self._retry_policy.longest_backoff(doubts))
             except BaseException:
                 self._drop(address)
                 raise
@@ -249,8 +272,7 @@ class Channel:
         if self._cancellation.requested:
             raise cancelled()
         policy = self._retry_policy
-        max_delay = min(policy.longest_delay, policy.first_delay * 2 ** (tries - 1))
-        delay = random.uniform(0, max_delay)  # noqa: S311 - jitter is not a secret
+        delay = random.uniform(0, policy.longest_backoff(tries))  # noqa: S311 - jitter is not a secret
         if isinstance(error, RetryableError):
             delay += min(error.min_delay, policy.longest_delay)
         retry_at = time.monotonic() + delay

@@ -11,7 +11,7 @@ import gradsharding.client
 print(json.dumps(sorted(set(sys.modules) - before)))
 """
 OURS = {"gradsharding", "gradsharding_reducer"}
-MAX_MODULES = 130
+MAX_MODULES = 131
 """Of ours. Unlike import time, the count depends on neither the machine nor the Python version."""
 
 

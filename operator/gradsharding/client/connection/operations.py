@@ -21,10 +21,11 @@ from gradsharding.store.s3.multipart import (
     upload_query,
 )
 from gradsharding.store.wire import xml as s3_xml
+from gradsharding.store.wire.absence import Doubt
 from gradsharding.store.wire.pinned_range import PinnedRange, range_headers
 from gradsharding.store.wire.requests import MAX_BODY, content_md5
 from gradsharding.store.wire.response import METADATA_PREFIX
-from gradsharding_reducer.network.retry_rules import is_full
+from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES, is_full
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -38,9 +39,7 @@ IF_ABSENT = {"If-None-Match": "*"}
 """The condition of a write that must not replace an object."""
 
 NEEDS_NEW_UPLOAD = frozenset({"ConditionalRequestConflict", "NoSuchUpload", "InvalidPart"})
-MAY_REPEAT_COMPLETE = frozenset(
-    {"", "InternalError", "ServiceUnavailable", "SlowDown", "RequestTimeout"}
-)
+MAY_REPEAT_COMPLETE = TRANSIENT_CODES | {""}
 """Errors in the body of a 200 that a repeated Complete can overcome. A truncated body has no code."""
 
 _LABEL = "attachment; gradsharding-md5="
@@ -69,9 +68,13 @@ class Payload(NamedTuple):
 
 
 def head_if_permitted(store: Access, key: str) -> Response | None:
-    """Inspect an object. Returns None if it is missing or access is denied."""
+    """Inspect an object that should exist. Returns None if it stays missing or access is denied."""
+    doubt = Doubt()
     with IgnoreDenied():
-        return store.head(key)
+        stored = store.head(key)
+        while stored is None and doubt.should_retry(store.retry_policy):
+            stored = store.head(key)
+        return stored
     return None
 
 

@@ -9,12 +9,14 @@ import logging
 import threading
 import time
 from contextlib import suppress
+from functools import partial
 
 from gradsharding.api.pointer import MAX_BYTES, Pointer
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.operations import put_bytes, read_if_exists
 from gradsharding.errors import GradsShardingError, StoreNotWritable, StoreUnreachable
 from gradsharding.secure.phases import notice_key
+from gradsharding.store.wire.absence import Doubt
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +82,16 @@ class DropoutNotice:
 
 
 def is_collecting(store: Access, pointer_key: str, number: int, until: float) -> bool:
-    """Read the pointer, and check whether it still collects a round."""
+    """Read the pointer, and check whether it still collects a round.
+
+    The site has read it before, so it counts as unchanged until its absence is certain.
+    """
     action = f"read the pointer {pointer_key!r}"
-    response = read_if_exists(store, pointer_key, action, limit=MAX_BYTES + 1, until=until)
-    return response is not None and Pointer.from_json(response.body, pointer_key).collects(number)
+    read = partial(read_if_exists, store, pointer_key, action, limit=MAX_BYTES + 1, until=until)
+    doubt = Doubt(was_seen=True)
+    while (response := read()) is None:
+        if doubt.confirms_absence(store.retry_policy):
+            return False
+        if not doubt.pause(store.retry_policy, until):
+            return True
+    return Pointer.from_json(response.body, pointer_key).collects(number)

@@ -8,6 +8,7 @@ from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from gradsharding.documents.keys import ROUND_STORE_SUFFIX
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
 from gradsharding.store import Completion, ObjectInfo
 from gradsharding.store.bucket import too_many
@@ -22,6 +23,7 @@ from gradsharding.store.s3 import multipart
 from gradsharding.store.s3.old_urls import rejects_url
 from gradsharding.store.s3.transport import Transport
 from gradsharding.store.wire import xml as s3_xml
+from gradsharding.store.wire.absence import NO_SUCH_BUCKET, Doubt
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.error_mapping import unreachable_error
 from gradsharding.store.wire.pinned_range import range_headers
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from gradsharding.store.credentials import Credentials, Provider
+    from gradsharding.store.wire.absence import KnownBucket
     from gradsharding.store.wire.checked_pool import CheckHost
     from gradsharding.store.wire.response import Response
     from gradsharding.store.wire.retry import RetryPolicy
@@ -50,6 +53,9 @@ _MAX_XML = 6 << 20
 """A page of a thousand keys is smaller. Parsing takes forty times the size in memory."""
 
 _DAMAGED_IN_TRANSIT = frozenset({"BadDigest"})
+
+_MAY_REPEAT_DELETE = TRANSIENT_CODES | {NO_SUCH_BUCKET}
+"""Errors of single keys. If the bucket is really missing, the repeated request fails as a whole."""
 
 _NO_CACHE = {"Cache-Control": "no-cache"}
 """Stored with each document. Sites poll a fixed URL, for which a proxy would serve a stale copy."""
@@ -87,6 +93,10 @@ class S3Bucket:
     def clock_offset(self) -> timedelta:
         """The store's clock minus ours, as of the last response. Zero within a minute."""
         return self._transport.state.clock_offset
+
+    @property
+    def _known(self) -> KnownBucket:
+        return self._transport.sender.connections.known_stores.bucket(self.origin, self.name)
 
     @classmethod
     def connect(
@@ -152,7 +162,8 @@ class S3Bucket:
     def stat(self, key: str, version_id: str | None = None) -> ObjectInfo | None:
         """Describe an object or version. Returns None if it does not exist."""
         action = f"inspect {key!r}"
-        response = self._transport.head(action, key, _version(version_id))
+        head = partial(self._transport.head, action, key, _version(version_id))
+        response = self._doubting_absence(head, key, version_id)
         if response.no_such_key:
             return None
         self._require_ok(response, action)
@@ -161,9 +172,14 @@ class S3Bucket:
     def etag(self, key: str) -> str | None:
         """Return an object's ETag, or None if the store reports it or its bucket missing."""
         action = f"inspect {key!r}"
-        response = self._transport.send(Request(action, "HEAD"), key)
-        if response.is_bare_404:  # only a body can tell the store from its gateway
-            response = self._send(action, "GET", key, headers=range_headers(0, 1))
+
+        def inspect() -> Response:
+            response = self._transport.send(Request(action, "HEAD"), key)
+            if response.is_bare_404:  # only a body can tell the store from its gateway
+                return self._send(action, "GET", key, headers=range_headers(0, 1))
+            return response
+
+        response = self._doubting_absence(inspect, key)
         if response.status == 404:
             return None
         if response.status == 200 and response.etag:
@@ -199,7 +215,9 @@ class S3Bucket:
         action = f"read {key!r}"
         pin = range_headers(start, length, etag)
         limit = max(length, 1 << 16)
-        response = self._send(action, "GET", key, _version(version_id), headers=pin, limit=limit)
+        query = _version(version_id)
+        get = partial(self._send, action, "GET", key, query, headers=pin, limit=limit)
+        response = self._doubting_absence(get, key, version_id)
         if response.status == 412:
             raise self._gone(key, 412)
         if response.no_such_key:
@@ -218,13 +236,15 @@ class S3Bucket:
     def get(self, key: str) -> bytes | None:
         """Read a whole small object. Returns None if it does not exist."""
         action = f"read {key!r}"
-        response = self._send(action, "GET", key, limit=MAX_SMALL_OBJECT)
+        get = partial(self._send, action, "GET", key, limit=MAX_SMALL_OBJECT)
+        response = self._doubting_absence(get, key)
         return None if response.no_such_key else self._require_ok(response, action).body
 
     def put(self, key: str, body: bytes) -> None:
         """Write a small object in one PUT."""
         action = f"write {key!r}"
         self._require_ok(self._write(action, "PUT", key, body, headers=_NO_CACHE), action)
+        self._remember(key)
 
     def put_new(self, key: str, body: bytes) -> bool:
         """Write only if the key is free, and return whether it was."""
@@ -234,6 +254,7 @@ class S3Bucket:
         if response.status == 412:
             return response.follows_ambiguous_attempt and self.get(key) == body
         self._require_ok(response, action)
+        self._remember(key)
         return True
 
     def put_over(self, key: str, body: bytes, etag: str) -> bool:
@@ -241,7 +262,8 @@ class S3Bucket:
         action = f"write {key!r}"
         quoted = self._quotes_etags
         condition = {"If-Match": f'"{etag}"' if quoted else etag}
-        response = self._write(action, "PUT", key, body, headers=condition | _NO_CACHE)
+        put = partial(self._write, action, "PUT", key, body, headers=condition | _NO_CACHE)
+        response = self._doubting_absence(put, key)
         if response.no_such_key:
             return False
         if response.code == "NotImplemented":
@@ -262,6 +284,7 @@ class S3Bucket:
     def delete(self, keys: Sequence[str]) -> None:
         """Delete objects, ignoring those that do not exist."""
         for key in keys:
+            self._known.discard(key)
             if not s3_xml.fits_xml(key):
                 action = f"delete {key!r}"
                 self._require_ok(self._send(action, "DELETE", key), action)
@@ -281,9 +304,9 @@ class S3Bucket:
             )
             if not failures:
                 return
-            code = next((failure for failure in failures if failure not in TRANSIENT_CODES), None)
-            if code is not None:
-                raise response.error(self.name, action, code)
+            final = [code for code in failures if code not in _MAY_REPEAT_DELETE]
+            if final:
+                raise response.error(self.name, action, final[0])
             policy.wait(tries)
         raise unreachable_error(self.origin, self.name, action, failures[0])
 
@@ -323,6 +346,7 @@ class S3Bucket:
             return Completion.UNCLEAR
         etag, code = multipart.parse_completion(response)
         if etag is not None:
+            self._remember(key)
             return Completion.COMPLETED
         if code in _COMPLETIONS:
             return _COMPLETIONS[code]
@@ -406,6 +430,27 @@ class S3Bucket:
         request = Request("check a signed request", method, headers, body=body, limit=_MAX_XML)
         return self._transport.sender.send(request, self.name, lambda: url)
 
+    def _doubting_absence(
+        self, send: Callable[[], Response], key: str, version_id: str | None = None
+    ) -> Response:
+        """Send a request, and repeat it for a while if it misses an object that was there before."""
+        policy = self._transport.sender.policy
+        doubt = Doubt(was_seen=True)
+        response = send()
+        while _misses_object(response) and self._known.has(key, version_id):
+            if not doubt.should_retry(policy):
+                self._known.clear()
+                break
+            response = send()
+        if response.status < 300:
+            self._remember(key, version_id)
+        return response
+
+    def _remember(self, key: str, version_id: str | None = None) -> None:
+        # Any process that finishes a round deletes its working objects, so those may well vanish.
+        if ROUND_STORE_SUFFIX not in key:
+            self._known.add(key, version_id)
+
     def _send(
         self,
         action: str,
@@ -455,6 +500,8 @@ class S3Bucket:
             return read(response.body)
         except s3_xml.MalformedResponse:
             code = s3_xml.error_code(response.body)  # a 200 may hold an error
+            if code in TRANSIENT_CODES:
+                raise unreachable_error(self.origin, self.name, action, code) from None
             raise response.error(self.name, action, code) from None
 
     def _require_ok(self, response: Response, action: str) -> Response:
@@ -465,6 +512,11 @@ class S3Bucket:
     def _gone(self, key: str, status: int) -> ObjectGone:
         fate = "overwritten" if status == 412 else "deleted"
         return ObjectGone(f"The object {key!r} in bucket {self.name!r} was {fate}.", status)
+
+
+def _misses_object(response: Response) -> bool:
+    """Check for a 404, apart from a missing bucket, which the sender has already confirmed."""
+    return response.status == 404 and response.code != NO_SUCH_BUCKET
 
 
 def _object_info(key: str, response: Response) -> ObjectInfo:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from gradsharding.errors import StoreRefused
+from gradsharding.store.wire.absence import KnownBucket, known_bucket
 from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS, UNRESOLVED, without_token
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.tls import untrusted
@@ -74,6 +75,7 @@ class KnownStores:
 
     def __init__(self) -> None:
         self._origins: set[str] = set()
+        self._buckets: dict[tuple[str, str], KnownBucket] = {}
 
     def __contains__(self, origin: str) -> bool:
         return origin in self._origins
@@ -83,6 +85,12 @@ class KnownStores:
         is_from_store = response.status < 300 or bool(response.code)
         if is_from_store and not is_web_page(response):
             self._origins.add(response.origin)
+
+    def bucket(self, origin: str, name: str) -> KnownBucket:
+        """Return what this process has seen of a bucket."""
+        if (origin, name) not in self._buckets:
+            self._buckets[origin, name] = known_bucket(origin, name)
+        return self._buckets[origin, name]
 
     def is_intercepted(self, response: Response, method: str = "GET") -> bool:
         """Check whether something else has responded for the store, so a retry may succeed."""

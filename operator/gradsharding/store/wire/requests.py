@@ -12,6 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
+from gradsharding.store.wire.absence import NO_SUCH_BUCKET
 from gradsharding.store.wire.connections import Lagged, NoResponse, origin_of
 from gradsharding.store.wire.error_mapping import (
     TOO_MANY_HEADERS,
@@ -183,6 +184,8 @@ class Sender:
                     known_stores.observe(response)
                     if not response.is_bare_404:
                         watch.responded()
+                    if self._doubts_missing_bucket(request, bucket, url, response):
+                        continue
                     return replace(response, follows_ambiguous_attempt=ambiguous)
                 cause = response.code or f"HTTP {response.status}"
                 if is_intercepted:
@@ -211,6 +214,26 @@ class Sender:
                     raise PostIntercepted(str(failure))
                 raise failure
             policy.wait(failures, left, requested_delay)
+
+    def _doubts_missing_bucket(
+        self, request: Request, bucket: str, url: str, response: Response
+    ) -> bool:
+        """Return whether to repeat a request that got NoSuchBucket, after pausing for that.
+
+        Raises StoreUnreachable if no time is left to confirm that a known bucket is gone.
+        """
+        origin = origin_of(url)
+        name = bucket or urlsplit(url).path  # an invitation does not name its bucket
+        doubt = self.connections.known_stores.bucket(origin, name).doubt
+        if response.status < 300 or response.status == 304 or response.no_such_key:
+            doubt.record_presence()
+        if response.code != NO_SUCH_BUCKET or doubt.confirms_absence(self.policy):
+            return False
+        if not self.is_cancelled() and doubt.pause(self.policy, request.until):
+            return True
+        if doubt.was_seen:
+            raise unreachable_error(origin, bucket, request.action, NO_SUCH_BUCKET, response.route)
+        return False
 
     def _check_time_limit(self, origin: str, breaks: Breaks, age: float) -> None:
         """Record a broken upload, and raise TimeLimitExceeded if repeating it is futile."""

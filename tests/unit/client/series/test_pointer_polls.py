@@ -11,13 +11,16 @@ from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.store.wire.response import Response
+from gradsharding.store.wire.retry import RetryPolicy
 
 UNCHANGED = Response(304, {}, b"")
+MISSING = Response(404, {}, b"<Error><Code>NoSuchKey</Code></Error>")
 
 
 class ScriptedStore(Store):
     def __init__(self, responses):
-        super().__init__("http://store.invalid", "federation", "key", "secret")
+        policy = RetryPolicy(pause=0)
+        super().__init__("http://store.invalid", "federation", "key", "secret", retry_policy=policy)
         self.responses = list(responses)
         self.conditions = []
 
@@ -58,10 +61,19 @@ def test_unchanged_pointer_updates_the_estimate_of_the_clock():
 
 
 def test_deleted_pointer_is_not_served_from_the_cache():
-    missing = Response(404, {}, b"<Error><Code>NoSuchKey</Code></Error>")
-    site = site_receiving(sent(1, '"1"'), missing)
+    site = site_receiving(sent(1, '"1"'), *[MISSING] * 3)
     site.read_pointer()
     assert site.read_pointer() is None
+
+
+def test_single_polls_keep_the_last_pointer_until_its_absence_has_lasted():
+    site = site_receiving(sent(1, '"1"'), MISSING, UNCHANGED, *[MISSING] * 3)
+    found = [site.read_pointer(until=0.0) is not None for _ in range(6)]
+    assert found == [True] * 5 + [False]
+
+
+def test_series_that_has_not_started_takes_one_request():
+    assert site_receiving(MISSING).read_pointer() is None
 
 
 def test_damaged_response_is_not_cached():

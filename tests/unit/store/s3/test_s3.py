@@ -164,7 +164,7 @@ class TestRetries:
 
     def test_put_over_skips_replaced_or_missing_object(self):
         replaced = (412, error("PreconditionFailed")), (200, b"", OBJECT)
-        with scripted(*replaced, (404, error("NoSuchKey"))) as bucket:
+        with scripted((404, error("NoSuchKey")), *replaced) as bucket:
             assert not bucket.put_over("x", b"", "older")
             assert not bucket.put_over("x", b"", "older")
         sent = [headers["If-Match"] for method, _, headers, _ in bucket.requests if method == "PUT"]
@@ -223,9 +223,10 @@ class TestComplete:
         with scripted(*[(status, b"")] * 5) as bucket:
             assert bucket.complete_upload("x", "id", {1: "a"}) is Completion.UNCLEAR
 
-    @pytest.mark.parametrize("code", ["NoSuchBucket", "AccessDenied"])
-    def test_definite_error_is_raised(self, code):
-        with scripted((404, error(code))) as bucket, pytest.raises(StoreRefused) as refused:
+    @pytest.mark.parametrize(("code", "times"), [("NoSuchBucket", 3), ("AccessDenied", 1)])
+    def test_definite_error_is_raised(self, code, times):
+        responses = [(404, error(code))] * times
+        with scripted(*responses) as bucket, pytest.raises(StoreRefused) as refused:
             bucket.complete_upload("x", "id", {1: "a"})
         assert refused.value.code == code
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -14,6 +15,7 @@ from gradsharding.client.errors import TooLate
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.client.series.deadline import DeadlineEstimate
 from gradsharding.client.series.same_start import follows_repeated_round, has_other_model
+from gradsharding.store.wire.absence import Doubt
 from gradsharding.store.wire.gateway_limits import UploadLimits
 
 if TYPE_CHECKING:
@@ -54,16 +56,20 @@ class SeriesAccess:
         self._last_wait = last_wait
         self._cached: Response | None = None
         """The last response that carried a valid pointer."""
+        self._doubt = Doubt()
 
     def read_pointer(self, until: float = inf) -> Pointer | None:
         """Read the pointer, or return None before the series starts.
 
-        No retry starts after ``until``. Raises ResourceError and StoreError.
+        A pointer that has vanished is read again for a while. If ``until`` passes before its absence
+        is certain, the last one is returned. No retry starts after ``until``.
+
+        Raises ResourceError and StoreError.
         """
         key = self.pointer_key
         action = f"read the pointer {key!r}"
-        sent = time.time()
-        response = read_if_exists(
+        read = partial(
+            read_if_exists,
             self.store,
             key,
             action,
@@ -72,10 +78,21 @@ class SeriesAccess:
             subject=key,
             cached=self._cached,
         )
-        if response is None:
-            return None
-        self.estimate.observe_clock(response, sent, time.time())
-        pointer = Pointer.from_json(response.body, f"{self.store.bucket}/{key}")
+        policy = self.store.retry_policy
+        while True:
+            sent = time.time()
+            if (response := read()) is not None:
+                self._doubt.record_presence()
+                self.estimate.observe_clock(response, sent, time.time())
+                return self._accept(response)
+            if self._cached is None or self._doubt.confirms_absence(policy):
+                return None
+            if not self._doubt.pause(policy, until):
+                return self._accept(self._cached)
+
+    def _accept(self, response: Response) -> Pointer:
+        """Parse a pointer, and keep the response for the next read."""
+        pointer = Pointer.from_json(response.body, f"{self.store.bucket}/{self.pointer_key}")
         if self._cached is None or response.body != self._cached.body:
             self.manifests.clear()
         if response.status == 200:  # a 304 may lack the ETag

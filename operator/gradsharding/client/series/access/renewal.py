@@ -50,7 +50,8 @@ from gradsharding.errors import (
     StoreRefused,
     StoreUnreachable,
 )
-from gradsharding.store.wire.error_mapping import FORWARD_HOST
+from gradsharding.store.wire.absence import Doubt
+from gradsharding.store.wire.error_mapping import FORWARD_HOST, unreachable_error
 from gradsharding.store.wire.requests import Request
 from gradsharding.store.wire.response import Response
 from gradsharding_reducer.network.retry_rules import is_web_page
@@ -109,6 +110,7 @@ class InvitationRenewal:
         self.index = UrlIndex(UrlSet(self.client, invitation.expires, None, None, (), ()))
         self.sender = url_sender()
         self._last_read: _LastRead | None = None
+        self._doubt = Doubt()
         self._file = InvitationFile(file, state_dir)
         self._lock = threading.Lock()
         self._stored = invitation
@@ -336,7 +338,15 @@ class InvitationRenewal:
         headers = {"If-None-Match": f'"{last.etag}"'} if last is not None and last.etag else {}
         action = f"read the access document of {self.client!r}"
         request = Request(action, "GET", headers, until=until)
-        return self.sender.send(request, "", lambda: invitation.url)
+        policy = self.sender.policy
+        while True:
+            response = self.sender.send(request, "", lambda: invitation.url)
+            if response.status in _READABLE:
+                self._doubt.record_presence()
+            if not response.no_such_key or self._doubt.confirms_absence(policy):
+                return response
+            if not self._doubt.pause(policy, until):
+                raise unreachable_error(response.origin, "", action, response.code, response.route)
 
     def _parse(self, response: Response) -> AccessDocument | Revocation:
         where = f"the object that the invitation of {self.client!r} points to"

@@ -13,6 +13,7 @@ from gradsharding.client.series.loop.transfer_log import log_transfer
 from gradsharding.client.series.participation import not_included
 from gradsharding.client.series.rejections import is_about_notice
 from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.store.wire.absence import Doubt
 
 if TYPE_CHECKING:
     from gradsharding.client.connection.waiting import Tell
@@ -55,9 +56,15 @@ class ModelDownloads:
         """Download the best model so far, without affecting the current round."""
         model, config = best_model(pointer)
         assert pointer is not None
-        return self._current.transfer.download_best(
-            pointer, model, path, {"config": config, **options}
-        )
+        whole = {"config": config, **options}
+        doubt = Doubt(was_seen=True)
+        while True:
+            try:
+                return self._current.transfer.download_best(pointer, model, path, whole)
+            except (ObjectGone, StoreRefused) as error:
+                latest = self._reader.read() if _is_missing(error) else None
+                if latest is None or latest.best != model or not self._doubts(error, doubt):
+                    raise
 
     def unscored(
         self,
@@ -68,6 +75,7 @@ class ModelDownloads:
         options: dict[str, Any],
     ) -> Downloaded:
         """Download an evaluator's model, or if it is gone, the next one that ``wait`` returns."""
+        doubt = Doubt(was_seen=True)
         while (model := pointer.model) is not None:
             try:
                 if self._reader.latest is not None and self._reader.latest.model == model:
@@ -76,10 +84,14 @@ class ModelDownloads:
                     whole = {"config": pointer.config, **options}
                     done = self._current.transfer.download_best(pointer, model, path, whole)
             except (ObjectGone, StoreRefused) as error:
-                if (
-                    not _is_gone(error)
-                    or self._reader.await_access(federation, tell).model == model
-                ):
+                if not _is_gone(error):
+                    raise
+                is_latest = self._reader.await_access(federation, tell).model == model
+                backlog = {unscored.key for unscored in self._access.backlog()}
+                is_awaited = is_latest or model.key in backlog
+                if is_awaited and self._doubts(error, doubt):
+                    continue
+                if is_latest:
                     raise
                 tell(f"{model.key} was not scored, because it is no longer available")
                 self._scoring.skip(model)
@@ -100,6 +112,7 @@ class ModelDownloads:
         wait_for_turn: bool,
     ) -> Downloaded:
         """Download a pointer's model, or that of a newer pointer if it is gone."""
+        doubt = Doubt(was_seen=True)
         while pointer.model is not None:
             started = time.monotonic()
             try:
@@ -109,7 +122,11 @@ class ModelDownloads:
                 if latest is not None and not self._access.covers(latest):
                     # The next pointer is about to be written, or this one has another sample.
                     latest = self._reader.await_access(federation, tell, wait_for_turn)
-                if latest is None or latest.model in (None, pointer.model):
+                if latest is None or latest.model is None:
+                    raise
+                if latest.model == pointer.model:
+                    if self._doubts(error, doubt):
+                        continue
                     raise
                 log.info("the model is gone: following the series to round %d", latest.round)
                 pointer = latest
@@ -123,6 +140,10 @@ class ModelDownloads:
             f"round {pointer.round}.",
             404,
         )
+
+    def _doubts(self, error: ObjectGone | StoreRefused, doubt: Doubt) -> bool:
+        """Return whether to try again for a model that the series still names, after pausing."""
+        return _is_missing(error) and doubt.should_retry(self._access.store.retry_policy)
 
     def _record(
         self,
@@ -162,6 +183,10 @@ def best_model(pointer: Pointer | None) -> tuple[Model, tuple[str, ...]]:
     return pointer.best, pointer.config if pointer.best == pointer.model else ()
 
 
+def _is_missing(error: ObjectGone | StoreRefused) -> bool:
+    return error.status == 404 if isinstance(error, ObjectGone) else error.code == "NoSuchKey"
+
+
 def _is_gone(error: ObjectGone | StoreRefused) -> bool:
     # Without ListBucket, AWS denies access to an object that does not exist.
-    return isinstance(error, ObjectGone) or error.code == "AccessDenied"
+    return isinstance(error, ObjectGone) or error.code in ("AccessDenied", "NoSuchKey")

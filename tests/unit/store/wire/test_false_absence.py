@@ -1,0 +1,163 @@
+"""A missing bucket, or a missing object that was there before, is believed only if that lasts."""
+
+from contextlib import closing
+from math import inf
+
+import pytest
+from support.scripted_server import Reply, refusal, serving
+
+from gradsharding.client import Store
+from gradsharding.client.connection import operations
+from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
+from gradsharding.store.credentials import static
+from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.store.wire.absence import Doubt
+from gradsharding.store.wire.retry import RetryPolicy
+from gradsharding_reducer.invocation.cancellation import Cancellation
+from gradsharding_reducer.invocation.failures import Refused
+from gradsharding_reducer.network import s3_client
+from gradsharding_reducer.network.allowed_origins import AllowedOrigins
+from gradsharding_reducer.network.responses import Request
+from gradsharding_reducer.task import Outcome, UrlKind
+
+QUICK = RetryPolicy(pause=0.001)
+NO_KEY = refusal("NoSuchKey", 404, x_amz_request_id="1")
+NO_BUCKET = refusal("NoSuchBucket", 404, x_amz_request_id="1")
+HEADERS = {"ETag": '"e"', "Last-Modified": "Mon, 21 Dec 2026 14:00:00 GMT"}
+
+FINDS_OBJECT = {
+    "stat": lambda bucket: bucket.stat("k") is not None,
+    "etag": lambda bucket: bucket.etag("k") == "e",
+    "get": lambda bucket: bucket.get("k") == b"x",
+    "read": lambda bucket: bucket.read("k", 0, 1, "e") == b"x",
+    "replace": lambda bucket: bucket.put_over("k", b"x", "e"),
+}
+
+
+class FaultyStore:
+    """Has every object, except that its next responses are ``faults``."""
+
+    def __init__(self):
+        self.faults = []
+        self.endpoint = ""
+        self.requests = []
+
+    def respond(self, request):
+        if self.faults:
+            return self.faults.pop()
+        if request.method == "POST":
+            return Reply(200, b"<DeleteResult/>")
+        if "Range" in request.headers:
+            return Reply(206, b"x", HEADERS | {"Content-Range": "bytes 0-0/1"})
+        return Reply(200, b"x", HEADERS)
+
+    def lose(self, reply):
+        """Send only this reply from now on, and restart the count of requests."""
+        self.faults = [reply] * 1000
+        self.requests.clear()
+
+    def coordinator(self):
+        keys = static("KEY", "SECRET")
+        return S3Bucket.connect(self.endpoint, "bucket", "us-east-1", keys, retry_policy=QUICK)
+
+    def site(self):
+        return Store(self.endpoint, "bucket", "KEY", "SECRET", retry_policy=QUICK)
+
+    def read_as_reducer(self):
+        allowed = AllowedOrigins((self.endpoint,))
+        policy = s3_client.RetryPolicy(longest_delay=0)
+        request = Request("GET", f"{self.endpoint}/bucket/k", UrlKind.SOURCE, 0)
+        with closing(s3_client.Channel(allowed, Cancellation(), inf, policy)) as channel:
+            return channel.send(request, 200, lambda response: response.read())
+
+
+@pytest.fixture
+def store():
+    store = FaultyStore()
+    with serving(store.respond) as (store.endpoint, store.requests):
+        yield store
+
+
+@pytest.mark.parametrize("fault", [NO_KEY, NO_BUCKET], ids=["key", "bucket"])
+@pytest.mark.parametrize("name", FINDS_OBJECT)
+def test_coordinator_finds_an_object_that_it_has_written(store, name, fault):
+    bucket = store.coordinator()
+    bucket.put("k", b"x")
+    store.faults = [fault] * 2
+    assert FINDS_OBJECT[name](bucket)
+
+
+def test_round_benefits_from_what_its_series_has_read(store):
+    series = store.coordinator()
+    series.stat("k")
+    store.faults = [NO_KEY] * 2
+    assert store.coordinator().get("k") == b"x"
+
+
+def test_deleted_folder_is_believed_after_one_delay(store):
+    bucket = store.coordinator()
+    bucket.get("k")
+    bucket.get("other")
+    store.lose(NO_KEY)
+    with pytest.raises(ObjectGone):
+        bucket.read("k", 0, 1, "e")
+    store.lose(NO_KEY)
+    assert bucket.get("other") is None
+    assert len(store.requests) == 1
+
+
+@pytest.mark.parametrize("key", ["never-seen", "deleted", "model.round/uid/plan.json"])
+def test_expected_absence_takes_one_request(store, key):
+    bucket = store.coordinator()
+    bucket.put("deleted", b"x")
+    bucket.put("model.round/uid/plan.json", b"x")
+    store.coordinator().delete(["deleted"])
+    store.lose(NO_KEY)
+    assert bucket.get(key) is None
+    assert len(store.requests) == 1
+
+
+def test_first_request_survives_a_false_missing_bucket(store):
+    store.faults = [NO_BUCKET] * 2
+    assert operations.read(store.site(), "k", 4096) == b"x"
+
+
+def test_mistyped_bucket_is_rejected_after_three_requests(store):
+    store.lose(NO_BUCKET)
+    with pytest.raises(StoreRefused) as caught:
+        operations.read(store.site(), "k", 4096)
+    assert caught.value.code == "NoSuchBucket"
+    assert len(store.requests) == 3
+
+
+def test_deleted_bucket_is_an_outage_until_there_is_time_to_confirm_it(store):
+    site = store.site()
+    operations.read(site, "k", 4096)
+    store.lose(NO_BUCKET)
+    with pytest.raises(StoreUnreachable, match="NoSuchBucket"):
+        operations.read_if_exists(site, "k", "read", until=0.0)
+    with pytest.raises(StoreRefused) as caught:
+        operations.read(site, "k", 4096)
+    assert caught.value.code == "NoSuchBucket"
+
+
+def test_site_finds_a_config_file(store):
+    store.faults = [NO_KEY] * 2
+    assert operations.head_if_permitted(store.site(), "config.json") is not None
+
+
+@pytest.mark.parametrize("fault", [NO_KEY, NO_BUCKET], ids=["key", "bucket"])
+def test_reducer_reports_a_source_as_gone_only_if_it_stays_missing(store, fault):
+    store.faults = [fault] * 3
+    assert store.read_as_reducer() == b"x"
+    store.lose(fault)
+    with pytest.raises(Refused) as caught:
+        store.read_as_reducer()
+    assert caught.value.outcome is Outcome.SOURCE_GONE
+
+
+def test_outage_between_reports_does_not_confirm_them(monkeypatch):
+    doubt = Doubt(was_seen=True)
+    for minute in range(3):
+        monkeypatch.setattr("time.monotonic", lambda minute=minute: 60.0 * minute)
+        assert not doubt.confirms_absence(RetryPolicy())
