@@ -239,6 +239,7 @@ def recordings(release):
     yield "python-trial.json", python_trial.record(release)
     yield "flower-trial.json", flower_trial.record(release)
     yield "federations/silent.json", silent_members.record(release)
+    yield "federations/limited.json", silent_members.record_limited(release)
 
 
 def changed_descriptions(described):

@@ -28,6 +28,7 @@ RELEASES = (
     "32e41800",
     "14a216d6",
     "75c5137d",
+    "31a0c8e9",
 )
 LATEST = RELEASES[-1]
 

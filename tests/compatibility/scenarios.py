@@ -38,6 +38,12 @@ def half_precision_update(seed, **metadata):
     return safetensors.numpy.save({"weight": values}, {"num_examples": "10", **metadata})
 
 
+def long_half_precision_update(seed, **metadata):
+    """Return an F16 file of 10 MiB whose values repeat, so that it compresses well."""
+    values = np.resize((np.arange(16) / 7 + seed).astype("<f2"), 5 << 20)
+    return safetensors.numpy.save({"weight": values}, {"num_examples": "10", **metadata})
+
+
 def tensor_data(body):
     return body[8 + int.from_bytes(body[:8], "little") :]
 
@@ -97,6 +103,13 @@ def compressed_series(rounds, clients=2, compression="Int8"):
     series = series_of(rounds)
     series["spec"]["compression"] = compression
     series["spec"]["template"]["updates"] |= {"minCount": clients, "maxCount": clients}
+    return series
+
+
+def series_in_files(rounds):
+    """With Int1, a small model is one part, which exceeds the least memory beside its state."""
+    series = compressed_series(rounds, compression="Int1")
+    series["spec"]["template"]["function"] = {"memoryMiB": 96, "maxConcurrency": 1}
     return series
 
 
@@ -210,5 +223,15 @@ SCENARIOS = {
         }
         | {"base.safetensors": half_precision_update(9)},
         {"patch-written": r"^out/1/.*patch", "second-round-planned": r"^out/2/.*/plan\.json$"},
+    ),
+    "series-in-files": Scenario(
+        series_in_files(2),
+        {
+            f"updates/{number}/{n}.safetensors": long_half_precision_update(n, **DELTAS)
+            for number in (1, 2)
+            for n in range(2)
+        }
+        | {"base.safetensors": long_half_precision_update(9)},
+        {"second-round-planned": r"^out/2/.*/plan\.json$"},
     ),
 }

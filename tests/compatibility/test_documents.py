@@ -55,3 +55,13 @@ def test_stored_spec_digest_matches_resource(release, name):
 def test_weight_sketches_open_without_loss(release):
     saved = load(release, "sketches.json")
     assert adapter.sketched_values(saved["metadata"]) == saved["values"]
+
+
+@pytest.mark.parametrize("release", releases_with("scenarios/series-in-files.json"))
+def test_plans_and_tasks_keep_their_temporary_files(release):
+    scenario = load(release, "scenarios/series-in-files.json")
+    plans = [one["body"] for one in scenario["documents"] if one["key"].endswith("/plan.json")]
+    sizings = [json.loads(adapter.reserialized("plan", plan))["sizing"] for plan in plans]
+    tunings = [ReduceTask.from_json(task).tuning for task in scenario["tasks"]]
+    assert [sizing["has_parts_in_files"] for sizing in sizings] == [True, True]
+    assert {tuning.has_parts_in_files for tuning in tunings} == {True}

@@ -10,6 +10,7 @@ from compatibility.scenarios import tensor_data
 from compatibility.silent_members import stored_renewals, wait_for_renewals
 
 SILENT = "federations/silent.json"
+LIMITED = "federations/limited.json"
 
 
 @pytest.mark.parametrize("release", releases_with(SILENT))
@@ -38,3 +39,24 @@ def test_waiting_round_keeps_its_renewals_and_gives_the_same_model(release, stor
     assert min(written_counts) >= frozen_count >= 2
     expected = saved["final"]["objects"][FINAL_MODEL]["body"]
     assert tensor_data(store.get(FINAL_MODEL)) == tensor_data(expected)
+
+
+@pytest.mark.parametrize("release", releases_with(LIMITED))
+def test_round_gets_only_its_remaining_limited_renewal(release, store, cli, tmp_path):
+    saved = load(release, LIMITED)
+    restore_into(store, tmp_path, saved, saved["states"]["renewed"])
+    file = tmp_path / "series.yaml"
+    file.write_text(saved["resource"])
+    assert stored_renewals(store, "limited_renewals") == 2
+    written_counts = set()
+
+    def note_count(key):
+        if key.endswith("/deadline.json"):
+            written_counts.add(stored_renewals(store, "limited_renewals"))
+
+    store.on_write = note_count
+
+    status, answer = cli(["run", file, "--endpoint", store.endpoint])
+
+    assert (status, answer["reason"]) == (saved["exit"], saved["reason"]), answer
+    assert written_counts - {2} == {3}

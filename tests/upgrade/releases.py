@@ -37,5 +37,6 @@ RELEASES = {
         EarlierRelease("32e41800", "0.6.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("14a216d6", "0.7.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("75c5137d", "0.8.0", has_invitations=True, has_outdated_reducer=False),
+        EarlierRelease("31a0c8e9", "0.9.0", has_invitations=True, has_outdated_reducer=False),
     )
 }
