@@ -139,7 +139,7 @@ class Reason(StrEnum):
     STORE_UNSUPPORTED = (
         "StoreUnsupported",
         blocked("Conditional PUTs are not atomic: eight concurrent ones had no single winner.",
-                "Use AWS S3, MinIO, or SeaweedFS 4.47 or later."),
+                "Use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool."),
         error(4, "The store lacks a required feature.", "Run `gradsharding doctor`."))
     TOO_MANY_OBJECTS = (
         "TooManyObjects",
