@@ -51,6 +51,7 @@ class Grant:
         phases: The objects that close its phases, which may not exist yet.
         backlog: The earlier models that an evaluator has yet to score. None for a trainer.
         max_request_bytes: The largest part that the member may send.
+        completed: The keys of the current model's updates that arrived in parts.
     """
 
     reads: tuple[ObjectLocation, ...] = ()
@@ -63,6 +64,7 @@ class Grant:
     phases: tuple[ObjectLocation, ...] = ()
     backlog: tuple[UnscoredModel, ...] | None = None
     max_request_bytes: int | None = None
+    completed: frozenset[str] = frozenset()
 
     @property
     def needs_parts(self) -> bool:
@@ -181,6 +183,7 @@ def published_objects(series: SeriesSpec, output: Bucket, pointer: Pointer) -> G
     best = None if pointer.best is None else pointer.best.key
     manifest = committed_manifest(output, model.key)
     names = dict.fromkeys([*(manifest.config if manifest else ()), *pointer.config])
+    participants = manifest.participants if manifest else []
     folder = model.key[: model.key.rfind("/") + 1]
     config = {name: folder + name for name in names if is_config_path(name)}
     models = [key for key in (model.key, best) if key]
@@ -201,6 +204,8 @@ def published_objects(series: SeriesSpec, output: Bucket, pointer: Pointer) -> G
         best=ObjectLocation(output.name, best) if best and best in models else None,
         up_to=multipart_bytes(model.bytes, series.max_request_bytes),
         max_request_bytes=series.max_request_bytes,
+        # Only the ETag of a multipart upload ends with a number of parts.
+        completed=frozenset(update.key for update in participants if "-" in (update.etag or "")),
     )
 
 

@@ -24,7 +24,7 @@ import hashlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -47,6 +47,7 @@ from gradsharding.errors import (
     StoreUnreachable,
 )
 from gradsharding.members.backlog import Backlogs, Unscored
+from gradsharding.members.closed_uploads import ClosedUploads
 from gradsharding.members.delivery import Delivery, sign_delivery
 from gradsharding.members.document_size import check_document_size
 from gradsharding.members.documents import MAX_LIFETIME, Documents, Entry, Record, concurrently
@@ -160,6 +161,7 @@ class AccessKeeper:
         self.credentials_warnings: tuple[ModelWarning, ...] = ()
         """About the credentials of the last ``announce`` or ``renew``, if anyone is invited."""
         self._published: tuple[object, Grant] = (None, Grant())
+        self._closed_uploads = ClosedUploads(self._updates)
         self._keys = SigningKeys(self._home, clock)
         self._is_located = self._updates.name == self._home.name
         self._series = series
@@ -494,8 +496,9 @@ class AccessKeeper:
         if grant.up_to is not None and entry.record.round is not None:
             closed.add(entry.record.round)  # a crash may have left an upload that no document names
         closed -= retained.keys()
+        closed -= {number for number, _ in grant.writes}
         with self.receipts.unless_optional(grant):
-            self._abort_all(member, closed - {number for number, _ in grant.writes})
+            self._closed_uploads.abort(self._series, entry, closed)
         offer = self.receipts.offer(entry, pointer, grant)
         document, is_certain = self._document(entry, pointer, grant, offer, retained)
         # Keys that changed during this pass may have ended the stored URLs, which is marked first.
@@ -583,19 +586,13 @@ class AccessKeeper:
             rounds.add(entry.record.round)
         name = self._series.name
         try:
-            self._abort_all(entry.member, rounds)
+            self._closed_uploads.abort(self._series, entry, rounds)
         except StoreRefused as error:  # a missing permission must not prevent a revocation
             _log.info("series %s: cannot abort the uploads of %r: %s", name, entry.member, error)
         is_written = self._documents.write(entry, Revocation(entry.member, cause))
         if is_written:
             _log.info("series %s: revoked the invitation of %r (%s)", name, entry.member, cause)
         return is_written
-
-    def _abort_all(self, member: str, rounds: Iterable[int]) -> None:
-        for number in sorted(rounds):
-            key = update_of(self._series, number, member).key
-            for upload in self._updates.list_uploads(key):
-                self._updates.abort_upload(key, upload)
 
     def prepare(self, pointer: Pointer | None) -> None:
         """Find the objects that all members share, once per round."""
@@ -613,6 +610,7 @@ class AccessKeeper:
         if version != self._published[0]:
             series = self._with_usable_limit(pointer)
             self._published = version, published_objects(series, self._output, pointer)
+            self._closed_uploads.note_completed(series, self._published[1].completed)
 
     def _with_usable_limit(self, pointer: Pointer) -> SeriesSpec:
         """Drop an edited ``maxRequestMiB`` under which sites could not use their documents."""

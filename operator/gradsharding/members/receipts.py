@@ -15,6 +15,8 @@ would send their whole update again if they found an open upload, or fail if the
 
 A site whose update fits into a single PUT falls back to that if its upload has ended. The runner
 therefore spends no requests on watching such uploads, and issues receipts only for rejections.
+
+A round that aborts a stuck upload also moves its deadline, so that prompts a check of every upload.
 """
 
 import logging
@@ -29,7 +31,7 @@ from gradsharding.documents.invitation import Receipt
 from gradsharding.errors import StoreRefused
 from gradsharding.members.documents import Entry
 from gradsharding.members.grants import Grant
-from gradsharding.members.update_watch import UpdateWatch
+from gradsharding.members.update_watch import WATCH_SECONDS, UpdateWatch
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.store import Bucket
 from gradsharding.store.bucket import may_be_aliased
@@ -85,6 +87,8 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
+        self._deadlines: dict[str, tuple[int, float]] = {}
+        """The round and the deadline for which each member's upload is known to have been open."""
         self._has_warned = False
         self.watch = UpdateWatch(updates, monotonic)
         self.rejections: RoundRejections | None = None
@@ -95,6 +99,8 @@ class Receipts:
         if pointer is None:
             return True
         rejected = self._rejected(entry, pointer, grant)
+        if self._needs_upload_for_new_deadline(entry, pointer, grant):
+            return False
         has_rejections = rejected == _with_cause(entry.receipts)
         if not grant.needs_parts or not grant.writes:
             return has_rejections
@@ -112,6 +118,21 @@ class Receipts:
         self._checked[entry.member] = now
         self.watch.changed.difference_update(keys)
         return True
+
+    def _needs_upload_for_new_deadline(self, entry: Entry, pointer: Pointer, grant: Grant) -> bool:
+        location = dict(grant.writes).get(pointer.round)
+        if pointer.deadline is None or location is None or pointer.round not in entry.uploads:
+            return False
+        number, deadline = self._deadlines.get(entry.member, (None, 0.0))
+        if number == pointer.round:
+            if pointer.deadline < deadline + WATCH_SECONDS:
+                return False
+            with self.unless_optional(grant):
+                found = self._inspect(entry, pointer, pointer.round, location.key, None)
+                if not found.is_final and not found.is_open:
+                    return True
+        self._deadlines[entry.member] = (pointer.round, pointer.deadline)
+        return False
 
     def next_check(self, member: str, signed: float, grant: Grant) -> float:
         """Return when to check the uploads of a document that was ``signed`` at this time."""
@@ -204,6 +225,19 @@ class Receipts:
         }
 
     def _inspect(
+        self, entry: Entry, pointer: Pointer, number: int, key: str, rejected: Receipt | None
+    ) -> _Finding:
+        found = self._list(entry, pointer, number, key, rejected)
+        upload = entry.uploads.get(number)
+        if upload is None or found.is_open or found.is_final:
+            return found
+        # MinIO lists the drive of the server that responds, which may have missed the upload.
+        if self._updates.list_parts(key, upload) is not None:
+            return found._replace(is_open=True)
+        # It may just have completed. And a server that was down for its abort still lists it.
+        return self._list(entry, pointer, number, key, rejected)._replace(is_open=False)
+
+    def _list(
         self, entry: Entry, pointer: Pointer, number: int, key: str, rejected: Receipt | None
     ) -> _Finding:
         # Uploads are listed first: one that completes in between must not pass for a lost one.

@@ -9,9 +9,11 @@ from gradsharding.client.connection.operations import UploadLost
 from gradsharding.client.connection.waiting import warn
 from gradsharding.client.objects.multipart import MultipartUpload
 from gradsharding.client.objects.single_put import SinglePut
+from gradsharding.client.objects.stuck import STUCK
 from gradsharding.client.objects.time_limit import TimeLimitRetries
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
+from gradsharding.store.wire.error_mapping import NoWriteQuorum
 from gradsharding.store.wire.gateway_limits import PostIntercepted, TimeLimitExceeded
 from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
@@ -179,10 +181,30 @@ class AdaptiveUpload:
                 if not self._writer.options.replace:
                     raise self._to.key_exists()
             self._writer.restart()
+            if lost == STUCK and self._issued is not None:
+                return self._bypass_issued()
             if lost is not None:
                 failures += 1
                 self._recover(lost, failures)
         return None
+
+    def _bypass_issued(self) -> str:
+        """Try one PUT in place of a stuck upload. In an outage it fails too, and the parts remain."""
+        has_met_limit = self._limits.part_bytes is not None
+        if self._size <= MAX_PUT_BYTES and not has_met_limit:
+            try:
+                return SinglePut(self._writer).run()
+            except TimeLimitExceeded:
+                pass
+            except StoreRefused as error:
+                if error.code not in _TOO_LARGE:
+                    raise
+        raise NoWriteQuorum(
+            f"The store lacks the servers to write the multipart upload of {self._to} ({STUCK}), "
+            "and the update is too large for one PUT. MinIO never heals an unfinished upload, so "
+            "other writes may work. Ask the coordinator to start all of the store's servers, or "
+            "for a new URL file if you use one, then upload again."
+        )
 
     def _avoid_post(self, error: PostIntercepted) -> None:
         problem = "A gateway in front of the store rejects POST, which an upload in parts needs"

@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.operations import NEEDS_NEW_UPLOAD, IgnoreDenied, UploadLost
 from gradsharding.client.connection.parallel import run_all
+from gradsharding.client.objects.stuck import STUCK, QuorumRetries
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable, UpdateError
 from gradsharding.store.s3.multipart import MIN_PART_BYTES, joined_etag
+from gradsharding.store.wire.error_mapping import NoWriteQuorum
 from gradsharding.store.wire.gateway_limits import (
     METHOD_STATUSES,
     PostIntercepted,
@@ -59,7 +61,7 @@ class MultipartUpload:
             resume: Look for an interrupted upload of this content before creating one.
 
         Raises:
-            UploadLost: The store requires a new upload.
+            UploadLost: The store requires a new upload, or this one is stuck.
             PostIntercepted: A gateway did not let the upload start or complete.
             TimeLimitExceeded: Parts break, and hardly any is stored or one has no attempt left.
             UpdateError: The content changed during the upload.
@@ -68,18 +70,17 @@ class MultipartUpload:
         upload, etags = self._open(resume=resume)
         journal = self._journal(upload)
         try:
-            self._send_missing(upload, etags, journal)
-            with _posting():
-                etag = self._complete(upload, etags)
+            etag = self._finish(upload, etags, journal)
         except BaseException as error:
             code = error.code if isinstance(error, StoreRefused) else ""
-            is_over = code in NEEDS_NEW_UPLOAD or code == "KeyExists"
+            is_lost = code in NEEDS_NEW_UPLOAD or code == STUCK
+            is_over = is_lost or code == "KeyExists"
             # Keep the parts only if a later call can resume from them.
             if is_over or self._to.metadata or isinstance(error, UpdateError):
                 self._abort(upload, journal, until=inf if is_over else 0.0)
             else:
                 self._unfinished = upload
-            if code in NEEDS_NEW_UPLOAD:
+            if is_lost:
                 raise UploadLost(str(error), code) from None
             raise
         journal.remove()
@@ -201,11 +202,20 @@ class MultipartUpload:
                 break
         self._writer.limits.part_bytes = self._to.part_bytes
 
-    def _send_missing(self, upload: str, etags: dict[int, str], journal: PartJournal) -> None:
+    def _finish(self, upload: str, etags: dict[int, str], journal: PartJournal) -> str:
         for number in etags:
             start, end = self._spans[number]
             self._writer.count(end - start, sent=False)
+        retries = QuorumRetries(self._writer)
+        while True:
+            try:
+                self._send_missing(upload, etags, journal)
+                with _posting():
+                    return self._complete(upload, etags)
+            except NoWriteQuorum as error:
+                retries.prepare_retry(error, len(etags))
 
+    def _send_missing(self, upload: str, etags: dict[int, str], journal: PartJournal) -> None:
         while error := self._send_until_break(upload, etags, journal):
             stored_bytes = sum(self._spans[number][1] - self._spans[number][0] for number in etags)
             # Smaller parts would replace the stored ones, so a suspicion does not justify them.

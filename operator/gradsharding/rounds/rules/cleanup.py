@@ -47,6 +47,10 @@ def sweep_uploads(bucket: Bucket, keys: Keys) -> None:
     an orphan. Two rounds that write the same state for different models treat each other's uploads
     as orphans, but only one of them could complete it anyway.
     """
+    # MinIO lists the drive of the server that responds, which may have missed an upload.
+    for plan in list(_plans(bucket, keys)):
+        for key, upload in plan.uploads.items():
+            bucket.abort_upload(key, upload)
     _abort_unless_foreign(bucket, keys, _open_uploads(bucket, keys))
 
 

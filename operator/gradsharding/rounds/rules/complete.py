@@ -6,7 +6,7 @@ The store joins the parts, so no data is copied.
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import RoundFailed, StoreNotWritable, StoreUnreachable
 from gradsharding.planning.equal_parts import are_equal, part_sizes
 from gradsharding.planning.plan import Plan
 from gradsharding.reason import Reason
@@ -14,6 +14,7 @@ from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.base_model import occupied_key
 from gradsharding.rounds.rules.context import Context, Observation, Revision, fail, state_exists
 from gradsharding.rounds.rules.revise import UPLOADS_LOST, call, given_up, revise, upload_lost
+from gradsharding.rounds.rules.stuck_uploads import check_new_upload
 from gradsharding.rounds.state.output import ExpectedOutput, expect_output, read_output
 from gradsharding.rounds.state.overlap import read_each
 from gradsharding.rounds.state.step import RoundPhase, Step
@@ -88,8 +89,10 @@ class Completing:
         if self._ambiguous_since is not None:
             if context.monotonic() < self._ambiguous_since + context.timing.doubt:
                 return self._waiting_step(self._waiting_message())
-            self._ambiguous_since = None
             following = self._next_output(plan)
+            if following is not None:
+                self._rule_out_outage(following.key)
+            self._ambiguous_since = None
             if following is None:
                 return Step(RoundPhase.COMPLETING)
             key, upload, *_ = following
@@ -170,6 +173,19 @@ class Completing:
                 # if the object was deleted since.
                 self._unclear += 1
                 return self._await_output()
+
+    def _rule_out_outage(self, key: str) -> None:
+        """Raise StoreError unless new uploads work, before and after an upload's last attempt.
+
+        A store that serves only reads fails every Complete, which must not cost the parts.
+        """
+        if self._unclear < MAX_UNCLEAR - 1 or self._keeps_upload:
+            return
+        try:
+            check_new_upload(self._context.output, key)
+        except (StoreUnreachable, StoreNotWritable):
+            self._unclear = MAX_UNCLEAR - 1
+            raise
 
     def _abandon(self, key: str, upload: str) -> Step:
         """Abort an upload that cannot be completed, so that any process treats it as lost.
@@ -311,7 +327,7 @@ class Completing:
             return Step(RoundPhase.COMPLETING, context.timing.ask_again, message)
         cause = (
             f"the store {context.output.origin} keeps failing to complete a multipart upload: check "
-            "whether it is full, and read its log and that of any proxy"
+            "whether it is full or one of its servers is down, and read its log and that of any proxy"
         )
         blocker = Blocker(Reason.STORE_UNREACHABLE, cause)
         return Step(RoundPhase.COMPLETING, context.timing.longest, blocker=blocker)

@@ -13,6 +13,7 @@ from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.rules.context import Context, Observation, Revision
 from gradsharding.rounds.rules.revise import given_up
+from gradsharding.rounds.rules.stuck_outputs import StuckOutputs
 from gradsharding.rounds.rules.unreadable_input import with_advice
 from gradsharding.rounds.state.step import RoundPhase, Step, StoreTrouble
 
@@ -44,6 +45,7 @@ class PlatformHold:
         self._blocker: Blocker | None = None
         self._blocked_at = ("", 0)
         """The plan's digest and its number of finished parts when the blocker was last seen."""
+        self._stuck_outputs = StuckOutputs(context)
         self._pause_factor = 1
         self._testing_shard: int | None = None
         """While the store or a disk is the cause, the only shard that is retried."""
@@ -59,8 +61,13 @@ class PlatformHold:
         return self._awaits_platform and failure.reason in UNUSABLE_PLATFORM
 
     def wait(self, observation: Observation, revision: Revision) -> Step | None:
-        """Return the step of a round that is held, or None if it can proceed."""
+        """Return the step of a round that is held or needs new uploads, or else None."""
         failure = given_up(observation.calls, revision.state)
+        is_new_trouble = isinstance(failure, StoreTrouble) and self._retry_at is None
+        if is_new_trouble and observation.decided is None:
+            step = self._stuck_outputs.replace(observation, revision, may_wait=self._awaits_store)
+            if step is not None:
+                return step
         if failure is None or not self.holds(failure, observation):
             self._retry_at = None
             return None
@@ -96,7 +103,7 @@ class PlatformHold:
         origin = self._context.output.origin
         cause = with_advice(failure.cause, self._context, plan)
         message = f"the functions cannot use the store {origin}: {cause}"
-        self._blocker = Blocker(reason, message)
+        self._blocker = Blocker(reason, self._stuck_outputs.cause or message)
         self._testing_shard = failed_shard
 
     def with_blocker(self, step: Step) -> Step:

@@ -17,6 +17,7 @@ from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
+from gradsharding.rounds.rules.stuck_updates import StuckUpdates
 from gradsharding.rounds.state.step import Step
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding_reducer.task import stored_bytes
@@ -65,6 +66,8 @@ class WriteProbe:
         self._closing = inf
         """The Unix time from which a probe is the last one before the wait ends."""
         self._needs_last_probe = False
+        self._is_overdue = False
+        self._stuck_updates = StuckUpdates(context)
         self._blocker: Blocker | None = None
         self._may_have_leftovers = True  # an earlier process may have died during a probe
         # Not the output's own key: a round cannot finish before it has aborted the uploads there.
@@ -103,6 +106,9 @@ class WriteProbe:
             self._retry_denied_abort()
             self._abort_leftovers()
             self._probe(self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES)
+            self._is_overdue |= self._context.clock() >= self._closing
+            if self._is_overdue and expects_updates and self._identity() not in _denied_aborts:
+                self._stuck_updates.check(collected)
         except StoreNotWritable:
             raise
         except StoreRefused:

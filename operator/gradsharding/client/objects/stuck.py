@@ -1,0 +1,65 @@
+"""Decide when to give up a multipart upload for which MinIO lacks a write quorum.
+
+MinIO never heals an unfinished upload. One that began while a server was down therefore fails
+whenever another is down, while new writes work. An outage has the same error code, and must not
+cost the stored parts.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from gradsharding.client.connection import operations
+from gradsharding.errors import StoreError, StoreRefused
+
+if TYPE_CHECKING:
+    from gradsharding.client.objects.writing import Writer
+    from gradsharding.store.wire.error_mapping import NoWriteQuorum
+
+STUCK = "SlowDownWrite"
+"""The code of the error that ends such an upload."""
+
+
+class QuorumRetries:
+    """The failures of one upload since it last stored a part."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self._failures = 0
+        self._stored_parts = 0
+
+    def prepare_retry(self, error: NoWriteQuorum, stored_parts: int) -> None:
+        """Pause before the upload continues. The attempts outlast a server's restart.
+
+        Raises:
+            NoWriteQuorum: New uploads fail too.
+            StoreRefused: The upload is stuck, with the code ``STUCK``. Presigned URLs cannot start
+                an upload to compare it with, so their caller must keep the parts.
+        """
+        if stored_parts != self._stored_parts:
+            self._stored_parts = stored_parts
+            self._failures = 0
+        if self._writer.destination.store.can_sign and not self._new_upload_works():
+            raise error
+        self._failures += 1
+        # Without a second failure, the new upload may merely have followed the end of an outage.
+        is_pointless = not stored_parts and self._failures > 1
+        if is_pointless or not self._writer.back_off(self._failures):
+            raise StoreRefused(str(error), STUCK) from None
+
+    def _new_upload_works(self) -> bool:
+        store = self._writer.destination.store
+        key = self._writer.destination.key  # it selects MinIO's set of drives
+        try:
+            upload = operations.begin_upload(store, key, {})
+        except StoreError:
+            return False
+        try:
+            operations.put_part(store, key, upload, 1, operations.Payload(b"\0", 1))
+        except StoreError:
+            return False
+        finally:
+            with suppress(StoreError):
+                operations.abort(store, key, upload, until=0.0)
+        return True

@@ -1,0 +1,75 @@
+"""The runner does not rely on a listing of uploads, which MinIO reads from one server's drive."""
+
+from dataclasses import replace
+
+import pytest
+from support.access_world import World, large, series
+from support.lost_quorum import LostQuorum
+from support.memory_store import MemoryStore
+from support.stepped_series import update_key
+
+from gradsharding.members.closed_uploads import ClosedUploads
+from gradsharding.members.documents import Entry, Record
+from gradsharding.members.receipts import CHECK_SECONDS
+
+KEY = update_key(1, "north")
+FITS_ONE_PUT = replace(large(1).model, bytes=52 << 20)
+
+
+@pytest.fixture
+def world():
+    with MemoryStore() as store:
+        yield World(store)
+
+
+def open_round(world, pointer):
+    """Return the runner's keeper and the ID of north's upload."""
+    world.invite("north")
+    keeper = world.keeper()
+    keeper.announce(pointer)
+    keeper.renew(pointer)
+    (upload,) = world.bucket.list_uploads(KEY)
+    return keeper, upload
+
+
+def open_uploads(world):
+    uploads = world.store.content("federation").uploads
+    return [name for name, upload in uploads.items() if upload.key == KEY]
+
+
+@pytest.mark.parametrize("event", ["next round", "revocation"])
+def test_unlisted_upload_is_aborted(world, event):
+    keeper, upload = open_round(world, large(1))
+    LostQuorum(world.bucket).unlisted.add(upload)
+    if event == "revocation":
+        keeper.update(series(["south"]))
+    keeper.announce(large(2))
+    assert open_uploads(world) == []
+
+
+def test_unlisted_upload_keeps_its_parts_while_its_round_collects(world):
+    keeper, upload = open_round(world, large(1))
+    LostQuorum(world.bucket).unlisted.add(upload)
+    for seconds in (CHECK_SECONDS, 1500):  # a check, and then a renewal
+        world.clock.now += seconds
+        keeper.renew(large(1))
+        assert open_uploads(world) == [upload]
+
+
+def test_upload_of_an_aggregated_update_costs_no_abort(world):
+    closed = ClosedUploads(world.bucket)
+    closed.note_completed(series(), frozenset([KEY]))
+    requests = world.record()
+    closed.abort(series(), Entry("north", "key", None, 1, Record(0.0), {1: "completed"}), [1])
+    assert requests == [("list_uploads", KEY)]
+
+
+@pytest.mark.parametrize("model", [large(1).model, FITS_ONE_PUT])
+def test_aborted_upload_is_reissued_when_the_deadline_moves(world, model):
+    pointer = large(1, model=model, deadline=world.clock.now)
+    keeper, aborted = open_round(world, pointer)
+    world.bucket.abort_upload(KEY, aborted)
+    keeper.announce(pointer)
+    assert open_uploads(world) == []
+    keeper.announce(replace(pointer, deadline=pointer.deadline + 60))
+    assert len(open_uploads(world)) == 1

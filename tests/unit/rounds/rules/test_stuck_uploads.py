@@ -1,0 +1,243 @@
+"""A round replaces an upload that fails while new ones work, but keeps its parts in an outage."""
+
+import asyncio
+from contextlib import suppress
+from math import inf
+
+import pytest
+from support.inline_platform import InlinePlatform
+from support.lost_quorum import LostQuorum
+from support.round_kit import (
+    NO_PAUSES,
+    OUTPUT,
+    PREFIX,
+    SMALL,
+    Clock,
+    assert_mean,
+    make_round,
+    spec,
+    tensors,
+    upload,
+)
+
+from gradsharding.errors import StoreUnreachable
+from gradsharding.execution.driver import RoundDriver
+from gradsharding.platforms.base import StoreFailed
+from gradsharding.reason import Reason
+from gradsharding.rounds.rules.stuck_uploads import PATIENCE_SECONDS
+from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding.store import Completion
+from gradsharding.store.wire.error_mapping import WriteFailed
+
+UPDATES = [(tensors(seed), 10) for seed in range(2)]
+
+
+@pytest.fixture
+def minio(bucket):
+    return LostQuorum(bucket)
+
+
+class Run:
+    """Runs a round of two shards. ``disturb`` is called before each step once one has finished."""
+
+    def __init__(self, bucket, minio, disturb, *, awaits_store=True, finished_shards=1):
+        for number, (values, examples) in enumerate(UPDATES):
+            upload(bucket, f"{number}.safetensors", values, examples)
+        self.clock = Clock(now=0.0)
+        self.blockers = []
+        self.computed = []
+        """The revision and shard of each invocation that could write."""
+        self.is_cut_off = False
+        self._minio = minio
+        self._uploads = bucket.store.content(bucket.name).uploads
+        self._disturb = disturb
+        self._finished_shards = finished_shards
+        round_ = make_round(
+            bucket, clock=self.clock, wait=False, tuning=SMALL, awaits_store=awaits_store
+        )
+        platform = InlinePlatform(bucket.origin, self._invoke)
+        self.finished = asyncio.run(self._run(RoundDriver(round_, platform, pauses=NO_PAUSES)))
+
+    def _invoke(self, task, _number):
+        if task.shard >= self._finished_shards:
+            self._disturb(self, task.revision)
+            if self.is_cut_off or any(map(self._minio.fails, self._uploads)):
+                raise StoreFailed("503")
+        self.computed.append((task.revision, task.shard))
+
+    async def _run(self, driver):
+        for _ in range(500):
+            if len(self.computed) == self._finished_shards == 2:
+                self._disturb(self, 1)
+            try:
+                step, _ = await driver.step()
+            except StoreUnreachable:
+                self.clock.now += 30
+                continue
+            if step.finished:
+                await driver.stop()
+                return step.finished
+            if step.blocker and not step.missing:
+                self.blockers.append(step.blocker)
+                self.clock.now += step.delay
+            elif step.phase is RoundPhase.COMPLETING:
+                self.clock.now += 10
+            else:
+                await driver.wait(step.delay)
+        raise AssertionError("the round does not end")
+
+    @property
+    def revisions(self):
+        return max(revision for revision, _ in self.computed)
+
+
+def strand(minio, *, revisions=1, seconds=inf):
+    def disturb(run, revision):
+        if run.clock.now >= seconds:
+            minio.stuck.clear()
+        elif revision <= revisions and run.revisions == revision:
+            minio.strand_open_uploads()
+
+    return disturb
+
+
+@pytest.mark.parametrize("awaits_store", [True, False])
+@pytest.mark.parametrize("finished_shards", [1, 2], ids=["part", "Complete"])
+def test_stuck_output_is_replaced(store, bucket, minio, awaits_store, finished_shards):
+    def disturb(run, revision):
+        if not minio.stuck:
+            minio.strand_open_uploads()
+
+    run = Run(bucket, minio, disturb, awaits_store=awaits_store, finished_shards=finished_shards)
+    assert_mean(bucket, UPDATES)
+    assert run.revisions == 2
+    assert store.content(bucket.name).uploads == {}
+    assert all(OUTPUT in message for _, message in run.blockers)
+
+
+@pytest.mark.parametrize("finished_shards", [1, 2], ids=["part", "Complete"])
+def test_outage_costs_no_finished_shard(bucket, minio, finished_shards):
+    def disturb(run, _revision):
+        minio.is_outage = run.clock.now < 1000
+
+    run = Run(bucket, minio, disturb, finished_shards=finished_shards)
+    assert_mean(bucket, UPDATES)
+    assert run.clock.now >= 1000
+    assert run.computed == [(1, 0), (1, 1)]
+
+
+def test_functions_that_are_cut_off_cost_no_finished_shard(bucket, minio):
+    def disturb(run, _revision):
+        run.is_cut_off = run.clock.now < 1000
+
+    assert Run(bucket, minio, disturb).computed == [(1, 0), (1, 1)]
+    assert_mean(bucket, UPDATES)
+
+
+def test_restart_of_a_server_costs_no_finished_shard(bucket, minio):
+    run = Run(bucket, minio, strand(minio, seconds=PATIENCE_SECONDS))
+    assert run.blockers
+    assert run.computed == [(1, 0), (1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("awaits_store", "reason"), [(True, Reason.SUCCEEDED), (False, Reason.UPLOAD_LOST)]
+)
+def test_uploads_are_replaced_only_twice(bucket, minio, awaits_store, reason):
+    run = Run(bucket, minio, strand(minio, revisions=9, seconds=2000), awaits_store=awaits_store)
+    assert (run.finished.reason, run.revisions) == (reason, 3)
+    message = run.blockers[-1][1] if awaits_store else run.finished.message
+    assert "servers" in message
+
+
+def test_deleted_round_aborts_an_upload_that_no_listing_shows(store, bucket, minio):
+    for name in "ab":
+        upload(bucket, f"{name}.safetensors", tensors(0))
+    round_ = make_round(bucket, wait=False)
+    round_.reconcile(Calls())
+    (planned,) = bucket.list_uploads(OUTPUT)
+    minio.unlisted.add(planned)
+    while not round_.reconcile(Calls(), Intent.DELETE).finished:
+        pass
+    assert store.content(bucket.name).uploads == {}
+
+
+class Overdue:
+    """A round of a series at its deadline, whose member b has stored one part."""
+
+    KEY = f"{PREFIX}b.safetensors"
+
+    def __init__(self, bucket, min_count=2):
+        upload(bucket, "a.safetensors", tensors(0))
+        self.upload = bucket.create_upload(self.KEY)
+        self._etag = bucket.put_part(self.KEY, self.upload, 1, b"part")
+        self._bucket = bucket
+        self.clock = Clock()
+        wanted = spec(members=[{"name": "a"}, {"name": "b"}], updates_minCount=min_count)
+        options = {"awaits_store": True, "keeps_deadline": True, "awaits_silent": lambda: True}
+        self.round = make_round(bucket, clock=self.clock, spec=wanted, **options)
+        self.clock.now = self.round.reconcile(Calls()).deadline
+
+    def reconcile(self, after=0):
+        self.clock.now += after
+        return self.round.reconcile(Calls())
+
+    @property
+    def has_part(self):
+        return self._bucket.list_parts(self.KEY, self.upload) == {1: [self._etag]}
+
+
+def test_overdue_round_names_and_then_aborts_a_sites_stuck_upload(store, bucket, minio):
+    overdue = Overdue(bucket)
+    minio.strand_open_uploads()
+    with pytest.raises(WriteFailed, match=overdue.KEY):
+        overdue.reconcile()
+    assert overdue.has_part
+    minio.unlisted.add(overdue.upload)
+    with pytest.raises(WriteFailed):
+        overdue.reconcile(after=PATIENCE_SECONDS)
+    assert store.content(bucket.name).uploads == {}
+    step = overdue.reconcile()
+    assert step.blocker is None
+    assert step.deadline >= overdue.clock.now + 59
+
+
+def test_upload_that_recovers_between_restarts_keeps_its_parts(bucket, minio):
+    overdue = Overdue(bucket)
+    for _ in range(3):
+        minio.strand_open_uploads()
+        with pytest.raises(WriteFailed):
+            overdue.reconcile()
+        minio.stuck.clear()
+        overdue.clock.now = overdue.reconcile(after=PATIENCE_SECONDS).deadline
+    assert overdue.has_part
+
+
+@pytest.mark.parametrize("cause", ["slow site", "outage", "outage of the key", "blocked POST"])
+def test_other_causes_cost_a_site_no_part(store, bucket, minio, cause):
+    overdue = Overdue(bucket)
+    minio.is_outage = cause == "outage"
+    if cause == "outage of the key":  # another set of drives serves the round's write check
+        create = bucket.create_upload
+
+        def create_stuck(key):
+            created = create(key)
+            minio.stuck |= {created, overdue.upload} if key == overdue.KEY else set()
+            return created
+
+        minio.strand_open_uploads()
+        bucket.create_upload = create_stuck
+    elif cause == "blocked POST":
+        store.on_complete = lambda _key, _upload: Completion.UNCLEAR
+    for _ in range(4):
+        with suppress(StoreUnreachable):
+            overdue.reconcile(after=PATIENCE_SECONDS)
+    assert overdue.has_part
+
+
+def test_round_with_a_quorum_tests_no_upload(store, bucket):
+    overdue = Overdue(bucket, min_count=1)
+    keys = []
+    store.before = lambda _operation, key: keys.append(key)
+    assert overdue.reconcile().phase is RoundPhase.REDUCING
+    assert overdue.KEY not in keys
