@@ -1,6 +1,6 @@
 """Build the task of one invocation, with presigned URLs for only the operations it needs.
 
-Signing makes no network requests.
+Signing makes no network requests, unless the credentials are due for a refresh.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from gradsharding.errors import RoundFailed
+from gradsharding.execution.task_budget import CredentialWatch, budget_before_expiry
 from gradsharding.execution.update_urls import UpdateUrls
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.outputs.base_model import PinnedInput
@@ -72,6 +73,7 @@ class TaskBuilder:
     noise_secret: bytes | None = None
     """The secret that seeds the noise. Required if the round adds noise."""
     update_urls: UpdateUrls = field(default_factory=UpdateUrls)
+    credentials: CredentialWatch = field(default_factory=CredentialWatch)
 
     @property
     def _lifetime(self) -> timedelta:
@@ -81,6 +83,8 @@ class TaskBuilder:
         self, plan: Plan, shard: int, parts: tuple[PlannedPart, ...], sizing: Sizing
     ) -> ReduceTask:
         """Build the task for contiguous ``parts`` of a shard. Raises RoundFailed (TaskTooLarge)."""
+        seconds_left = self.credentials.seconds_left((self.updates, self.output), self._lifetime)
+        self.credentials.note_task(shard, plan.digest, parts[0].number, seconds_left)
         start = parts[0].start
         end = parts[-1].end
         measuring = plan.measuring
@@ -125,7 +129,7 @@ class TaskBuilder:
             record_url=self.output.presign_put(
                 self.keys.record(plan.revision, shard, parts[0].number), self._lifetime
             ),
-            budget_seconds=budget(self.timeout_seconds),
+            budget_seconds=budget_before_expiry(self.timeout_seconds, self._lifetime, seconds_left),
             tuning=Tuning(
                 sizing.range_bytes,
                 sizing.prefetch,
@@ -261,11 +265,6 @@ def _encodings(
         else:  # the task only copies from the base
             ranges[number] = _SourceRange(0, 0)
     return tuple(tables), [ranges[number] for number in plan.encodings.numbers]
-
-
-def budget(timeout_seconds: int) -> float:
-    """Return a reducer's time budget: the timeout minus a reserve for its record and response."""
-    return max(timeout_seconds - max(5.0, timeout_seconds * 0.1), timeout_seconds / 2)
 
 
 def overlapping(runs: Sequence[_Range], start: int, end: int) -> Sequence[_Range]:

@@ -34,6 +34,7 @@ class CountingSigner:
     def __init__(self, bucket):
         self._bucket = bucket
         self.signed = Counter()
+        self.signing_credentials = bucket.signing_credentials
 
     def presign_get(self, key, version_id, lifetime):
         self.signed[key] += 1

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from support.round_kit import PREFIX, spec, tensors, upload
 
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import budget, clip, overlapping
+from gradsharding.execution.task_budget import budget
+from gradsharding.execution.task_builder import clip, overlapping
 from gradsharding.planning.inputs.layout import Selection, TensorLayout
 from gradsharding.planning.inputs.participant import Participant, UpdateObject
 from gradsharding.planning.outputs.base_model import BaseModelPlan, PinnedInput, StateVector

@@ -222,7 +222,7 @@ def _from_environment() -> Credentials | None:
     if not access_key or not secret_key:
         return None
     token = env.get("AWS_SESSION_TOKEN") or None
-    # `aws configure export-credentials` sets this. It only feeds warnings, so it cannot be fatal.
+    # `aws configure export-credentials` sets this. It is only a hint, so it cannot be fatal.
     try:
         expiration = datetime.fromisoformat(env.get("AWS_CREDENTIAL_EXPIRATION", ""))
     except ValueError:
