@@ -1,4 +1,4 @@
-"""A loopback mock of the AWS services that issue credentials: STS, SSO, container and instance roles."""
+"""A loopback mock of the AWS services that issue credentials: STS, SSO, logins, containers and instances."""
 
 from __future__ import annotations
 
@@ -102,6 +102,9 @@ class _Handler(BaseHTTPRequestHandler):
             role = {"accessKeyId": key, "secretAccessKey": "secret", "sessionToken": "token"}
             role["expiration"] = int(expiration.timestamp() * 1000)
             return json.dumps({"roleCredentials": role})
+        if service == "signin":
+            keys = {"accessKeyId": key, "secretAccessKey": "secret", "sessionToken": "token"}
+            return json.dumps({"accessToken": keys, "expiresIn": 900, "refreshToken": "new"})
         if action:
             return (
                 f'<{action}Response xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><{action}Result>'

@@ -12,7 +12,7 @@ from gradsharding.errors import StoreError, StoreUnreachable
 from gradsharding.platforms.aws_lambda.errors import CredentialsFailed, credentials_reason
 from gradsharding.store.credentials.aws_chain import translate
 from gradsharding.store.credentials.aws_config import Profile
-from gradsharding.store.credentials.aws_session import ServiceSession
+from gradsharding.store.credentials.aws_session import ServiceSession, reject_when_expired
 
 
 def open_session(region: str | None, profile: str | None) -> boto3.Session:
@@ -29,6 +29,7 @@ def open_session(region: str | None, profile: str | None) -> boto3.Session:
         )
         found: Any = session.get_credentials()
     if found is not None:
+        reject_when_expired(found)
         found.get_frozen_credentials = _explained(selected)(found.get_frozen_credentials)
     return session
 

@@ -1,7 +1,9 @@
 """Fetch temporary credentials with botocore's providers. Imported only when a source needs them."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import datetime
+from functools import partial
 from typing import Any, NoReturn
 
 from botocore import credentials, exceptions, httpsession, utils
@@ -9,7 +11,11 @@ from botocore.config import Config
 
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
 from gradsharding.store.credentials.aws_config import METADATA_VARIABLE, Profile, resolve_region
-from gradsharding.store.credentials.aws_session import ServiceSession
+from gradsharding.store.credentials.aws_session import (
+    RefreshFailed,
+    ServiceSession,
+    reject_when_expired,
+)
 
 _ATTEMPTS = 3
 _TRANSIENT = (
@@ -49,6 +55,7 @@ def fetch(
                     f"Cannot get credentials from {source}: the service did not respond or has no "
                     "role. Attach a role, or provide static credentials."
                 )
+            reject_when_expired(found)
             frozen = found.get_frozen_credentials()
     except StoreError:
         raise
@@ -78,6 +85,9 @@ class _Session(ServiceSession):
         )
         self.set_config_variable("config_file", profile.config_file)
         self.set_config_variable("credentials_file", profile.credentials_file)
+        # A login's client takes the session's region, for which botocore ignores AWS_REGION.
+        self.region = resolve_region(profile.name if profile.explicit else None)
+        self.set_config_variable("region", self.region)
         # The mode "auto" requests the region from the instance metadata service.
         self.set_config_variable("defaults_mode", "legacy")
         # A client without credentials would otherwise start the default chain, which ends there too.
@@ -105,6 +115,22 @@ class _DisabledMetadata(credentials.CredentialProvider):
         )
 
 
+class _ProfileProviders(credentials.ProfileProviderBuilder):
+    """A profile's sources. An expired login must not reach STS, which would deny its role."""
+
+    def providers(self, profile_name: str, disable_env_vars: bool = False) -> list[Any]:
+        providers: list[Any] = super().providers(profile_name, disable_env_vars)
+        for provider in providers:
+            provider.load = partial(_load_unexpired, provider.load)
+        return providers
+
+
+def _load_unexpired(load: Callable[[], Any]) -> Any:
+    found = load()
+    reject_when_expired(found)
+    return found
+
+
 def _reject_mfa(_prompt: str) -> NoReturn:
     raise StoreRefused(
         "The AWS profile sets mfa_serial, and a background refresh cannot prompt for a code. Use a "
@@ -117,21 +143,18 @@ def _chain(
     session: _Session, profile: Profile, metadata: bool, timeout: tuple[float, float]
 ) -> credentials.CredentialResolver:
     """Build the chain; botocore's default one cannot exclude instance metadata from a role's sources."""
-    region = resolve_region(profile.name if profile.explicit else None)
     # Link-local services are never proxied.
     direct = httpsession.URLLib3Session(timeout=timeout)  # type: ignore[arg-type]
     fetcher: Any = utils.ContainerMetadataFetcher(direct)
     container = credentials.ContainerProvider(fetcher=fetcher)
     instance = _instance_provider(session, direct) if metadata else _DisabledMetadata()
-    builder = credentials.ProfileProviderBuilder(session, region_name=region)
+    builder = _ProfileProviders(session, region_name=session.region)
     if not profile.role_setting():
         providers = [*builder.providers(profile.name), container]
         return credentials.CredentialResolver([*providers, instance] if metadata else providers)
     role = credentials.AssumeRoleProvider(
         load_config=lambda: session.full_config,
-        client_creator=lambda name, **options: session.create_client(
-            name, **{"region_name": region, **options}
-        ),
+        client_creator=session.create_client,
         cache={},
         profile_name=profile.name,
         prompter=_reject_mfa,
@@ -174,6 +197,12 @@ def translate(error: Exception, profile: Profile, source: str) -> StoreError:
         reason = (
             "STS or SSO did not respond. Check the network, HTTPS_PROXY and the region; for a store "
             "with its own STS, set AWS_ENDPOINT_URL_STS."
+        )
+    elif isinstance(error, RefreshFailed):
+        transient = True
+        reason = (
+            f"{error}. Check the network, HTTPS_PROXY, the region and this machine's clock, or log "
+            "in again."
         )
     elif isinstance(error, SSO_ERRORS):
         reason = (

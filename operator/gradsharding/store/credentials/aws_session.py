@@ -12,6 +12,8 @@ from typing import Any
 
 import botocore.session
 from botocore.config import Config
+from botocore.credentials import RefreshableCredentials
+from botocore.exceptions import BotoCoreError
 from botocore.httpsession import get_cert_path
 
 from gradsharding.store.credentials.aws_config import Profile
@@ -45,6 +47,32 @@ class ServiceSession(botocore.session.Session):
         with using_internals("connections to AWS open more slowly"):
             _load_certificates_once(client._endpoint.http_session)
         return client
+
+
+class RefreshFailed(BotoCoreError):
+    """Credentials have expired, because their service could not refresh them."""
+
+    fmt = "the credentials have expired and could not be refreshed"
+
+
+def reject_when_expired(found: Any) -> None:
+    """Make credentials raise RefreshFailed instead of returning expired keys.
+
+    From 1.45, botocore only logs a failed refresh unless it knows the cause to be permanent. AWS
+    would then reject the old keys, and a brief outage would look like a refusal.
+    """
+    # EC2 may keep an instance role's keys valid during an outage of its metadata service.
+    if not isinstance(found, RefreshableCredentials) or found.method == "iam-role":
+        return
+    freeze = found.get_frozen_credentials
+
+    def freeze_unexpired() -> Any:
+        frozen = freeze()
+        if found.refresh_needed(refresh_in=0):
+            raise RefreshFailed
+        return frozen
+
+    found.get_frozen_credentials = freeze_unexpired  # type: ignore[method-assign]
 
 
 @contextmanager
