@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from math import ceil
 from typing import TYPE_CHECKING
 
@@ -83,7 +83,8 @@ class PartFile:
         Otherwise they would fill the memory cap, and displace the interpreter's own pages.
         """
         if sys.platform == "linux":
-            os.posix_fadvise(self._file.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
+            with suppress(OSError):  # it is only a hint, which a sandbox may deny
+                os.posix_fadvise(self._file.fileno(), offset, length, os.POSIX_FADV_DONTNEED)
 
     @contextmanager
     def _reporting(self) -> Iterator[None]:

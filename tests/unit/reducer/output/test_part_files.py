@@ -135,3 +135,17 @@ def test_disk_error_is_not_blamed_on_the_store(server, monkeypatch, call, code):
     with pytest.raises(DiskFailure, match=os.strerror(code)):
         run(server, task)
     assert "record" not in server.objects
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.ENOSYS])
+def test_denied_cache_advice_does_not_fail_the_shard(server, monkeypatch, code):
+    denied = []
+
+    def deny(*arguments):
+        denied.append(arguments)
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "posix_fadvise", deny)
+    task, expected = shard_in_files(server)
+    assert b"".join(uploaded(server, run(server, task))) == expected
+    assert denied
