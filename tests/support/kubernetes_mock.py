@@ -86,6 +86,8 @@ class Api(kmock.KubernetesScaffold):
                     for event in cluster.events
                     if event[0] > seen and event[1] == request.resource.plural
                 ]
+                if cluster.are_watches_held:
+                    pending = []
             for version, _, kind, body in pending:
                 seen = version
                 if request.namespace in (None, body["metadata"]["namespace"]):
@@ -130,6 +132,7 @@ class Cluster:
         self.version = 100
         self.age = 0
         """Incremented to end all current watches."""
+        self.are_watches_held = False
         self.api = Api()
         self.api.cluster = self
         self.before_write = lambda request: None
@@ -261,6 +264,14 @@ class Cluster:
     def end_watches(self):
         """Close all watches, as an API server does periodically."""
         self.age += 1
+        self._loop.call_soon_threadsafe(self._wake_all)
+
+    def hold_watches(self):
+        """Let requests work, but have the watches report nothing until ``release_watches``."""
+        self.are_watches_held = True
+
+    def release_watches(self):
+        self.are_watches_held = False
         self._loop.call_soon_threadsafe(self._wake_all)
 
     def _wake_all(self):

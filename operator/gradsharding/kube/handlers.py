@@ -13,6 +13,7 @@ from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.handler_state import HandlerState
 from gradsharding.kube.rounds.orphans import has_only_waited
 from gradsharding.kube.rounds.reconciler import Reconciliation, RoundReconciler
+from gradsharding.kube.rounds.rereading import RoundGone
 from gradsharding.kube.rounds.status import is_terminal
 from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
 from gradsharding.kube.status_writer import StatusWriter
@@ -42,9 +43,13 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
     if state.is_gone or operator.stopping or body["metadata"]["uid"] in operator.released:
         return
     if is_terminal(body.get("status", {})):
-        delay = operator.timing.write_retry  # Kopf is about to stop this daemon
-    else:
+        raise NextPass(operator.timing.write_retry)  # Kopf is about to stop this daemon
+    try:
         delay = await _RoundPass(operator, state, body, patch).run()
+    except RoundGone:  # the watch may never report it
+        await on_round_over("DELETED", body, memo)
+        operator.series.note_round("DELETED", body)
+        return
     raise NextPass(delay)
 
 

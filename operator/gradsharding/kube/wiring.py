@@ -21,6 +21,7 @@ from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.events import AttemptReporter, Event
 from gradsharding.kube.rounds.late_writes import LateWrites
 from gradsharding.kube.rounds.reconciler import RoundReconciler
+from gradsharding.kube.rounds.rereading import current_round
 from gradsharding.kube.rounds.write_guard import WriteGuard
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.availability import Availability, Backoff
@@ -28,6 +29,7 @@ from gradsharding.kube.runtime.driver_factory import BuildPlatform, DriverFactor
 from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming, Sleep
+from gradsharding.kube.runtime.watch_check import WatchCheck
 from gradsharding.kube.series.api import SeriesApi
 from gradsharding.kube.series.controller import SeriesController
 from gradsharding.kube.series.gauges import SeriesGauges
@@ -173,6 +175,15 @@ def wire(
     series_api = SeriesApi(client, wiring.timing.request, namespaces or None)
     secrets_api = SecretsApi(client, wiring.timing.request)
 
+    async def check() -> None:
+        """Check the API and refresh its addresses; permission to read them may arrive late."""
+        await api.check_kinds(namespaces or (None,))
+        api_servers.update(await api.api_servers())
+
+    availability = Availability(
+        check, describe_namespaces(namespaces), wiring.backoff, wiring.monotonic, wiring.sleep
+    )
+
     def make_reconciler(
         body: Mapping[str, Any], guard: WriteGuard | None = None
     ) -> RoundReconciler:
@@ -185,18 +196,15 @@ def wire(
             wiring.timing,
             wiring.monotonic,
             series_api.members_due,
+            partial(current_round, api, WatchCheck(availability, wiring.monotonic)),
         )
 
     def make_series(body: Mapping[str, Any]) -> SeriesReconciler:
         shielding = ShieldingCheck(wiring.check_shielding, wiring.monotonic)
+        watch = WatchCheck(availability, wiring.monotonic)
         return SeriesReconciler(
-            body, series_api, factory, wiring.timing, metrics, _post, secrets_api, shielding
+            body, series_api, factory, wiring.timing, metrics, _post, secrets_api, shielding, watch
         )
-
-    async def check() -> None:
-        """Check the API and refresh its addresses; permission to read them may arrive late."""
-        await api.check_kinds(namespaces or (None,))
-        api_servers.update(await api.api_servers())
 
     async def close_connections() -> None:
         await session.close()
@@ -206,9 +214,7 @@ def wire(
     idle = settings.idle_function_seconds
     return Operator(
         metrics=metrics,
-        availability=Availability(
-            check, describe_namespaces(namespaces), wiring.backoff, wiring.monotonic, wiring.sleep
-        ),
+        availability=availability,
         reporter=reporter,
         late=LateWrites(make_reconciler, wiring.clock, wiring.timing),
         sweep=Sweep(api, knative, watched, idle, reconcilers.keys, wiring.clock),

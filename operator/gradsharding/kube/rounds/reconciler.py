@@ -20,6 +20,7 @@ from gradsharding.errors import (
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.kube.rounds.events import describe_retry
 from gradsharding.kube.rounds.orphans import Orphaned, is_orphan
+from gradsharding.kube.rounds.rereading import has_left
 from gradsharding.kube.rounds.status import (
     POINTER,
     RoundObservation,
@@ -59,6 +60,9 @@ ReportAttempts = Callable[[RoundIdentity, Sequence[Attempt]], None]
 MembersDue = Callable[[Mapping[str, Any]], Awaitable[list[Any] | None]]
 """Returns the members that a round has yet to take from its series. Raises Orphaned or API errors."""
 
+CurrentRound = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
+"""Returns the watched round, or a newer version of it. Raises RoundGone or API errors."""
+
 _STORE_ERRORS = {Reason.STORE_DENIED: "refused", Reason.STORE_UNREACHABLE: "unreachable"}
 """The label under which the metric of store errors counts each reason."""
 
@@ -88,6 +92,7 @@ class RoundReconciler:
         timing: OperatorTiming,
         monotonic: Callable[[], float] = time.monotonic,
         members_due: MembersDue | None = None,
+        current_round: CurrentRound | None = None,
     ) -> None:
         self.identity = identity_of(body)
         self.method = ""
@@ -102,6 +107,9 @@ class RoundReconciler:
         self._timing = timing
         self._monotonic = monotonic
         self._members_due = members_due
+        self._current_round = current_round
+        self._missed_api = False
+        """Whether the API server has failed since the last step."""
         self._last_pass = monotonic()
         self._keys = RotatingKeys()
         self._ca = ""
@@ -126,6 +134,7 @@ class RoundReconciler:
         """Reconcile once, given the last written ``status``.
 
         Errors that the user can fix are returned as the observation's ``blocker``, not raised.
+        Raises RoundGone if the watch has missed the round's deletion.
         """
         if self._rank is None:
             self._rank = self._monotonic()
@@ -156,6 +165,20 @@ class RoundReconciler:
         if self._driver is not None:
             self._driver.begin_reconciliation()
         self._last_pass = self._monotonic()
+        # A cleanup needs no check, because nothing undoes a deletion or an end.
+        if self._current_round is not None and not deleting and not has_left(body):
+            try:
+                body = await self._current_round(body)
+            except API_ERRORS as error:
+                return self._awaiting_api(error)
+            if has_left(body):
+                await self.stop()
+                return self._postponed("it has ended or is being deleted")
+        return await self._act_on(body, status, deleting)
+
+    async def _act_on(
+        self, body: Mapping[str, Any], status: Mapping[str, Any], deleting: bool
+    ) -> Reconciliation:
         try:
             spec = _parse(body)
         except ResourceError as error:
@@ -173,7 +196,7 @@ class RoundReconciler:
         except Orphaned as error:
             return self._awaiting_series(str(error))
         except API_ERRORS as error:
-            return self._postponed(getattr(error, "status", type(error).__name__))
+            return self._awaiting_api(error)
         try:
             return await self._step(spec, status, intent)
         except RoundFailed as error:
@@ -221,9 +244,17 @@ class RoundReconciler:
         observed = RoundObservation(phase, blocker=Blocker(Reason.AWAITING_SERIES, message))
         return Reconciliation(observed, self._backoff.after(message))
 
-    def _postponed(self, cause: object) -> Reconciliation:
-        """Leave a round as it is, because its members are unknown."""
-        log.info("cannot read the round's series: %s", cause, extra=self.identity.log_fields)
+    def _awaiting_api(self, error: Exception) -> Reconciliation:
+        """Postpone a round and stop its deadline, as when its Secret cannot be read."""
+        self._missed_api = True
+        if self._driver is not None:
+            self._driver.round.note_outage(self._factory.clock())
+        cause = getattr(error, "status", type(error).__name__)
+        return self._postponed(f"cannot read it or its series ({cause})")
+
+    def _postponed(self, cause: str) -> Reconciliation:
+        """Leave a round as it is, until the API server responds or the watch has caught up."""
+        log.info("postponing the round: %s", cause, extra=self.identity.log_fields)
         observed = self._observed or RoundObservation(RoundPhase.COLLECTING)
         return Reconciliation(observed, self._backoff.after(cause))
 
@@ -238,8 +269,10 @@ class RoundReconciler:
             self._metrics.passes.observe(self._monotonic() - self._last_pass)
             raise
         earlier = blocker_in(status)
-        if driver is not previous and earlier is not None and earlier.pauses_deadline:
+        follows_outage = self._missed_api or (earlier is not None and earlier.pauses_deadline)
+        if driver is not previous and follows_outage:
             driver.round.note_earlier_outage()
+        self._missed_api = False
         if intent is Intent.RUN:
             now = self._factory.clock()
             driver.round.started = collecting_since(status, self.identity.created, now)

@@ -117,6 +117,11 @@ class KubeApi:
                 return
             continuation = {"_continue": token}
 
+    async def round(self, namespace: str, name: str) -> Json | None:
+        """Return a round, or None. The chart's Role allows listing rounds, but not getting one."""
+        page = await self._list(namespace, PLURAL, field_selector=f"metadata.name={name}")
+        return next(iter(page["items"]), None)
+
     async def check_kinds(self, namespaces: Sequence[str | None]) -> None:
         """Check that both CRDs are served and appear in API discovery, which Kopf relies on.
 

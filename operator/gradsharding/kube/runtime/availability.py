@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 RESPONSE_SECONDS = 45.0
 """Time allowed for a request and the handling of its response; exceeds the request timeout."""
 
+WATCH_LAG_SECONDS = 360.0
+"""Time after an outage in which a watch may be dead: its timeout, and the backoff that follows."""
+
 LOG_INTERVAL_SECONDS = 300.0
 """Minimum interval between log lines about the same kind of problem."""
 
@@ -133,6 +136,7 @@ class Availability:
         self.available_since = monotonic()
         """Monotonic time of the last recovery; meaningless while ``problem`` is set."""
         self._retrying_until = -inf
+        self._last_trouble = -inf
 
     async def poll(self) -> bool:
         """Check the API once and return whether it is usable."""
@@ -180,6 +184,7 @@ class Availability:
         A webhook, a policy or a full etcd can reject one request for a long time while polls
         succeed.
         """
+        self._last_trouble = self._monotonic()  # a short outage can fall between two polls
         self._retrying_until = max(
             self._retrying_until, self._monotonic() + seconds + RESPONSE_SECONDS
         )
@@ -189,9 +194,15 @@ class Availability:
         """Whether a request is being retried, which may be blocking a status write."""
         return self._monotonic() < self._retrying_until
 
+    @property
+    def watches_current_at(self) -> float:
+        """The monotonic time from which the watches have recovered from all trouble so far."""
+        return inf if self.problem is not None else self._last_trouble + WATCH_LAG_SECONDS
+
     def _clear(self) -> None:
         if self.problem is not None:
             log.info("the Kubernetes API is available again")
             self.available_since = self._monotonic()
+            self._last_trouble = self.available_since
         self.problem = None
         self._logged_kind = None

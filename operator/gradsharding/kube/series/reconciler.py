@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from gradsharding.kube.runtime.driver_factory import DriverFactory
     from gradsharding.kube.runtime.metrics import Metrics
     from gradsharding.kube.runtime.timing import OperatorTiming
+    from gradsharding.kube.runtime.watch_check import WatchCheck
     from gradsharding.store import Bucket
 
 log = logging.getLogger(__name__)
@@ -112,6 +113,7 @@ class SeriesReconciler:
         post: Post,
         secrets: SecretsApi,
         shielding: ShieldingCheck,
+        watch: WatchCheck,
     ) -> None:
         meta = body["metadata"]
         self.namespace = meta["namespace"]
@@ -132,6 +134,7 @@ class SeriesReconciler:
             labels=factory.settings.common_labels,
         )
         self._shielding = shielding
+        self._watch = watch
         self._generation = meta["generation"]
         """The generation of the spec that the last reconciliation read."""
         self._keys = RotatingKeys()
@@ -230,11 +233,20 @@ class SeriesReconciler:
                 if not await self._keeps_secrets_for(min(delay, retry)):
                     return
                 await self._factory.queue.before_series_poll(self._store)
+                await self._check_watch()
                 delay = await self._calls.run(self._stepper.poll)
         except Conflict:
             return
         except (ResourceError, SecretUnusable, StoreError):  # the reconciliation reports it
             self._is_blocked = True
+
+    async def _check_watch(self) -> None:
+        """Raise Conflict if the watch has missed an edit or the deletion of the series."""
+        if not self._watch.is_due:
+            return
+        with suppress(*API_ERRORS):  # the members' access must not expire during an outage
+            await self._confirm_spec()
+            self._watch.confirm()
 
     async def _keeps_secrets_for(self, seconds: float) -> bool:
         """Sleep, but return False as soon as the keys or the certificates have changed."""

@@ -25,8 +25,10 @@ class ScriptedReconciler(SeriesReconciler):
             rounds=lambda *_: asyncio.sleep(0, result=[]),
             series=lambda *_: asyncio.sleep(0, result=body),
         )
-        factory = SimpleNamespace(queue=operator.queue, clock=time.time)
-        super().__init__(body, api, factory, OperatorTiming(), None, None, None, None)
+        settings = SimpleNamespace(common_labels={})
+        factory = SimpleNamespace(queue=operator.queue, clock=time.time, settings=settings)
+        watch = SimpleNamespace(is_due=False)
+        super().__init__(body, api, factory, OperatorTiming(), None, None, None, None, watch)
         self._operator = operator
 
     async def _decide(self, body, owned):
