@@ -27,6 +27,7 @@ class OperatorProcess:
 
     def __init__(self, namespace, log, command=COMMAND, **settings):
         self.log, [self._port] = log, reserve_ports(1)
+        self.url = f"http://127.0.0.1:{self._port}"
         variables = {f"GRADSHARDING_{name}": value for name, value in settings.items()}
         environment = os.environ | variables | {"GRADSHARDING_PORT": str(self._port)}
         # Store credentials must come from Secrets, so leave the operator none to fall back on.
@@ -57,7 +58,7 @@ class OperatorProcess:
         """Return the response body from the operator's HTTP server, or None on any error."""
         with (
             suppress(OSError, urllib.error.URLError),
-            urllib.request.urlopen(f"http://127.0.0.1:{self._port}{path}", timeout=10) as response,
+            urllib.request.urlopen(f"{self.url}{path}", timeout=10) as response,
         ):
             return response.read().decode()
         return None
