@@ -36,7 +36,7 @@ def reference() -> str:
     """Render the page."""
     root = typer.main.get_command(app)
     rows = {name: [_row(one) for one in command.params] for name, command in commands(root)}
-    uses = Counter(row for table in rows.values() for row in table if row[0].startswith("`-"))
+    uses = Counter(row for table in rows.values() for row in table if _is_option(row))
     shared: dict[str, str] = {}
     for (syntax, description), count in uses.most_common():
         # If a flag has several definitions, only the most common one is shared.
@@ -51,13 +51,35 @@ def reference() -> str:
         "## Common options",
         _list(shared.items()),
     ]
+    described_under: dict[Row, str] = {}
     for name, command in commands(root):
-        own = [row for row in rows[name] if row not in shared.items()]
+        own = []
+        repeated: dict[str, list[Row]] = {}
+        for row in rows[name]:
+            if row in shared.items():
+                continue
+            if row in described_under:
+                repeated.setdefault(described_under[row], []).append(row)
+                continue
+            own.append(row)
+            if _is_option(row):
+                described_under[row] = name
         blocks += [f"## {name}", *map(_prose, command.help.split("\n\n"))]
         blocks += [f"```text\n{_usage(name, command)}\n```", _list(own)]
-        if flags := [row[0].strip("`").split()[0] for row in rows[name] if row in shared.items()]:
-            blocks.append(f"Also {', '.join(f'`{flag}`' for flag in flags)}.")
+        for earlier, options in repeated.items():
+            blocks.append(f"As for [{earlier}](#{earlier.replace(' ', '-')}): {_flags(options)}.")
+        if common := [row for row in rows[name] if row in shared.items()]:
+            blocks.append(f"Also {_flags(common)}.")
     return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def _is_option(row: Row) -> bool:
+    return row[0].startswith("`-")
+
+
+def _flags(rows: Iterable[Row]) -> str:
+    flags = [syntax.strip("`").split()[0].rstrip(",") for syntax, _ in rows]
+    return ", ".join(f"`{flag}`" for flag in flags)
 
 
 def _usage(name: str, command: Any) -> str:
