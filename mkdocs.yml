@@ -32,9 +32,6 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
-# The help of `run` cites this address, which only points to other pages.
-not_in_nav: /guides/series.md
-
 nav:
   - Manual:
       - Overview: index.md

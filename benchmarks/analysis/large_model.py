@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
-
-from analysis.planned_rounds import PlannedRound
-from harness.layouts import Layout
 
 from gradsharding.site_needs import SeriesKind, SiteNeeds, site_needs
 
@@ -20,10 +16,7 @@ KINDS = {
     "Int1": SeriesKind(compression="Int1"),
     "secure": SeriesKind(is_secure=True),
 }
-SITES = 3
 _BF16_BYTES = 2
-_AGGREGATED = (("7B", None, 256), ("7B", "int8", 256), ("7B", "int1", 512), ("70B", None, 256))
-"""Each round's model, encoding and memory to start from. Int1 does not fit into the default."""
 
 
 class Row(NamedTuple):
@@ -52,13 +45,3 @@ def rows() -> list[Row]:
             needs = site_needs(size, [("weight", "BF16", (parameters,))], kind)
             table.append(Row(model, series, needs))
     return table
-
-
-def aggregations() -> list[tuple[PlannedRound, PlannedRound]]:
-    """Return rounds on Lambda with the recommended memory, on up to 16 and up to 128 functions."""
-    pairs = []
-    for model, encoding, least_mib in _AGGREGATED:
-        layout = Layout(model, (("weight", (PARAMETERS[model],)),), "BF16")
-        sized = PlannedRound(layout, SITES, encoding, least_mib).with_recommended_memory()
-        pairs.append((sized, replace(sized, max_concurrency=128)))
-    return pairs

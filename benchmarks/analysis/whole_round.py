@@ -60,6 +60,23 @@ def interleaved(runs: Iterable[Run], reference: str = "nvflare") -> list[dict[st
     return rows
 
 
+def preferring(
+    repeated: Iterable[dict[str, Any]], single: Mapping[str, list[dict[str, Any]]]
+) -> dict[str, list[dict[str, Any]]]:
+    """Merge the rows of ``interleaved`` into the tables of ``cases``, so that each cell has one row.
+
+    A repeated measurement replaces a single one, because times vary widely between runs.
+    """
+    tables = {
+        title: {(row["system"], row["variant"]): row for row in rows}
+        for title, rows in single.items()
+    }
+    for row in repeated:
+        if row["system"] in _SYSTEMS:
+            tables.setdefault(row["title"], {})[row["system"], row["variant"]] = row
+    return {title: list(rows.values()) for title, rows in tables.items()}
+
+
 def _is_reference(other: Run, row: Run, system: str) -> bool:
     if (other["case"], other["system"]) != (row["case"], system):
         return False

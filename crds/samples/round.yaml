@@ -21,7 +21,7 @@ spec:
     prefix: digits/7/updates/            # change: each .safetensors or .npy object here is one client's update
     minCount: 8                          # the round fails with fewer updates at the deadline
     maxCount: 8                          # start before the deadline once this many have arrived
-    selection: Rotating                  # if more have arrived, give each the same chance
+    # selection: Rotating                # if more have arrived, give each the same chance
     deadlineSeconds: 600
     # tensors: {exclude: ["head.*"]}     # excluded tensors may differ between clients or be missing
   aggregation:

@@ -14,7 +14,7 @@ def table():
 
 
 def time_tolerance(planned):
-    """The longest round is a known overestimate of 30.1%, which the cost page names."""
+    """The longest round is a known overestimate of 30.1%."""
     cell = (planned.layout.name, planned.memory_mib, planned.max_concurrency)
     return 0.302 if cell == ("synthetic 5 GB", 128, 4) else 0.3
 

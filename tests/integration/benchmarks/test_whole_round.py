@@ -149,6 +149,7 @@ def test_pages_show_wins_and_losses():
     ]
     values = pages.context()
     values["micro"]["whole_round"] = runs
+    del values["micro"]["interleaved_rounds"]  # it would replace the rows of 256 MiB
     page = pages.render("rounds.md", **values)
     assert "| 256 MiB | GradsSharding F32, embedded store | 3 | 6 (5 to 9) |" in page
     assert "Mbit/s | GradsSharding Int8, embedded store | 1 | 10 |" in page
@@ -195,6 +196,9 @@ def test_interleaved_ratios_pair_repetitions_and_reach_the_pages(tmp_path):
     values = pages.context()
     values["micro"]["interleaved_rounds"] = runs
     page = pages.render("rounds.md", **values)
+    assert page.count("| ÷ NVFlare |") == 1
+    assert page.count("| 256 MiB | GradsSharding F32, embedded store |") == 1
+    assert "| 256 MiB | GradsSharding F32, embedded store | 2 \N{MULTIPLICATION SIGN} " in page
     assert "1.10 to 1.30" in page
     assert "1.50 to 2.00" in page
     assert "no save by NVFlare" in page

@@ -67,6 +67,7 @@ def test_loop_over_seeds_is_drawn_as_one_curve(tmp_path):
 
 def test_quickstart_improves_accuracy(tmp_path):
     output = run_page("docs/quickstart.md", tmp_path)
+    assert "no momentum" not in output
     accuracies = [float(value) for value in re.findall(r"trainer's accuracy (\d\.\d\d)", output)]
     first, second, third = accuracies[3::3]
     assert first < second < third
