@@ -252,6 +252,7 @@ class S3Bucket:
         response = self._write(action, "PUT", key, body, headers={"If-None-Match": "*"} | _NO_CACHE)
         self.is_ceph |= response.is_from_ceph
         if response.status == 412:
+            self._remember(key)
             return response.follows_ambiguous_attempt and self.get(key) == body
         self._require_ok(response, action)
         self._remember(key)

@@ -87,6 +87,13 @@ def test_coordinator_finds_an_object_that_it_has_written(store, name, fault):
     assert FINDS_OBJECT[name](bucket)
 
 
+def test_coordinator_finds_an_object_that_has_rejected_its_write(store):
+    bucket = store.coordinator()
+    store.faults = [NO_KEY, refusal("PreconditionFailed", 412)]
+    assert not bucket.put_new("k", b"y")
+    assert bucket.get("k") == b"x"
+
+
 def test_round_benefits_from_what_its_series_has_read(store):
     series = store.coordinator()
     series.stat("k")
