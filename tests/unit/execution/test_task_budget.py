@@ -1,9 +1,9 @@
 """A task stops before the credentials that signed its URLs expire."""
 
+import threading
 import time
 from datetime import UTC, datetime, timedelta
 from math import inf
-from types import SimpleNamespace
 
 import pytest
 from support.inline_platform import InlinePlatform
@@ -15,7 +15,6 @@ from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.reason import Reason
 from gradsharding.rounds.state.step import Calls
 from gradsharding.store.credentials import Credentials
-from gradsharding_reducer import reduce as reducer
 
 TIMEOUT = 900
 LAMBDA_STARTUP = 120.0
@@ -44,6 +43,7 @@ def long_round(bucket):
 def slow_platform(bucket, monkeypatch, seconds_left, seconds_per_read):
     """Let each read take virtual time, and deny a task's URLs after ``seconds_left`` of it."""
     reads = []
+    real_monotonic = time.monotonic
     bucket.store.credentials = ending_at(time.time() + seconds_left)
 
     def elapsed():
@@ -54,12 +54,12 @@ def slow_platform(bucket, monkeypatch, seconds_left, seconds_per_read):
             reads.append(method)
         return EXPIRED if elapsed() > seconds_left else None
 
-    clocks = SimpleNamespace(
-        time=time.time,
-        perf_counter=time.perf_counter,
-        monotonic=lambda: time.monotonic() + elapsed(),
-    )
-    monkeypatch.setattr(reducer, "time", clocks)
+    def monotonic():
+        # Only the invocation's thread may see the jumps, or its watchdog would cut requests off.
+        is_invocation = threading.current_thread().name.startswith("asyncio_")
+        return real_monotonic() + (elapsed() if is_invocation else 0)
+
+    monkeypatch.setattr(time, "monotonic", monotonic)
     bucket.store.intercept = intercept
     return InlinePlatform(bucket.origin, lambda _task, _number: reads.clear())
 

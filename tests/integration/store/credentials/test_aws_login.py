@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from botocore import credentials as botocore_credentials
 from botocore.exceptions import ClientError
+from botocore.retries.standard import ExponentialBackoff
 from support.aws_identity import ROLE, IdentityServer, clear_aws_environment
 
 from gradsharding.errors import StoreUnreachable
@@ -30,7 +31,7 @@ def aws(monkeypatch, tmp_path):
     # Only botocore[crt] can sign the refresh request, and the mock checks no signature.
     monkeypatch.setattr(botocore_credentials, "EC", Mock())
     monkeypatch.setattr(botocore_credentials, "_build_add_dpop_header_handler", unsigned)
-    monkeypatch.setattr(aws_chain, "_ATTEMPTS", 1)
+    monkeypatch.setattr(ExponentialBackoff, "delay_amount", lambda *_: 0)
     with IdentityServer() as server:
         variables = server.variables() | {
             "AWS_EC2_METADATA_DISABLED": "true",
