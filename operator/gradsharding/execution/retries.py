@@ -192,6 +192,11 @@ def _denial(refusal: Refusal | None, describe_input: Callable[[int], str]) -> Ro
     advice = "check the permissions of the credentials and this machine's clock"
     if is_full(None, code):
         advice = FULL_ADVICE
+    elif code == "ExpiredToken":
+        advice = (
+            "they end with the credentials that signed them, so use credentials that last longer "
+            "than one part takes, and check this machine's clock"
+        )
     denied = f"{url or 'unknown'} URLs"
     if refusal is not None and refusal.source is not None:
         denied += f" for {describe_input(refusal.source)}"

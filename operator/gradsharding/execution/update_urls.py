@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.plan import Plan
@@ -27,7 +27,7 @@ class UpdateUrls:
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self._lock = threading.Lock()
-        self._signed_for: tuple[str, int] | None = None
+        self._signed_for: tuple[str, int, datetime | None] | None = None
         self._signed: dict[UpdateObject, SourceObject] = {}
         self._served: set[int] = set()
 
@@ -44,7 +44,9 @@ class UpdateUrls:
         ``bucket`` and ``lifetime`` must be the same in every call.
         """
         with self._lock:
-            wanted = (plan.digest, int(self._clock()))
+            # A task's budget counts on the current credentials, which may outlast the last ones.
+            expiration = bucket.signing_credentials().expiration
+            wanted = (plan.digest, int(self._clock()), expiration)
             # A retry gets new URLs, because the store may have rejected these.
             if wanted != self._signed_for or shard in self._served:
                 self._signed = {}

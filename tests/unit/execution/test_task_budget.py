@@ -81,6 +81,7 @@ def test_part_that_outlasts_its_credentials_fails_the_round(bucket, updates, mon
     finished = run(long_round(bucket), platform)
     assert finished.reason is Reason.STORE_DENIED
     assert "ExpiredToken" in finished.message
+    assert "last longer" in finished.message
     assert len(platform.tasks) == 2
 
 

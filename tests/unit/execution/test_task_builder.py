@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import numpy as np
 import pytest
@@ -74,6 +75,13 @@ def test_shards_that_start_together_share_one_signature_per_update(tasks):
 def test_later_shard_gets_urls_with_their_full_lifetime(tasks):
     tasks.build(0)
     tasks.clock.now += 1
+    tasks.build(1)
+    assert tasks.signer.signed == dict.fromkeys(UPDATES, 2)
+
+
+def test_refreshed_credentials_sign_new_urls(tasks, store):
+    tasks.build(0)
+    store.credentials = replace(store.credentials, expiration=datetime(2100, 1, 1, tzinfo=UTC))
     tasks.build(1)
     assert tasks.signer.signed == dict.fromkeys(UPDATES, 2)
 
