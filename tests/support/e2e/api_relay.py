@@ -26,13 +26,17 @@ _CHUNK = 1 << 16
 
 
 class ApiRelay:
-    """Listens on ``host``. For an operator in a pod, pass an address that pods can reach."""
+    """Listens on ``host``.
 
-    def __init__(self, host="127.0.0.1"):
+    An operator in a pod needs an address that pods can reach, and always uses TLS. With
+    ``is_encrypted``, the relay passes that through, and cannot recognize requests or watches.
+    """
+
+    def __init__(self, host="127.0.0.1", *, is_encrypted=False):
         config = kubectl("config", "view", "--raw", "--minify", "--flatten", "-o", "json").stdout
         cluster = json.loads(config)["clusters"][0]["cluster"]
         authority = base64.b64decode(cluster["certificate-authority-data"]).decode()
-        self._tls = ssl.create_default_context(cadata=authority)
+        self._tls = None if is_encrypted else ssl.create_default_context(cadata=authority)
         self._upstream = urlsplit(cluster["server"])
         self.requests = []
         """The first line of each request that was passed on."""
