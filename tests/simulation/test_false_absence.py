@@ -64,10 +64,13 @@ def test_sites_keep_their_training_while_everything_seems_deleted(start_real, ki
     await_training(world)
     if kind == "secure":  # this series' Shares phase is too short for an outage of any kind
         world.run_until(lambda: "1/updates/.secure/shares.json" in world.ledger.objects)
+    messages = []
+    world.tell = messages.append
     until = time.monotonic() + RECONNECT_SECONDS
     with denying(world, code, lambda _path: time.monotonic() < until) as denied:
         assert_nothing_is_lost(world)
     assert denied
+    assert not [message for message in messages if "deleted" in message]
 
 
 @pytest.mark.parametrize("code", ["NoSuchKey", "NoSuchBucket"])

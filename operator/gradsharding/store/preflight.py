@@ -3,7 +3,7 @@
 Some stores check the condition and write in separate steps. They respond with 412 to sequential
 writers, but let two concurrent writers succeed. Ceph RGW has two further gaps: it may ignore the
 condition in a versioned bucket, and on CompleteMultipartUpload. MinIO with several server pools
-checks the condition only in the pool that it picks for the write.
+may send concurrent writes to different pools, where each succeeds.
 """
 
 from __future__ import annotations
