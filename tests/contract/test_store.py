@@ -25,6 +25,7 @@ from support.strict_s3 import AWS, CEPH, StrictStore
 
 from gradsharding.client import Store as ClientStore
 from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.rounds.rules.stuck_uploads import is_stuck
 from gradsharding.store import Completion
 from gradsharding.store.checks import FACTS, Bench, Result, examine
 from gradsharding.store.checks.bench import md5
@@ -311,3 +312,16 @@ def test_coordinator_backoff_is_short():
     waits = [policy.longest_pause(failures) for failures in range(1, policy.tries)]
 
     assert sum(waits) < 10
+
+
+def test_checking_for_a_stuck_upload_changes_nothing(store):
+    bucket = store.bucket()
+    key = f"stuck/{uuid.uuid4().hex}"
+    upload = bucket.create_upload(key)
+    assert not is_stuck(bucket, key, upload)
+    etag = bucket.put_part(key, upload, 1, b"part")
+    assert not is_stuck(bucket, key, upload)
+    assert bucket.stat(key) is None
+    assert bucket.complete_upload(key, upload, {1: etag}) is Completion.COMPLETED
+    assert not is_stuck(bucket, key, upload)
+    assert bucket.get(key) == b"part"

@@ -1,15 +1,14 @@
 """The runner does not rely on a listing of uploads, which MinIO reads from one server's drive."""
 
+import json
 from dataclasses import replace
 
 import pytest
 from support.access_world import World, large, series
 from support.lost_quorum import LostQuorum
 from support.memory_store import MemoryStore
-from support.stepped_series import update_key
+from support.stepped_series import model_key, update_key
 
-from gradsharding.members.closed_uploads import ClosedUploads
-from gradsharding.members.documents import Entry, Record
 from gradsharding.members.receipts import CHECK_SECONDS
 
 KEY = update_key(1, "north")
@@ -56,12 +55,21 @@ def test_unlisted_upload_keeps_its_parts_while_its_round_collects(world):
         assert open_uploads(world) == [upload]
 
 
-def test_upload_of_an_aggregated_update_costs_no_abort(world):
-    closed = ClosedUploads(world.bucket)
-    closed.note_completed(series(), frozenset([KEY]))
+@pytest.mark.parametrize(("etag", "aborts"), [("0a-4", 0), ("0a", 1)], ids=["parts", "one PUT"])
+def test_upload_of_an_update_that_arrived_in_parts_costs_no_abort(world, etag, aborts):
+    session = world.session(series())
+    world.open(session)
+    world.commit(session)
+    key = model_key(1) + ".manifest.json"
+    manifest = json.loads(world.bucket.get(key))
+    manifest["participants"][0]["etag"] = etag
+    world.bucket.put(key, json.dumps(manifest).encode())
+    world.bucket.delete([KEY])
+    keeper, upload = open_round(world, large(1))
+    world.bucket.abort_upload(KEY, upload)
     requests = world.record()
-    closed.abort(series(), Entry("north", "key", None, 1, Record(0.0), {1: "completed"}), [1])
-    assert requests == [("list_uploads", KEY)]
+    keeper.announce(large(2, model=replace(large(1).model, key=model_key(1))))
+    assert requests.count(("abort_upload", KEY)) == aborts
 
 
 @pytest.mark.parametrize("model", [large(1).model, FITS_ONE_PUT])

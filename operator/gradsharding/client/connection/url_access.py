@@ -12,6 +12,7 @@ from gradsharding.client.connection.access import CANNOT_SIGN, Access
 from gradsharding.client.connection.store import open_sender, reaches_aws_directly
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
+from gradsharding.store.wire.connections import NoResponse, origin_of
 from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request, Sender
 from gradsharding.transfer_sizes import MAX_PUT_BYTES, part_size
@@ -167,6 +168,22 @@ class UrlAccess(Access):
             return super().finest_cut(key, size)
         needed = -(-size // len(multipart.parts))
         return max(needed, MIN_PART_BYTES), multipart.upload_id
+
+    def reports_no_quorum(self, key: str) -> bool:
+        """Ask the MinIO behind a key's part URLs whether it lacks a write quorum altogether.
+
+        That takes no credentials. The result is False if a gateway does not pass on the request.
+        """
+        multipart = self._multipart(key)
+        if multipart is None:
+            return False
+        url = f"{origin_of(multipart.complete)}/minio/health/cluster"
+        timeouts = (self.retry_policy.connect, self.retry_policy.read)
+        try:
+            response = self._sender.connections.send("HEAD", url, {}, None, 0, timeouts)
+        except (NoResponse, StoreRefused):
+            return False
+        return response.status == 503 and "X-Minio-Write-Quorum" in response.headers
 
     def _multipart(self, key: str) -> Multipart | None:
         update = self._index().updates.get((self.bucket, key))

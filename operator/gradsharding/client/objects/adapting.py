@@ -181,8 +181,10 @@ class AdaptiveUpload:
                 if not self._writer.options.replace:
                     raise self._to.key_exists()
             self._writer.restart()
-            if lost == STUCK and self._issued is not None:
-                return self._bypass_issued()
+            if lost == STUCK:
+                warn(f"The store keeps failing to write the upload of {self._to}. Starting over.")
+                if self._issued is not None:
+                    return self._bypass_issued()
             if lost is not None:
                 failures += 1
                 self._recover(lost, failures)

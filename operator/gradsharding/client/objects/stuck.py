@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from gradsharding.client.connection import operations
+from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.errors import StoreError, StoreRefused
 
 if TYPE_CHECKING:
@@ -33,20 +34,28 @@ class QuorumRetries:
         """Pause before the upload continues. The attempts outlast a server's restart.
 
         Raises:
-            NoWriteQuorum: New uploads fail too.
-            StoreRefused: The upload is stuck, with the code ``STUCK``. Presigned URLs cannot start
-                an upload to compare it with, so their caller must keep the parts.
+            NoWriteQuorum: Other writes fail too.
+            StoreRefused: The upload is stuck, with the code ``STUCK``. With presigned URLs that is
+                not certain, so the caller must keep the parts.
         """
         if stored_parts != self._stored_parts:
             self._stored_parts = stored_parts
             self._failures = 0
-        if self._writer.destination.store.can_sign and not self._new_upload_works():
+        if self._is_outage():
             raise error
         self._failures += 1
         # Without a second failure, the new upload may merely have followed the end of an outage.
         is_pointless = not stored_parts and self._failures > 1
         if is_pointless or not self._writer.back_off(self._failures):
             raise StoreRefused(str(error), STUCK) from None
+
+    def _is_outage(self) -> bool:
+        destination = self._writer.destination
+        if isinstance(destination.store, UrlAccess):
+            # It cannot start an upload. And MinIO may hold a PUT until the outage has ended, which
+            # would send the stored parts again.
+            return destination.store.reports_no_quorum(destination.key)
+        return not self._new_upload_works()
 
     def _new_upload_works(self) -> bool:
         store = self._writer.destination.store

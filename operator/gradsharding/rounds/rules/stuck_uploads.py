@@ -40,6 +40,8 @@ def is_stuck(bucket: Bucket, key: str, upload: str) -> bool:
     with suppress(StoreError):
         if _try_writing(bucket, key, upload) is not Completion.UNCLEAR:
             return False
+        if bucket.list_parts(key, upload) is None:  # Ceph RGW responds with 500 once it has ended
+            return False
         with _new_upload(bucket, key) as new:
             if _try_writing(bucket, key, new) is not Completion.INVALID_PART:
                 return False

@@ -29,16 +29,24 @@ class Minio(Gateway):
         super().__init__(bucket)
         self.begins = lambda request: request.query.get("partNumber") == "2"
         self.is_outage = False
+        self.routes_health = True
         self.failures_left = inf
+        self.failed = set()
         self.stuck = None
 
     def _serve(self, request, stack):
+        if request.target == "/minio/health/cluster":
+            response = error(503 if self.is_outage and self.routes_health else 404, "", "")
+            response.body = b""
+            response.headers["X-Minio-Write-Quorum"] = "3"
+            return response
         upload_id = request.query.get("uploadId")
         if self.stuck is None and self.begins(request):
             self.stuck = upload_id
         is_affected = self.stuck and (self.is_outage or upload_id == self.stuck)
         if is_affected and request.method in ("PUT", "POST") and self.failures_left > 0:
             self.failures_left -= 1
+            self.failed.add(request.operation)
             return error(503, "SlowDownWrite", "")
         return super()._serve(request, stack)
 
@@ -80,12 +88,17 @@ def test_stuck_upload_is_replaced(minio, kind, stuck_at):
     assert minio.bucket.list_uploads(KEY) == ([] if kind == "credentials" else [minio.stuck])
 
 
-@each_access
-def test_outage_costs_no_stored_part(minio, kind):
+@pytest.mark.parametrize(
+    ("kind", "routes_health"), [("credentials", False), ("URLs", True), ("URLs", False)]
+)
+def test_outage_costs_no_stored_part(minio, kind, routes_health):
     access = connect(minio, kind)
     minio.is_outage = True
+    minio.routes_health = routes_health
     with pytest.raises(NoWriteQuorum):
         send(access)
+    has_tried_put = "PutObject" in minio.failed
+    assert has_tried_put == (kind == "URLs" and not routes_health)
     minio.failures_left = 0
     sent = send(access)
     assert sent.bytes_sent == sent.bytes - 5 * MIB
