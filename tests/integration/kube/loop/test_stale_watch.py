@@ -37,6 +37,11 @@ def rereads(world):
     return sum("fieldSelector" in request.params for request in requests)
 
 
+def until_reconciled(world, operator, times):
+    enough = operator.passes + times
+    world.cluster.wait(lambda: operator.passes >= enough, "reconciliations")
+
+
 def until_reread_or_committed(world):
     """Wait for more reconciliations than a round needs to commit."""
     enough = rereads(world) + 15
@@ -150,11 +155,15 @@ def test_outage_takes_no_time_from_the_deadline(world, operator):
     world.ahead = 4000
     until_rereads_fail()
     world.cluster.api._payloads.remove(failing)
-    passes = operator.passes
-    world.cluster.wait(lambda: operator.passes >= passes + 2, "reconciliations")
+    until_reconciled(world, operator, 2)
     world.upload(2)
     world.wait_for_end()
     world.check_success([1, 2])
+
+
+def series_steps(world):
+    requests = list(world.cluster.api.history)
+    return sum("labelSelector" in request.params for request in requests)
 
 
 @pytest.fixture
@@ -163,8 +172,13 @@ def training(world):
     training = Training(world)
     body = training.apply(members=members("123"), template={"updates": UPDATES})
     invite(world.bucket, body, "3")
-    world.operator()
+    operator = world.operator()
     training.until_round(1, "Collecting")
+    # A step that the outage interrupts is repeated, and would read the series in any case.
+    steps = None
+    while steps != series_steps(world):
+        steps = series_steps(world)
+        until_reconciled(world, operator, 3)
     return training
 
 
