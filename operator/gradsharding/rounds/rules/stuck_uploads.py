@@ -31,8 +31,8 @@ def describe_stuck(bucket: Bucket, key: str) -> str:
 
 def check_new_upload(bucket: Bucket, key: str) -> None:
     """Raise StoreError unless a new upload of this key takes a part."""
-    with _new_upload(bucket, key):
-        pass
+    with _new_upload(bucket, key) as new:
+        bucket.put_part(key, new, 1, b"\0")
 
 
 def is_stuck(bucket: Bucket, key: str, upload: str) -> bool:
@@ -43,7 +43,11 @@ def is_stuck(bucket: Bucket, key: str, upload: str) -> bool:
         if bucket.list_parts(key, upload) is None:  # Ceph RGW responds with 500 once it has ended
             return False
         with _new_upload(bucket, key) as new:
-            if _try_writing(bucket, key, new) is not Completion.INVALID_PART:
+            # Stores respond differently without parts, and the old upload may have none.
+            while_empty = _try_writing(bucket, key, new)
+            bucket.put_part(key, new, 1, b"\0")
+            with_part = _try_writing(bucket, key, new)
+            if while_empty is Completion.UNCLEAR or with_part is not Completion.INVALID_PART:
                 return False
         return _try_writing(bucket, key, upload) is Completion.UNCLEAR
     return False
@@ -62,7 +66,6 @@ def _try_writing(bucket: Bucket, key: str, upload: str) -> Completion:
 def _new_upload(bucket: Bucket, key: str) -> Iterator[str]:
     upload = bucket.create_upload(key)
     try:
-        bucket.put_part(key, upload, 1, b"\0")
         yield upload
     finally:
         with suppress(StoreError):  # the key's uploads are swept when its round has ended
