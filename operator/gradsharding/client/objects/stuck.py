@@ -7,6 +7,7 @@ cost the stored parts.
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
 STUCK = "SlowDownWrite"
 """The code of the error that ends such an upload."""
 
+_PATIENCE_SECONDS = 60.0
+"""A restarting server is usually back sooner. MinIO's Retry-After can make one failure this long."""
+
 
 class QuorumRetries:
     """The failures of one upload since it last stored a part."""
@@ -28,10 +32,11 @@ class QuorumRetries:
     def __init__(self, writer: Writer) -> None:
         self._writer = writer
         self._failures = 0
+        self._first_failure = 0.0
         self._stored_parts = 0
 
     def prepare_retry(self, error: NoWriteQuorum, stored_parts: int) -> None:
-        """Pause before the upload continues. The attempts outlast a server's restart.
+        """Pause before the upload continues.
 
         Raises:
             NoWriteQuorum: Other writes fail too.
@@ -44,9 +49,12 @@ class QuorumRetries:
         if self._is_outage():
             raise error
         self._failures += 1
-        # Without a second failure, the new upload may merely have followed the end of an outage.
-        is_pointless = not stored_parts and self._failures > 1
-        if is_pointless or not self._writer.back_off(self._failures):
+        if self._failures == 1:
+            self._first_failure = time.monotonic()
+        has_waited = time.monotonic() - self._first_failure >= _PATIENCE_SECONDS
+        # Without a second failure, an outage may merely have ended just before the check.
+        is_stuck = self._failures > 1 and (has_waited or not stored_parts)
+        if is_stuck or not self._writer.back_off(self._failures):
             raise StoreRefused(str(error), STUCK) from None
 
     def _is_outage(self) -> bool:
