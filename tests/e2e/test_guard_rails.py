@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from e2e.conftest import environment, keys
@@ -194,15 +195,22 @@ def break_disk(place, pod):
     place.kubectl("wait", "pod", name, f"--for={exit_code}=0", "--timeout=45s")
 
 
-def test_pod_with_a_broken_disk_is_replaced(place, operate, federation, tmp_path):
+def test_pod_with_a_broken_disk_is_replaced(place, operate, watched, proxy, tmp_path):
     operate(FUNCTION_ANNOTATIONS=json.dumps(TWO_WARM_PODS))
-    series_with_files(place, federation)
-    broken, healthy = ready_pods(place, 2)
-    break_disk(place, broken)
+    series_with_files(place, watched)
+    pods = {pod["status"]["podIP"]: pod for pod in ready_pods(place, 2)}
+    hold = proxy.hold(lambda request: request.is_record and request.client in pods)
+    with ThreadPoolExecutor(1) as pool:
+        training = pool.submit(train, watched, tmp_path)
+        # Knative always prefers the same idle pod, so round 2 goes to the one that ran round 1.
+        record = hold.wait()[0]
+        broken = pods[record.client]
+        (healthy,) = (pod for pod in pods.values() if pod is not broken)
+        break_disk(place, broken)
+        hold.release()
+        training.result()
 
-    train(federation, tmp_path)
-    manifests = [federation.document(f"training/{n}/model.safetensors") for n in (1, 2)]
-    attempts = [attempt for manifest in manifests for attempt in manifest["attempts"]]
+    attempts = watched.document("training/2/model.safetensors")["attempts"]
     (failed,) = (attempt for attempt in attempts if attempt["outcome"] == "DiskFailed")
     assert f"node {broken['spec']['nodeName']}" in failed["detail"]
     names = {pod["metadata"]["name"] for pod in place.function_pods()}
