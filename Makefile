@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways distributed-minio windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -70,6 +70,10 @@ ceph: .venv/ready $(KERNELS)  ## Run the store contract, interrupted rounds and 
 # These tests mostly wait for a slow link.
 gateways: .venv/ready $(KERNELS)  ## Run invited series through real nginx and Traefik, over slow and failing links (needs Debian 12, micromamba and root)
 	$(BIN)/python tests/gateways/run.py tests/gateways -n 6 --dist worksteal $(ARGS)
+
+# These tests mostly wait for a server's restart.
+distributed-minio: .venv/ready $(KERNELS)  ## Run series on four MinIO servers that restart and fail (needs minio on PATH, Debian 12, micromamba and root)
+	$(BIN)/python tests/distributed_minio/run.py tests/distributed_minio -n 3 --dist worksteal $(ARGS)
 
 windows: .venv/ready $(KERNELS)  ## Run the sites' tests and a compressed series under Wine (needs Debian 12, micromamba and root; installs Wine)
 	$(BIN)/python tests/windows/run.py $(ARGS)

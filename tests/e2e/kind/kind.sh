@@ -382,6 +382,7 @@ e2e_all() {
     --ignore "$ROOT/tests/e2e/test_lambda.py"         # needs AWS's Lambda emulator, and permission to create cgroups
     --ignore "$ROOT/tests/e2e/test_site_chart.py"     # mounts this machine's folders into its pods
     --ignore "$ROOT/tests/e2e/test_large_updates.py"  # needs 14 GB of disk
+    --ignore "$ROOT/tests/e2e/test_company_cluster.py"  # needs the programs minio and nginx
   )
   connect
   node=$(node_address)
