@@ -7,14 +7,17 @@ wait for the runner to issue one. Sites of this release rarely need the help.
 import logging
 
 from gradsharding.abbreviation import and_more
+from gradsharding.parallel import parallel_map
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.rules.stuck_uploads import Suspects, describe_stuck, is_stuck
-from gradsharding.rounds.state.overlap import read_each
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding.update_key import update_key
 
 _log = logging.getLogger("gradsharding.store.outages")  # the CLI displays this one
+
+_AT_ONCE = 64
+"""The test of a stuck upload takes a minute, most of it in the pauses that MinIO asks for."""
 
 
 class StuckUpdates:
@@ -30,7 +33,8 @@ class StuckUpdates:
         Raises StoreError if the uploads cannot be listed or aborted.
         """
         bucket = self._context.updates
-        found = read_each(self._stuck_uploads, self._awaited_keys(collected))
+        keys = self._awaited_keys(collected)
+        found = parallel_map(self._stuck_uploads, keys, _AT_ONCE, name="upload-test")
         stuck = [upload for uploads in found for upload in uploads]
         for key, upload in self._suspects.update(stuck):
             bucket.abort_upload(key, upload)
