@@ -47,6 +47,7 @@ async def run_round(body: kopf.Body, patch: kopf.Patch, memo: kopf.Memo, **_: An
     try:
         delay = await _RoundPass(operator, state, body, patch).run()
     except RoundGone:  # the watch may never report it
+        patch.fns.clear()
         await on_round_over("DELETED", body, memo)
         operator.series.note_round("DELETED", body)
         return
@@ -82,6 +83,7 @@ class _RoundPass:
     async def _repeat_final_status(self) -> float:
         """Write the final status again, because the watch has not reported it yet."""
         self._reconciler.mark_alive()
+        await self._reconciler.check_exists(self._body)
         await self._status.write(self._state.status)
         return self._timing.write_retry
 
@@ -109,6 +111,8 @@ class _RoundPass:
         if is_terminal(self._body.get("status", {})):
             return self._timing.write_retry  # another operator finished first: keep its status
         self._schedule(done, generation)
+        if done.is_postponed:
+            return 0.0
         await self._status.report(old_status, done.observed, generation)
         if done.observed.finished is None:
             return 0.0

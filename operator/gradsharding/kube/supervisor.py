@@ -11,9 +11,10 @@ that is waiting for a new login at that moment swallows the cancellation.
 import asyncio
 import logging
 import signal
+import sys
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from gradsharding.kube.runtime.availability import Availability
@@ -121,7 +122,8 @@ class Supervisor:
         ]
         self.is_loop_running = True
         try:
-            await self._loop(stop_loop)
+            with _reporting_failed_attempts(self._availability.record_failed_attempt):
+                await self._loop(stop_loop)
         except Exception as error:
             if not self._availability.record_error(error):
                 raise
@@ -174,6 +176,28 @@ class Supervisor:
 def find_tasks(name: str) -> list[asyncio.Task[Any]]:
     """Find Kopf's tasks by name prefix; Kopf does not report when one dies."""
     return [task for task in asyncio.all_tasks() if task.get_name().startswith(name)]
+
+
+@contextmanager
+def _reporting_failed_attempts(report: Callable[[BaseException], None]) -> Iterator[None]:
+    """Pass the error of each request that Kopf retries to ``report``.
+
+    Kopf has no hook for these errors, but it logs each one while it is handling the exception.
+    """
+
+    class Listener(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            error = sys.exc_info()[1]
+            if error is not None and str(record.msg).startswith("Request attempt"):
+                report(error)
+
+    listener = Listener(logging.ERROR)
+    kopf_log = logging.getLogger("kopf")
+    kopf_log.addHandler(listener)
+    try:
+        yield
+    finally:
+        kopf_log.removeHandler(listener)
 
 
 class EndlessBackoff:

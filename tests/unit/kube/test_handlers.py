@@ -57,6 +57,9 @@ class Kopf:
     def mark_alive(self):
         """Do nothing; liveness is not tested here."""
 
+    async def check_exists(self, body):
+        """Do nothing; the round is never deleted here."""
+
     async def wait(self, seconds):
         ends = [end - self.time.now for end in self._ends if end > self.time.now]
         await self.time.sleep(min([seconds, *ends]))

@@ -78,6 +78,8 @@ class Reconciliation:
 
     observed: RoundObservation
     delay: float
+    is_postponed: bool = False
+    """Whether the round was left as it is. ``observed`` is then no basis for a status."""
 
 
 class RoundReconciler:
@@ -108,8 +110,8 @@ class RoundReconciler:
         self._monotonic = monotonic
         self._members_due = members_due
         self._current_round = current_round
-        self._missed_api = False
-        """Whether the API server has failed since the last step."""
+        self._api_failed_at: float | None = None
+        """The Unix time of the API server's first failure since the last step."""
         self._last_pass = monotonic()
         self._keys = RotatingKeys()
         self._ca = ""
@@ -246,9 +248,10 @@ class RoundReconciler:
 
     def _awaiting_api(self, error: Exception) -> Reconciliation:
         """Postpone a round and stop its deadline, as when its Secret cannot be read."""
-        self._missed_api = True
+        if self._api_failed_at is None:
+            self._api_failed_at = self._factory.clock()
         if self._driver is not None:
-            self._driver.round.note_outage(self._factory.clock())
+            self._driver.round.note_outage(self._api_failed_at)
         cause = getattr(error, "status", type(error).__name__)
         return self._postponed(f"cannot read it or its series ({cause})")
 
@@ -256,7 +259,7 @@ class RoundReconciler:
         """Leave a round as it is, until the API server responds or the watch has caught up."""
         log.info("postponing the round: %s", cause, extra=self.identity.log_fields)
         observed = self._observed or RoundObservation(RoundPhase.COLLECTING)
-        return Reconciliation(observed, self._backoff.after(cause))
+        return Reconciliation(observed, self._backoff.after(cause), is_postponed=True)
 
     async def _step(
         self, spec: RoundSpec, status: Mapping[str, Any], intent: Intent
@@ -269,10 +272,11 @@ class RoundReconciler:
             self._metrics.passes.observe(self._monotonic() - self._last_pass)
             raise
         earlier = blocker_in(status)
-        follows_outage = self._missed_api or (earlier is not None and earlier.pauses_deadline)
-        if driver is not previous and follows_outage:
+        if driver is not previous and earlier is not None and earlier.pauses_deadline:
             driver.round.note_earlier_outage()
-        self._missed_api = False
+        if driver is not previous and self._api_failed_at is not None:
+            driver.round.note_outage(self._api_failed_at)
+        self._api_failed_at = None
         if intent is Intent.RUN:
             now = self._factory.clock()
             driver.round.started = collecting_since(status, self.identity.created, now)
@@ -292,6 +296,12 @@ class RoundReconciler:
         self._spec = None if step.until is None else spec
         self._backoff = self._new_backoff()
         return Reconciliation(observed, step.delay)
+
+    async def check_exists(self, body: Mapping[str, Any]) -> None:
+        """Raise RoundGone if the watch has missed the round's deletion."""
+        if self._current_round is not None:
+            with suppress(*API_ERRORS):
+                await self._current_round(body)
 
     async def remove_late(self, body: Mapping[str, Any], keep_outcomes: bool) -> int:
         """Remove objects written after the round ended and return their count.

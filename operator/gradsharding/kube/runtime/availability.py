@@ -95,6 +95,16 @@ def classify_api_error(error: BaseException, where: str) -> ApiProblem | None:
     return None
 
 
+def _is_outage(error: BaseException) -> bool:
+    """Whether an error is a failed connection, a timeout or a 5xx, which may have cut a watch.
+
+    A server that denies or throttles a request is up, and may go on doing so forever.
+    """
+    problem = classify_api_error(error, where="")
+    is_throttled = getattr(error, "status", None) == 429
+    return problem is not None and problem.kind is Kind.UNAVAILABLE and not is_throttled
+
+
 @dataclass(frozen=True, slots=True)
 class Backoff:
     """Exponential backoff in seconds, capped at ``longest``, with jitter over the upper half."""
@@ -136,7 +146,9 @@ class Availability:
         self.available_since = monotonic()
         """Monotonic time of the last recovery; meaningless while ``problem`` is set."""
         self._retrying_until = -inf
-        self._last_trouble = -inf
+        self._is_down = False
+        """Whether ``problem`` is an outage."""
+        self._last_outage = -inf
 
     async def poll(self) -> bool:
         """Check the API once and return whether it is usable."""
@@ -163,7 +175,13 @@ class Availability:
         if problem is None:
             return False
         self.note(problem)
+        self._set_down(_is_outage(error))
         return True
+
+    def record_failed_attempt(self, error: BaseException) -> None:
+        """Record the error of a request that Kopf retries. A short outage can escape the polls."""
+        if _is_outage(error):
+            self._last_outage = self._monotonic()
 
     def note(self, problem: ApiProblem) -> None:
         """Record a problem, and log it if its kind is new or was not logged recently.
@@ -184,7 +202,6 @@ class Availability:
         A webhook, a policy or a full etcd can reject one request for a long time while polls
         succeed.
         """
-        self._last_trouble = self._monotonic()  # a short outage can fall between two polls
         self._retrying_until = max(
             self._retrying_until, self._monotonic() + seconds + RESPONSE_SECONDS
         )
@@ -196,13 +213,18 @@ class Availability:
 
     @property
     def watches_current_at(self) -> float:
-        """The monotonic time from which the watches have recovered from all trouble so far."""
-        return inf if self.problem is not None else self._last_trouble + WATCH_LAG_SECONDS
+        """The monotonic time from which the watches have recovered from all outages so far."""
+        return inf if self._is_down else self._last_outage + WATCH_LAG_SECONDS
+
+    def _set_down(self, is_down: bool) -> None:
+        if self._is_down:  # the outage has lasted until now
+            self._last_outage = self._monotonic()
+        self._is_down = is_down
 
     def _clear(self) -> None:
         if self.problem is not None:
             log.info("the Kubernetes API is available again")
             self.available_since = self._monotonic()
-            self._last_trouble = self.available_since
+        self._set_down(False)
         self.problem = None
         self._logged_kind = None

@@ -2,15 +2,19 @@
 
 import threading
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 from support.kubernetes_mock import LIMIT, NAMESPACE, ROUNDS, SERIES
 from support.member_series import UPDATES, access_document, invite, members
 from support.operator_series import Training
+from support.operators import FAST
 from support.round_kit import OUTPUT
 
 from gradsharding.api.pointer import SeriesState
 from gradsharding.kube.runtime.availability import Backoff
+
+ROUND_PATH = f"/apis/gradsharding.dev/v1alpha1/namespaces/{NAMESPACE}/{ROUNDS}"
 
 pytestmark = pytest.mark.usefixtures("quick_retries")
 
@@ -21,11 +25,11 @@ def quick_retries(world):
 
 
 @contextmanager
-def outage(world, operator):
+def outage(world, operator, code=503):
     """Fail all requests, and hold the watches afterwards. It is too short for a poll to notice."""
     cluster = world.cluster
     cluster.hold_watches()
-    failing = cluster.api << 503
+    failing = cluster.api << code
     cluster.end_watches()
     cluster.wait(lambda: operator.operator.availability.is_retrying, "a retry of the watch")
     yield
@@ -60,6 +64,15 @@ def operator(world):
 
 def test_healthy_operator_rereads_nothing(world, operator):
     world.cluster.end_watches()
+    world.upload(2)
+    world.wait_for_end()
+    assert rereads(world) == 0
+
+
+@pytest.mark.parametrize("code", [403, 429])
+def test_denied_or_throttled_watch_causes_no_rereads(world, operator, code):
+    with outage(world, operator, code):
+        world.cluster.release_watches()
     world.upload(2)
     world.wait_for_end()
     assert rereads(world) == 0
@@ -142,18 +155,42 @@ def test_invocations_of_a_deleted_round_are_stopped(world):
     assert world.bucket.stat(OUTPUT) is None
 
 
-def test_outage_takes_no_time_from_the_deadline(world, operator):
-    def until_rereads_fail():
-        enough = rereads(world) + 2
-        world.cluster.wait(lambda: rereads(world) >= enough, "failed rereads")
+def until_rereads_fail(world):
+    enough = rereads(world) + 3
+    world.cluster.wait(lambda: rereads(world) >= enough, "failed rereads")
 
+
+def test_failed_reread_keeps_the_blocker(world):
+    operator = world.operator(timing=replace(FAST, counters=0.0))  # write each change at once
+    world.apply(store={"endpoint": "http://store.svc:9000", "credentialsSecretName": "missing"})
+    world.wait_for("Succeeded", "Unknown", "SecretUnusable")
+    conditions = world.get()["status"]["conditions"]
+    world.cluster.api["get", ROUND_PATH] << 503
+    operator.operator.availability.record_failed_attempt(TimeoutError())
+    until_rereads_fail(world)
+    assert world.get()["status"]["conditions"] == conditions
+
+
+def test_final_status_of_a_vanished_round_is_dropped(world, operator, caplog):
+    caplog.set_level("INFO", "gradsharding.kube.handlers")
+    with outage(world, operator):
+        world.upload(2)
+    # The final status conflicts with this edit for as long as the watch is held.
+    world.cluster.patch(ROUNDS, NAMESPACE, "round", {"metadata": {"finalizers": None}})
+    world.cluster.wait(lambda: world.bucket.stat(OUTPUT), "the model")
+    world.cluster.wait(lambda: "round ended" in caplog.text, "the end of the round")
+    world.delete()
+    operator.until_idle()
+    assert not operator.operator.reconcilers
+
+
+def test_outage_takes_no_time_from_the_deadline(world, operator):
     # Fail only the rereads, so that no failed read of the Secret stops the deadline instead.
-    operator.operator.availability.record_retry(0.0)
-    path = f"/apis/gradsharding.dev/v1alpha1/namespaces/{NAMESPACE}/{ROUNDS}"
-    failing = world.cluster.api["get", path] << 503
-    until_rereads_fail()
+    operator.operator.availability.record_failed_attempt(TimeoutError())
+    failing = world.cluster.api["get", ROUND_PATH] << 503
+    until_rereads_fail(world)
     world.ahead = 4000
-    until_rereads_fail()
+    until_rereads_fail(world)
     world.cluster.api._payloads.remove(failing)
     until_reconciled(world, operator, 2)
     world.upload(2)

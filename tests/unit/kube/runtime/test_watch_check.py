@@ -77,5 +77,25 @@ def test_missing_role_is_left_for_the_round_to_report():
         Cluster(ApiException(503)).current()
 
 
+@pytest.mark.parametrize("method", ["record_error", "record_failed_attempt"])
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (ConnectionRefusedError(), True),
+        (TimeoutError(), True),
+        (ApiException(503), True),
+        (ApiException(403), False),
+        (ApiException(429), False),
+    ],
+)
+def test_only_an_outage_causes_rereads(method, error, is_outage):
+    availability = Availability(lambda: asyncio.sleep(0), "ns", monotonic=lambda: 0.0)
+    check = WatchCheck(availability, lambda: 0.0)
+    getattr(availability, method)(error)
+    assert check.is_due == is_outage
+    assert asyncio.run(availability.poll())
+    assert check.is_due == is_outage
+
+
 def test_dead_watch_is_replaced_within_the_lag():
     assert operator_settings().watching.client_timeout + Backoff().longest < WATCH_LAG_SECONDS
