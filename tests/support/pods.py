@@ -1,5 +1,7 @@
 """Pods in the states that a function's monitor sees."""
 
+from datetime import UTC, datetime, timedelta
+
 from kubernetes.aio.client import (
     V1ContainerState,
     V1ContainerStateRunning,
@@ -40,14 +42,28 @@ def pod(state=RUNNING, last=None, restarts=0, name="reducer", conditions=None, d
     )
 
 
-def evicted(message, node="node-1"):
+def evicted(message, node="node-1", minutes_ago=0):
     """An evicted pod, whose container the kubelet reports as killed after a restart."""
     found = pod(ended("ContainerStatusUnknown"), restarts=1)
     found.spec = V1PodSpec(containers=[], node_name=node)
     found.status.phase = "Failed"
     found.status.reason = "Evicted"
     found.status.message = message
+    evicted_at = datetime.now(UTC) - timedelta(minutes=minutes_ago)
+    found.metadata.creation_timestamp = evicted_at - timedelta(days=1)
+    found.status.conditions = [
+        V1PodCondition(type="Ready", status="False", last_transition_time=evicted_at)
+    ]
     return found
+
+
+def rejected(reason, message):
+    """A pod that the kubelet has just refused to admit."""
+    return V1Pod(
+        metadata=V1ObjectMeta(name="p", creation_timestamp=datetime.now(UTC)),
+        spec=V1PodSpec(containers=[], node_name="node-1"),
+        status=V1PodStatus(phase="Failed", reason=reason, message=message),
+    )
 
 
 NO_ROOM = [

@@ -120,10 +120,7 @@ async def _check_knative(api: CustomObjectsApi, namespace: str, pods: service.Po
         )  # fmt: skip
     except ApiException as error:
         if rejection := sample_pod_rejection(error):
-            raise _Inconclusive(
-                "Knative's sample pod was rejected. It lacks the labels and annotations of "
-                f"function pods, so those may still start: {one_line(rejection)}"
-            ) from None
+            raise _Inconclusive(_sample_pod_warning(rejection)) from None
         failure = refused(error)
         if not isinstance(failure, RoundFailed):
             return f"{failure}; check `kubectl get pods -n knative-serving`"
@@ -131,6 +128,19 @@ async def _check_knative(api: CustomObjectsApi, namespace: str, pods: service.Po
             return f"{failure.message}. If all rounds run on AWS Lambda, set tests.knative=false"
         return failure.message
     return ""
+
+
+def _sample_pod_warning(rejection: str) -> str:
+    if "exceeded quota" in rejection:
+        return (
+            "a quota has no room for Knative's sample pod. Rounds will wait until it has room for "
+            "function pods, so raise it unless other pods fill it only for now: "
+            f"{one_line(rejection)}"
+        )
+    return (
+        "Knative's sample pod was rejected. It lacks the labels and annotations of "
+        f"function pods, so those may still start: {one_line(rejection)}"
+    )
 
 
 async def _run(subject: str, check: Awaitable[str]) -> InstallationResult:

@@ -130,6 +130,15 @@ def test_denial_of_the_sample_pod_only_warns(check):
     assert DENIAL in warning
 
 
+def test_full_quota_warns_without_blaming_labels(check):
+    rejection = 'pods "dry-run-validation" is forbidden: exceeded quota: small'
+    code, (warning,) = check({SERVICES: (400, {"message": f"dry run failed with {rejection}"})})
+    assert code == 0
+    assert warning.startswith("WARN Knative")
+    assert rejection in warning
+    assert "labels" not in warning
+
+
 def test_knative_can_be_skipped(check):
     assert check({SERVICES: (404, "not found")}, "--skip-knative") == (0, [])
 

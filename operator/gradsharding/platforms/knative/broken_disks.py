@@ -27,7 +27,8 @@ class BrokenDisks:
         self._replaced_at: dict[str, float] = {}
         """The monotonic time of each recent replacement, by the pod's name."""
         self._replacements = 0
-        """The number of replacements since the function's last result."""
+        """The number of replacements since the function's last result, or since a pause."""
+        self._last_replacement = -inf
 
     def note_result(self) -> None:
         """Allow further replacements, because some pod works."""
@@ -40,7 +41,8 @@ class BrokenDisks:
     async def replace(self, pod: str, limit: int) -> str:
         """Replace a pod, and return the name of its node, or an empty string if that is unknown.
 
-        After ``limit`` replacements without a result, pods are kept: every disk is probably full.
+        After ``limit`` replacements without a result, pods are kept for ``timing.disk_retry``
+        seconds. Every disk may be full, or the new pods may have landed on the same broken node.
         """
         try:
             listed = await self._api.list_pods(self._namespace, self._name)
@@ -51,6 +53,8 @@ class BrokenDisks:
         if found is None:
             return ""
         node = node_of(found)
+        if time.monotonic() - self._last_replacement >= self._timing.disk_retry:
+            self._replacements = 0
         is_replaced = found.metadata.deletion_timestamp or self.is_leaving(pod)
         if not is_replaced and self._replacements < limit:
             await self._drain(pod, node)
@@ -58,7 +62,8 @@ class BrokenDisks:
 
     async def _drain(self, pod: str, node: str) -> None:
         recent = {name: at for name, at in self._replaced_at.items() if self.is_leaving(name)}
-        self._replaced_at = recent | {pod: time.monotonic()}
+        self._last_replacement = time.monotonic()
+        self._replaced_at = recent | {pod: self._last_replacement}
         self._replacements += 1
         try:
             await self._api.drain_pod(self._namespace, pod)

@@ -6,7 +6,7 @@ from typing import Any
 
 from gradsharding.platforms.base import FunctionSpec
 from gradsharding.platforms.disk_advice import disk_need, or_more_memory
-from gradsharding.platforms.knative.pods import evicted_from_full_node, node_of
+from gradsharding.platforms.knative.pods import NODE_DISK_FULL, evicted_from_full_node, node_of
 
 FOLDER = "/scratch"
 """Knative reserves some paths for itself, which in older releases include /tmp."""
@@ -25,6 +25,9 @@ POLICY_DENIAL = re.compile(r"denied (the )?request")
 """Matches the API server's messages for a denial by an admission webhook or policy."""
 
 _SIDECAR = "queue-proxy"
+
+_NAMED_TAINT = re.compile(r"untolerated taint \{([^:}]+)")
+_DISK_TAINT = "node.kubernetes.io/disk-pressure"
 
 
 def volume_gib(function: FunctionSpec) -> int:
@@ -55,16 +58,22 @@ def is_about_volume(message: str, function: FunctionSpec) -> bool:
 
 def with_storage_advice(cause: str, function: FunctionSpec) -> str:
     """Add the remedy to a cause for which real pods do not start, if it concerns their storage."""
+    if NODE_DISK_FULL.search(cause):  # such a node also evicts pods that have no files
+        return cause
     if not _may_want_storage_limits(cause):
         return with_volume_advice(cause, function)
-    # More memory would not help: without its volume, the reducer has no such limit either.
-    remedy = (
+    # More memory cannot replace this: without its volume, the reducer has no such limit either.
+    add_limit = (
         f"give Knative's {_SIDECAR} container an ephemeral-storage limit, with the default of a "
         "LimitRange in this namespace"
     )
-    if is_about_volume(cause, function):
-        remedy += f", and allow the reducer {volume_gib(function)} GiB for its temporary files"
-    return f"{remedy} ({cause})"
+    if not is_about_volume(cause, function):
+        return f"{add_limit} ({cause})"
+    allow = f"allow the reducer {volume_gib(function)} GiB for its temporary files"
+    return (
+        f"if the policy caps storage, {or_more_memory(allow, function)}; "
+        f"if it requires limits, {add_limit} ({cause})"
+    )
 
 
 def _may_want_storage_limits(message: str) -> bool:
@@ -86,18 +95,21 @@ def with_volume_advice(cause: str, function: FunctionSpec, remedy: str = "") -> 
     return f"{disk_need(function)}: {or_more_memory(remedy, function)} ({cause})"
 
 
-def with_taint_advice(cause: str, pods: Iterable[Any]) -> str:
-    """Explain the scheduler's "untolerated taint(s)", given the function's pods, also ended ones.
+def with_taint_advice(cause: str, recently_ended: Iterable[Any]) -> str:
+    """Add a hint to the scheduler's "untolerated taint(s)", if a full disk may be behind it.
 
     The scheduler need not say which taint it means, and the operator may not read Nodes.
     """
     if "untolerated taint" not in cause:
         return cause
-    if nodes := sorted({node_of(pod) for pod in pods if evicted_from_full_node(pod)}):
+    taints = _NAMED_TAINT.findall(cause)
+    if taints and _DISK_TAINT not in taints:
+        return cause
+    if nodes := sorted({node_of(pod) for pod in recently_ended if evicted_from_full_node(pod)}):
         return (
-            f"a full disk has evicted pods from node {', '.join(nodes)}: free disk space there, "
-            f"and Kubernetes will remove the node's taint ({cause})"
+            f"{cause} A full disk has recently evicted pods from node {', '.join(nodes)}, "
+            "which stays tainted until you free disk space there."
         )
-    if "Insufficient" in cause:  # some nodes are usable, and the others may be the control plane
+    if not taints and "Insufficient" in cause:  # the tainted nodes may be the control plane
         return cause
     return f"{cause} A full disk is one cause of taints: check `kubectl describe nodes`."

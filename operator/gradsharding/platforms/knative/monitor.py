@@ -8,7 +8,7 @@ import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from math import inf
 from typing import Any
 
@@ -22,8 +22,11 @@ from gradsharding.platforms.knative.lost_pods import LostPods
 from gradsharding.platforms.knative.pods import (
     cannot_pull,
     has_ended,
+    is_acknowledged,
     progress,
     ready,
+    recently_ended,
+    why_ended,
     why_not_running,
 )
 from gradsharding.platforms.knative.timing import KnativeTiming
@@ -109,7 +112,8 @@ class FunctionMonitor:
         alive = [pod for pod in listed if not has_ended(pod)]
         pods = [pod for pod in alive if not pod.metadata.deletion_timestamp]
         count = ready(pods)
-        cause = with_taint_advice(why_not_running(pods), listed)
+        ended = recently_ended(listed, datetime.now(UTC))
+        cause = with_taint_advice(why_not_running(pods), ended)
         if pods and not count and all(why_not_running([pod]) for pod in pods):
             unpulled = [pod for pod in pods if cannot_pull(pod)]
             if unpulled and self._is_retry_due():
@@ -118,7 +122,9 @@ class FunctionMonitor:
                 self._retry_at = inf
             return Inspection(0, cause, is_blocked=True)
         if not pods:
-            return await self._inspect_service(read_events, is_draining=bool(ready(alive)))
+            found = await self._inspect_service(read_events, is_draining=bool(ready(alive)))
+            # An ended pod must not hide what keeps its replacement from being created.
+            return found if found.is_blocked else Inspection(0, why_ended(ended) or found.detail)
         self._retry_at = inf
         if not cause and len(pods) < wanted:
             cause = await self._failure(await self._api.get_service(self._namespace, self._name))
@@ -129,7 +135,9 @@ class FunctionMonitor:
         if read_events and (event := await self._last_warning(pods[0].metadata.name)):
             detail = f"function pods are not ready, {event.reason}: {event.message}"
             return Inspection(0, detail, is_blocked=str(event.reason).startswith("Failed"))
-        return Inspection(0, progress(pods[0]))
+        if not any(map(is_acknowledged, pods)):  # the kubelet may reject these pods too
+            cause = why_ended(ended)
+        return Inspection(0, cause or progress(pods[0]))
 
     async def _inspect_service(self, read_events: bool, is_draining: bool) -> Inspection:
         """Explain why the function has no pods. A draining one may still run an invocation."""

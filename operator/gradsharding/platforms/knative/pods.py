@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 PULL_FAILED = {"ErrImagePull", "ImagePullBackOff"}
@@ -10,10 +11,13 @@ STUCK = {
     "CreateContainerConfigError", "CreateContainerError", "RunContainerError",
 }  # fmt: skip
 
-_NODE_DISK_FULL = re.compile(r"low on resource: (ephemeral-storage|inodes)|DiskPressure")
+NODE_DISK_FULL = re.compile(r"low on resource: (ephemeral-storage|inodes)|DiskPressure")
 """Matches the kubelet's messages when it evicts or rejects a pod because of the node's disk."""
 
 _OVER_DISK_LIMIT = re.compile(r"ephemeral|EmptyDir")
+
+_RECENT = timedelta(minutes=10)
+"""A node stays tainted for five minutes after its disk has space again, by default."""
 
 
 def killed_for_memory(pod: Any) -> tuple[str, int] | None:
@@ -37,6 +41,28 @@ def has_ended(pod: Any) -> bool:
     return pod.status.phase in ("Failed", "Succeeded")
 
 
+def recently_ended(pods: Iterable[Any], now: datetime) -> list[Any]:
+    """Return the pods that ended recently enough to explain a current problem, newest first."""
+    recent = [pod for pod in pods if has_ended(pod) and now - _last_change(pod) < _RECENT]
+    return sorted(recent, key=_last_change, reverse=True)
+
+
+def _last_change(pod: Any) -> datetime:
+    """A pod that the kubelet has rejected may have no conditions."""
+    times = [condition.last_transition_time for condition in pod.status.conditions or ()]
+    times.append(pod.metadata.creation_timestamp)
+    return max(filter(None, times), default=datetime.min.replace(tzinfo=UTC))
+
+
+def why_ended(pods: Iterable[Any]) -> str:
+    """Quote the kubelet on the first pod that it rejected or evicted, or return an empty string."""
+    for pod in pods:
+        if reason := pod.status.reason:
+            message = pod.status.message or "no details"
+            return f"a function pod ended on node {node_of(pod)}, {reason}: {message}"[:500]
+    return ""
+
+
 def evicted_for_disk(pod: Any) -> bool:
     """Whether the kubelet has evicted the pod for its own use of the disk, or for the node's."""
     return evicted_from_full_node(pod) or _OVER_DISK_LIMIT.search(_eviction(pod)) is not None
@@ -44,7 +70,7 @@ def evicted_for_disk(pod: Any) -> bool:
 
 def evicted_from_full_node(pod: Any) -> bool:
     """Whether the kubelet has evicted the pod, as it does before a node's disk is quite full."""
-    return _NODE_DISK_FULL.search(_eviction(pod)) is not None
+    return NODE_DISK_FULL.search(_eviction(pod)) is not None
 
 
 def _eviction(pod: Any) -> str:
@@ -79,10 +105,14 @@ def is_lost(pod: Any) -> bool:
     return statuses.get("Ready") == "False" and statuses.get("ContainersReady") == "True"
 
 
+def is_acknowledged(pod: Any) -> bool:
+    """Whether a node has reported on the pod."""
+    return bool(pod.status.start_time or _containers(pod))
+
+
 def awaits_kubelet(pod: Any) -> bool:
     """Whether the pod is scheduled, but its node has never reported on it."""
-    is_acknowledged = pod.status.start_time or _containers(pod)
-    return bool(node_of(pod)) and not is_acknowledged and not pod.metadata.deletion_timestamp
+    return bool(node_of(pod)) and not is_acknowledged(pod) and not pod.metadata.deletion_timestamp
 
 
 def cannot_pull(pod: Any) -> bool:

@@ -48,3 +48,6 @@ class KnativeTiming:
 
     margin: float = 10.0
     """Extra time before an invocation is abandoned."""
+
+    disk_retry: float = 300.0
+    """Pause after which pods with broken disks are replaced again, although none has worked."""

@@ -71,6 +71,11 @@ def test_replacements_stop_if_every_disk_is_full():
     assert deletions == ["drain a", "drain b"]
 
 
+def test_replacements_resume_after_a_pause():
+    _, deletions = invoke(["a", "b", "c"], replace(QUICK, disk_retry=0.0))
+    assert deletions == ["drain a", "drain b", "drain c"]
+
+
 def test_replacements_resume_after_a_result():
     _, deletions = invoke(["a", "b", "c", HEALTHY, "c"])
     assert deletions == ["drain a", "drain b", "drain c"]

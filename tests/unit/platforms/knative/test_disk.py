@@ -215,17 +215,33 @@ def test_pod_that_lacks_storage_is_reported_with_the_remedies(resource, is_advis
 def test_tainted_node_is_explained_without_advising_memory(taint, evictions, is_node_named):
     message = f"0/1 nodes are available: 1 node(s) had untolerated {taint}."
     cause = cause_of_wait(*map(evicted, evictions), unscheduled(message))
-    assert message in cause
-    assert "full disk" in cause
+    assert cause.index(message) < cause.index("full disk")
     assert ("node-1" in cause) == is_node_named
     assert MORE_MEMORY not in cause
+
+
+@pytest.mark.parametrize(
+    ("taint", "others", "minutes_ago"),
+    [
+        ("taint {node-role.kubernetes.io/control-plane: }", "2 Insufficient memory", 0),
+        ("taint {node-role.kubernetes.io/control-plane: }", "2 didn't match the selector", 0),
+        ("taint(s)", "2 Insufficient memory", 60),
+    ],
+)
+def test_eviction_is_not_blamed_for_another_scheduling_failure(taint, others, minutes_ago):
+    message = f"0/3 nodes are available: 1 node(s) had untolerated {taint}, {others}."
+    cause = cause_of_wait(evicted(NODE_FULL, minutes_ago=minutes_ago), unscheduled(message))
+    assert cause.endswith(message)
+    assert "full disk" not in cause
 
 
 @pytest.mark.parametrize(
     ("cause", "function", "remedies"),
     [
         ("denied the request: <queue-proxy> has no ephemeral-storage limit", ON_DISK, ["LimitRange"]),
-        ("denied request: containers need an ephemeral-storage limit", ON_DISK, ["LimitRange", "1 GiB"]),
+        ("denied request: containers need an ephemeral-storage limit", ON_DISK, ["LimitRange", "1 GiB", MORE_MEMORY]),
+        ("denied request: ephemeral-storage may be at most 500Mi", ON_DISK, ["LimitRange", "1 GiB", MORE_MEMORY]),
+        (f"a function pod ended on node node-1, Evicted: {NODE_FULL}", ON_DISK, []),
         ("denied request: containers need an ephemeral-storage limit", FUNCTION, ["LimitRange"]),
         ("denied request: queue-proxy must mount its volumes read-only", ON_DISK, []),
         ("maximum ephemeral-storage usage per Container is 1Mi", ON_DISK, ["1 GiB", MORE_MEMORY]),

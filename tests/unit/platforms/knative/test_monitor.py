@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp import web
-from kubernetes.aio.client import V1PodCondition
+from kubernetes.aio.client import V1ObjectMeta, V1Pod, V1PodCondition, V1PodStatus
 from support.knative_platform import FUNCTION, QUICK, RESULT, Api, Task, refusal, world
-from support.pods import NO_ROOM, ended, evicted, pod, waiting
+from support.pods import NO_ROOM, ended, evicted, pod, rejected, waiting
 
 from gradsharding.platforms.base import Unreachable, one_line
 from gradsharding.platforms.knative.monitor import FunctionMonitor, Inspection, PodWait
@@ -110,6 +110,31 @@ def test_evicted_pod_neither_hides_a_quota_nor_prevents_the_retry():
     assert "delete" in api.calls
 
 
+@pytest.mark.parametrize("has_replacement", [False, True])
+@pytest.mark.parametrize(
+    ("reason", "message"),
+    [
+        ("Evicted", "Pod was rejected: The node had condition: [DiskPressure]."),
+        ("OutOfcpu", "Pod was rejected: Node didn't have enough resource: cpu"),
+        ("UnexpectedAdmissionError", "Pod was rejected: Allocate failed"),
+    ],
+)
+def test_newest_pod_that_the_kubelet_rejected_is_quoted(reason, message, has_replacement):
+    pods = [evicted("earlier", minutes_ago=1), rejected(reason, message)]
+    if has_replacement:
+        pods.append(V1Pod(metadata=V1ObjectMeta(name="new"), status=V1PodStatus(phase="Pending")))
+    found = inspect(function(pods))
+    assert f"{reason}: {message}" in found.detail
+    assert not found.is_blocked
+
+
+@pytest.mark.parametrize(
+    "pods", [[evicted("full", minutes_ago=60)], [evicted("full"), READY]], ids=["old", "replaced"]
+)
+def test_outdated_eviction_is_not_quoted(pods):
+    assert inspect(function(pods)).detail == ""
+
+
 def reject_route(api):
     """Give each Service a revision, and the Event that Knative posts only for its route."""
 
@@ -164,9 +189,9 @@ def test_diagnosis_degrades_without_optional_permissions():
         if verb in ("get revision", "list warnings"):
             raise refusal(403)
 
-    rejected, silent = function(failure=("FailedCreate", QUOTA)), function()
-    rejected.refuse = silent.refuse = refuse
-    assert f"RevisionFailed: {QUOTA}" in inspect(rejected).detail
+    failed, silent = function(failure=("FailedCreate", QUOTA)), function()
+    failed.refuse = silent.refuse = refuse
+    assert f"RevisionFailed: {QUOTA}" in inspect(failed).detail
     assert inspect(silent) == Inspection()
 
 
