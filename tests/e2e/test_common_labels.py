@@ -1,12 +1,14 @@
 """The chart in namespaces where an admission policy requires a label on every workload."""
 
 import json
+from contextlib import ExitStack
 from urllib.parse import urlsplit
 
 import pytest
 from e2e.conftest import keys
 from support.chart import helm
 from support.cluster import kubectl
+from support.e2e.admission import MISSING_LABEL, requiring_label
 from support.e2e.namespace import Namespace
 from support.e2e.release import Release
 from support.e2e.series import Series
@@ -22,7 +24,6 @@ pytestmark = [
 ]
 
 LABEL = "example.com/cost-center"
-DENIAL = "a cost center is required"
 WORKLOADS = "pods,deployments,services,ksvc,revisions"
 
 
@@ -44,38 +45,9 @@ def release(workspace, store):
 @pytest.fixture
 def require_label(workspace, release):
     """Return a function that enforces the policy in the test's two namespaces."""
-    head = {"apiVersion": "admissionregistration.k8s.io/v1", "metadata": {"name": workspace.name}}
-    rule = {
-        "apiGroups": ["", "apps", "serving.knative.dev", "gradsharding.dev"],
-        "apiVersions": ["*"],
-        "operations": ["CREATE"],
-        "resources": ["pods", "deployments", "services", "aggregationrounds"],
-    }
-    expression = f"has(object.metadata.labels) && '{LABEL}' in object.metadata.labels"
-    policy = {
-        "matchConstraints": {"resourceRules": [rule]},
-        "validations": [{"expression": expression, "message": DENIAL}],
-    }
     namespaces = [workspace.name, release.namespace]
-    selector = {"key": "kubernetes.io/metadata.name", "operator": "In", "values": namespaces}
-    binding = {
-        "policyName": workspace.name,
-        "validationActions": ["Deny"],
-        "matchResources": {"namespaceSelector": {"matchExpressions": [selector]}},
-    }
-    specs = {"ValidatingAdmissionPolicy": policy, "ValidatingAdmissionPolicyBinding": binding}
-
-    def is_enforced():
-        probe = ("create", "deployment", "probe", "--image=probe", "--dry-run=server")
-        return DENIAL in workspace.kubectl(*probe, check=False).stderr
-
-    def require():
-        for kind, spec in specs.items():
-            kubectl("apply", "-f", "-", document=head | {"kind": kind, "spec": spec})
-        wait_for("the policy is enforced", is_enforced)
-
-    yield require
-    kubectl("delete", ",".join(specs), workspace.name, "--ignore-not-found")
+    with ExitStack() as policies:
+        yield lambda: policies.enter_context(requiring_label(LABEL, namespaces))
 
 
 def objects(namespace, kinds):
@@ -88,7 +60,7 @@ def label_of(body):
 
 def test_chart_and_series_satisfy_the_policy(release, workspace, federation, require_label):
     require_label()
-    with pytest.raises(AssertionError, match=DENIAL):
+    with pytest.raises(AssertionError, match=MISSING_LABEL):
         release.install(wait=False)
     release.uninstall()
 

@@ -8,18 +8,19 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 from e2e.conftest import environment, keys
-from support.cluster import kubectl
 from support.compressed_series import CLIENTS, put_initial_model, train_and_check
+from support.e2e.admission import requiring
 from support.e2e.namespace import Namespace
 from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 
 from gradsharding.client import Store
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.soak, pytest.mark.timeout(600)]
 
 OWNER = {"example.com/owner": "research"}
 TWO_WARM_PODS = {"autoscaling.knative.dev/min-scale": "2"}
@@ -30,8 +31,6 @@ def place(api):
     made = Namespace(api, keys(), "rules")
     yield made
     made.remove()
-    kinds = "validatingadmissionpolicy,validatingadmissionpolicybinding"
-    kubectl("delete", kinds, made.name, "--ignore-not-found")
 
 
 @pytest.fixture
@@ -48,29 +47,15 @@ def operate(place, start_operator):
         operator.stop()
 
 
-def require_of_pods(place, expression, message):
-    """Bind a policy to the namespace, and wait until it denies a plain pod."""
-    head = {"apiVersion": "admissionregistration.k8s.io/v1", "metadata": {"name": place.name}}
-    rule = {
-        "apiGroups": [""],
-        "apiVersions": ["v1"],
-        "operations": ["CREATE"],
-        "resources": ["pods"],
-    }
-    policy = {
-        "matchConstraints": {"resourceRules": [rule]},
-        "validations": [{"expression": expression, "message": message}],
-    }
-    namespace = {"matchLabels": {"kubernetes.io/metadata.name": place.name}}
-    binding = {
-        "policyName": place.name,
-        "validationActions": ["Deny"],
-        "matchResources": {"namespaceSelector": namespace},
-    }
-    place.apply(head | {"kind": "ValidatingAdmissionPolicy", "spec": policy})
-    place.apply(head | {"kind": "ValidatingAdmissionPolicyBinding", "spec": binding})
-    trial = ("run", "plain", "--image=none", "--dry-run=server")
-    wait_for("the policy is enforced", lambda: message in place.kubectl(*trial, check=False).stderr)
+@pytest.fixture
+def require_of_pods(place):
+    """Return a function that enforces a policy in the namespace until the test ends."""
+    with ExitStack() as policies:
+
+        def require(expression, message):
+            policies.enter_context(requiring(expression, message, [place.name]))
+
+        yield require
 
 
 def limit_storage(place, default):
@@ -142,11 +127,13 @@ def test_round_names_a_full_quota_after_an_eviction_and_resumes(place, operate, 
     assert watched.result() == watched.expected()
 
 
-def test_policy_that_only_denies_the_sample_pod_stops_nothing(place, operate, federation, tmp_path):
+def test_policy_that_only_denies_the_sample_pod_stops_nothing(
+    place, operate, federation, require_of_pods, tmp_path
+):
     (key,) = OWNER
     has_owner = f"'{key}' in object.metadata.?labels.orValue({{}})"
     has_owner += f" && '{key}' in object.metadata.?annotations.orValue({{}})"
-    require_of_pods(place, has_owner, "pods and their volumes need an owner")
+    require_of_pods(has_owner, "pods and their volumes need an owner")
     settings = {"FUNCTION_LABELS": json.dumps(OWNER), "FUNCTION_ANNOTATIONS": json.dumps(OWNER)}
     operator = operate(**settings)
 
@@ -165,11 +152,13 @@ def test_policy_that_only_denies_the_sample_pod_stops_nothing(place, operate, fe
     assert all("volumes" in service["spec"]["template"]["spec"] for service in place.services())
 
 
-def test_policy_that_denies_real_pods_is_named_with_a_remedy_that_works(place, operate, federation):
+def test_policy_that_denies_real_pods_is_named_with_a_remedy_that_works(
+    place, operate, federation, require_of_pods
+):
     has_limits = (
         "object.spec.containers.all(c, c.resources.?limits['ephemeral-storage'].hasValue())"
     )
-    require_of_pods(place, has_limits, "every container needs an ephemeral-storage limit")
+    require_of_pods(has_limits, "every container needs an ephemeral-storage limit")
     operate()
     federation.upload(2, 1)
     place.apply(federation.manifest("round", function_shards=1))
