@@ -26,13 +26,15 @@ def test_checks_name_the_pools(minio, study):
 
 
 def test_series_names_a_pool_that_was_added(minio, study):
-    study.init(1, "--members north,south --rounds 30")
+    """Each write of the pointer fails by chance, so it takes some rounds until four do in a row."""
+    study.init(1, "--members north,south --rounds 100")
     study.command("invite series.yaml --all").succeed()
     runner = study.command("run series.yaml")
     study.join("north")
     study.join("south")
-    study.wait_until_training(1)
+    study.release(1)
+    study.wait_until_training(2)  # the preflight has passed
     minio.add_pool()
-    for number in range(1, 31):
+    for number in range(2, 101):
         study.release(number)
-    runner.wait_for("one server pool")
+    runner.wait_for("pointer is unchanged.*one server pool")

@@ -1,13 +1,23 @@
 """``run`` and its sites outlast restarts of MinIO's servers, and still notice a real deletion."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import chain
 from threading import Event
 
+from support.access_world import large
+from support.distributed_minio import SERVERS
+
+from gradsharding.client import Store
+from gradsharding.client.series.access.base import SeriesAccess
+from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import StoreUnreachable
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 
 ROUNDS = 8
+POINTER = "latest.json"
 
 
 def start_series(study, rounds):
@@ -22,9 +32,31 @@ def start_series(study, rounds):
     return runner
 
 
-def connect(study):
-    store = study.federation.store
-    return S3Bucket.connect(study.federation.endpoint, study.name, "us-east-1", static(*store.keys))
+def connect(study, endpoint):
+    keys = static(*study.federation.store.keys)
+    return S3Bucket.connect(endpoint, study.name, "us-east-1", keys)
+
+
+def repeat_during_restarts(minio, *operations):
+    """Repeat each operation in its own thread. Only an outage, which every caller retries, is fine."""
+    is_over = Event()
+
+    def repeat(operation):
+        completed = 0
+        while not is_over.wait(0.05):
+            with suppress(StoreUnreachable):
+                operation()
+                completed += 1
+        return completed
+
+    with ThreadPoolExecutor(len(operations)) as pool:
+        counts = pool.map(repeat, operations)
+        try:
+            for _ in range(2):
+                minio.restart_in_turn(pause_seconds=1)
+        finally:
+            is_over.set()
+    assert all(counts)
 
 
 def test_series_runs_through_rolling_restarts(minio, study):
@@ -43,31 +75,35 @@ def test_series_runs_through_rolling_restarts(minio, study):
         assert not site.has_printed("was deleted")
 
 
-def test_restarts_never_reject_a_deletion_or_hide_an_object(minio, study):
-    bucket = connect(study)
-    is_over = Event()
+def test_restarts_never_reject_a_deletion(minio, study):
+    bucket = connect(study, minio.endpoint)
+    repeat_during_restarts(minio, lambda: bucket.delete(["a", "b"]))
 
-    def use_bucket():
-        completed = 0
-        while not is_over.is_set():
-            try:
-                bucket.put("kept", b"x")
-                assert bucket.get("kept") == b"x"
-                bucket.put("deleted", b"x")
-                bucket.delete(["deleted"])
-            except StoreUnreachable:  # every runner waits for the store then
-                continue
-            completed += 1
-        return completed
 
-    with ThreadPoolExecutor(1) as pool:
-        usage = pool.submit(use_bucket)
-        try:
-            for _ in range(3):
-                minio.restart_in_turn()
-        finally:
-            is_over.set()
-    assert usage.result() > 0
+def test_restarts_never_hide_the_pointer(minio, study):
+    """A server misses an object that is being overwritten, so the readers bypass nginx."""
+    writer = connect(study, minio.endpoint)
+    write = partial(writer.put, POINTER, large(1).to_json())
+    write()
+
+    def readers_at(server):
+        endpoint = minio.endpoint_of(server)
+        store = Store(endpoint, study.name, *minio.store.keys)
+        site = SeriesAccess(store, POINTER, "north", LastWait())
+        coordinator = connect(study, endpoint)
+
+        def read_as_site():
+            assert site.read_pointer() is not None
+
+        def read_as_coordinator():
+            assert coordinator.get(POINTER) is not None
+
+        read_as_site()
+        read_as_coordinator()
+        return read_as_site, read_as_coordinator
+
+    readers = chain.from_iterable(map(readers_at, SERVERS))
+    repeat_during_restarts(minio, write, *readers)
 
 
 def test_deleted_bucket_ends_the_sites(study):

@@ -83,6 +83,8 @@ class S3Bucket:
         self._quotes_etags = True
         self.is_ceph = False
         """Whether Ceph RGW has responded to a ``put_new``."""
+        self.may_be_minio = True
+        """False once another store has responded to a ``create_upload``."""
 
     @property
     def origin(self) -> str:
@@ -263,8 +265,8 @@ class S3Bucket:
         action = f"write {key!r}"
         quoted = self._quotes_etags
         condition = {"If-Match": f'"{etag}"' if quoted else etag}
-        put = partial(self._write, action, "PUT", key, body, headers=condition | _NO_CACHE)
-        response = self._doubting_absence(put, key)
+        response = self._write(action, "PUT", key, body, headers=condition | _NO_CACHE)
+        # Not repeated, which would hide that a second server pool has broken MinIO's conditions.
         if response.no_such_key:
             return False
         if response.code == "NotImplemented":
@@ -315,6 +317,8 @@ class S3Bucket:
         """Start a multipart upload and return its ID."""
         action = f"start an upload of {key!r}"
         response = self._send(action, "POST", key, {"uploads": ""})
+        if response.rules_out_minio:
+            self.may_be_minio = False
         return self._parse(self._require_ok(response, action), action, s3_xml.upload_id)
 
     def put_part(self, key: str, upload: str, number: int, body: bytes) -> str | None:
@@ -440,7 +444,7 @@ class S3Bucket:
         response = send()
         while _misses_object(response) and self._known.has(key, version_id):
             if not doubt.should_retry(policy):
-                self._known.clear()
+                self._known.forget_folder(key)
                 break
             response = send()
         if response.status < 300:

@@ -164,7 +164,7 @@ class TestRetries:
 
     def test_put_over_skips_replaced_or_missing_object(self):
         replaced = (412, error("PreconditionFailed")), (200, b"", OBJECT)
-        with scripted((404, error("NoSuchKey")), *replaced) as bucket:
+        with scripted(*replaced, (404, error("NoSuchKey"))) as bucket:
             assert not bucket.put_over("x", b"", "older")
             assert not bucket.put_over("x", b"", "older")
         sent = [headers["If-Match"] for method, _, headers, _ in bucket.requests if method == "PUT"]

@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 from support.scripted_server import Reply, refusal, serving
@@ -9,9 +10,11 @@ from support.scripted_server import Reply, refusal, serving
 from gradsharding.client import Store
 from gradsharding.client.connection import operations
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
+from gradsharding.rounds.rules.revise import UNPINNED, changed_participants
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding.store.wire.absence import Doubt
+from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import Refused
@@ -30,7 +33,6 @@ FINDS_OBJECT = {
     "etag": lambda bucket: bucket.etag("k") == "e",
     "get": lambda bucket: bucket.get("k") == b"x",
     "read": lambda bucket: bucket.read("k", 0, 1, "e") == b"x",
-    "replace": lambda bucket: bucket.put_over("k", b"x", "e"),
 }
 
 
@@ -94,6 +96,13 @@ def test_coordinator_finds_an_object_that_has_rejected_its_write(store):
     assert bucket.get("k") == b"x"
 
 
+def test_replacement_that_misses_its_object_is_left_to_the_caller(store):
+    bucket = store.coordinator()
+    bucket.put("k", b"x")
+    store.faults = [NO_KEY]
+    assert not bucket.put_over("k", b"y", "e")
+
+
 def test_round_benefits_from_what_its_series_has_read(store):
     series = store.coordinator()
     series.stat("k")
@@ -111,6 +120,34 @@ def test_deleted_folder_is_believed_after_one_delay(store):
     store.lose(NO_KEY)
     assert bucket.get("other") is None
     assert len(store.requests) == 1
+
+
+def test_deletion_leaves_other_folders_in_doubt(store):
+    bucket = store.coordinator()
+    bucket.get("deleted/k")
+    bucket.get("kept/k")
+    store.lose(NO_KEY)
+    assert bucket.get("deleted/k") is None
+    store.faults = [NO_KEY] * 2
+    assert bucket.get("kept/k") == b"x"
+
+
+@pytest.mark.parametrize(("faults", "reasons"), [(2, []), (1000, [UNPINNED])])
+def test_pinned_update_is_excluded_only_if_it_stays_missing(store, faults, reasons):
+    bucket = store.coordinator()
+    bucket.read_first("k", 1, "e")
+    store.faults = [NO_KEY] * faults
+    plan = SimpleNamespace(sources=[SimpleNamespace(key="k", objects=[("k", "e", "version")])])
+    excluded = changed_participants(SimpleNamespace(updates=bucket), plan, [0])
+    assert [update.reason for update in excluded] == reasons
+
+
+@pytest.mark.parametrize(
+    ("server", "expected"),
+    [("AmazonS3", False), ("SeaweedFS 4.47", False), ("MinIO", True), ("nginx", True)],
+)
+def test_only_another_stores_name_rules_out_minio(server, expected):
+    assert Response(200, {"Server": server}, b"").rules_out_minio is not expected
 
 
 @pytest.mark.parametrize("key", ["never-seen", "deleted", "model.round/uid/plan.json"])
