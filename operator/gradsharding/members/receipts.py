@@ -17,6 +17,7 @@ A site whose update fits into a single PUT falls back to that if its upload has 
 therefore spends no requests on watching such uploads, and issues receipts only for rejections.
 
 A round that aborts a stuck upload also moves its deadline, so that prompts a check of every upload.
+A round that merely waits moves it too, so those checks back off while they find nothing.
 """
 
 import logging
@@ -34,7 +35,7 @@ from gradsharding.members.grants import Grant
 from gradsharding.members.update_watch import WATCH_SECONDS, UpdateWatch
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.store import Bucket
-from gradsharding.store.bucket import may_be_aliased
+from gradsharding.store.bucket import may_be_aliased, may_have_stuck_uploads
 
 _log = logging.getLogger(__name__)
 
@@ -44,6 +45,8 @@ CHECK_SECONDS = 300.0
 Only such a check finds an upload that the store has removed. It takes up to three listings, and
 cannot serve several members, because MinIO lists uploads only by their exact key.
 """
+
+_MAX_DEADLINE_STEP_SECONDS = 900.0
 
 
 @dataclass(slots=True)
@@ -75,6 +78,14 @@ class _Finding(NamedTuple):
     """The unfinished uploads that are certainly not the one in the document."""
 
 
+class _DeadlineCheck(NamedTuple):
+    """A member's upload was open at this round's ``deadline``. Check it ``step`` seconds later."""
+
+    round: int
+    deadline: float
+    step: float
+
+
 class Receipts:
     """Follows the updates of one series. Threads may handle different members at the same time.
 
@@ -87,8 +98,9 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
-        self._deadlines: dict[str, tuple[int, float]] = {}
-        """The round and the deadline for which each member's upload is known to have been open."""
+        self._deadlines: dict[str, _DeadlineCheck] = {}
+        self._ended: dict[str, str] = {}
+        """Each member's last upload that is known to have ended, whatever a listing says."""
         self._has_warned = False
         self.watch = UpdateWatch(updates, monotonic)
         self.rejections: RoundRejections | None = None
@@ -123,16 +135,27 @@ class Receipts:
         location = dict(grant.writes).get(pointer.round)
         if pointer.deadline is None or location is None or pointer.round not in entry.uploads:
             return False
-        number, deadline = self._deadlines.get(entry.member, (None, 0.0))
-        if number == pointer.round:
-            if pointer.deadline < deadline + WATCH_SECONDS:
+        last = self._deadlines.get(entry.member)
+        step = WATCH_SECONDS
+        if last is not None and last.round == pointer.round:
+            if pointer.deadline < last.deadline + last.step:
                 return False
             with self.unless_optional(grant):
-                found = self._inspect(entry, pointer, pointer.round, location.key, None)
-                if not found.is_final and not found.is_open:
+                if self._has_lost_upload(entry, pointer, location.key):
                     return True
-        self._deadlines[entry.member] = (pointer.round, pointer.deadline)
+            step = min(2 * last.step, _MAX_DEADLINE_STEP_SECONDS)
+        self._deadlines[entry.member] = _DeadlineCheck(pointer.round, pointer.deadline, step)
         return False
+
+    def _has_lost_upload(self, entry: Entry, pointer: Pointer, key: str) -> bool:
+        if not may_have_stuck_uploads(self._updates):
+            return False
+        upload = entry.uploads[pointer.round]
+        # Ask by ID, because a server that was down for an upload's abort still lists it.
+        if self._updates.list_parts(key, upload) is not None:
+            return False
+        self._ended[entry.member] = upload
+        return not self._list(entry, pointer, pointer.round, key, None).is_final
 
     def next_check(self, member: str, signed: float, grant: Grant) -> float:
         """Return when to check the uploads of a document that was ``signed`` at this time."""
@@ -242,7 +265,9 @@ class Receipts:
     ) -> _Finding:
         # Uploads are listed first: one that completes in between must not pass for a lost one.
         # The listing also precedes the write, so it cannot include the upload of a later document.
-        is_open, strays = self._find_upload(key, entry.uploads.get(number))
+        upload = entry.uploads.get(number)
+        is_listed, strays = self._find_upload(key, upload)
+        is_open = is_listed and upload != self._ended.get(entry.member)
         is_new_round = entry.record.round is not None and entry.record.round < number
         has_receipt = any(receipt.round == number for receipt in entry.receipts)
         if (is_new_round or is_open) and not has_receipt and rejected is None:

@@ -198,6 +198,11 @@ def too_many(bucket: str, prefix: str, limit: int) -> TooManyObjects:
     )
 
 
+def may_have_stuck_uploads(bucket: Bucket) -> bool:
+    """Check, without a request, whether the store may be a MinIO, which never heals an upload."""
+    return getattr(bucket, "may_be_minio", True)  # only an S3Bucket can tell
+
+
 def may_be_aliased(bucket: Bucket, key: str, upload: str, listed: Sequence[str]) -> bool:
     """Check whether an upload is open although ``list_uploads`` has returned only other IDs.
 

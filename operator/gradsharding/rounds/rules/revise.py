@@ -238,30 +238,31 @@ def changed_participants(
 ) -> tuple[ExcludedUpdate, ...]:
     """Find participants that were deleted or overwritten, with one HEAD request per object.
 
-    For pinned versions, rely on the source indexes that the reducers ``named``.
+    Pinned versions are checked only at the source indexes that the reducers ``named``. Their report
+    alone is not enough, because a restarting store can deny that an object exists.
     """
     reported = {index for index in named if index is not None}
 
     def check(item: tuple[int, Participant]) -> ExcludedUpdate | None:
         index, participant = item
         for key, etag, version_id in participant.objects:
-            if version_id is not None:
-                if index in reported:
-                    return ExcludedUpdate(participant.key, None, UNPINNED)
+            if version_id is not None and index not in reported:
                 continue
             try:
-                info = context.updates.stat(key)
+                info = context.updates.stat(key, version_id)
                 if index in reported and info is not None and info.etag == etag:
                     if len(info.metadata) > _MAX_METADATA_ENTRIES:
                         return ExcludedUpdate(participant.key, None, OVERLOADED)
                     # A ranged GET response has one more header, which may exceed the limit.
-                    context.updates.read_first(key, 1, etag)
+                    context.updates.read(key, 0, 1, etag, version_id)
             except ObjectGone:
                 return ExcludedUpdate(participant.key, None, OVERWRITTEN)
             except StoreRefused as error:
                 if error.code != TOO_MANY_HEADERS:
                     raise
                 return ExcludedUpdate(participant.key, None, OVERLOADED)
+            if version_id is not None and (info is None or info.etag != etag):
+                return ExcludedUpdate(participant.key, None, UNPINNED)
             if info is None:
                 return ExcludedUpdate(participant.key, None, REMOVED)
             if info.etag != etag:

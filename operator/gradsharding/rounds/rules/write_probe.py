@@ -109,7 +109,8 @@ class WriteProbe:
             self._is_overdue |= self._context.clock() >= self._closing
             if self._is_overdue and expects_updates and self._identity() not in _denied_aborts:
                 self._stuck_updates.check(collected)
-        except StoreNotWritable:
+        except (StoreNotWritable, StoreUnreachable):
+            self._stuck_updates.reset_backoff()
             raise
         except StoreRefused:
             pass  # this process's permissions, or its gateway's limits, say nothing about the sites

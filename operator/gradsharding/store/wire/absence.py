@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from math import inf
+from posixpath import dirname
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -89,7 +90,8 @@ class KnownBucket:
 
     def has(self, key: str, version_id: str | None) -> bool:
         """Check whether an object was seen lately, and this process has not deleted it."""
-        return (key, version_id) in self._objects
+        # A round reads an update by its key, and only then pins the version that it got.
+        return (key, version_id) in self._objects or (key, None) in self._objects
 
     def add(self, key: str, version_id: str | None = None) -> None:
         """Record that an object exists."""
@@ -104,10 +106,11 @@ class KnownBucket:
         with self._lock:
             self._objects.pop((key, None), None)
 
-    def clear(self) -> None:
-        """Forget all objects, so that deleting a whole folder causes only one delay."""
+    def forget_folder(self, key: str) -> None:
+        """Forget a key and its siblings, so that deleting a whole folder causes only one delay."""
+        folder = dirname(key)
         with self._lock:
-            self._objects.clear()
+            self._objects = {seen: None for seen in self._objects if dirname(seen[0]) != folder}
 
 
 _buckets: WeakValueDictionary[tuple[str, str], KnownBucket] = WeakValueDictionary()

@@ -114,6 +114,12 @@ class Response:
         """Whether the request ID has Ceph RGW's format. Older gateways send no Server header."""
         return _CEPH_REQUEST_ID.match(self.headers.get("x-amz-request-id", "")) is not None
 
+    @property
+    def rules_out_minio(self) -> bool:
+        """Whether another store has identified itself. A proxy's name proves nothing."""
+        server = self.headers.get("Server", "")
+        return self.is_from_ceph or server.startswith(("AmazonS3", "SeaweedFS"))
+
     def error(self, bucket: str, action: str, code: str = "") -> StoreRefused:
         """Build the error for a response that the caller does not accept.
 

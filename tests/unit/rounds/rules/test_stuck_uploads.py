@@ -235,6 +235,28 @@ def test_other_causes_cost_a_site_no_part(store, bucket, minio, cause):
     assert overdue.has_part
 
 
+@pytest.mark.parametrize(("may_be_minio", "most"), [(True, 8), (False, 0)])
+def test_hour_of_waiting_for_a_slow_site_takes_few_tests(store, bucket, may_be_minio, most):
+    bucket.may_be_minio = may_be_minio
+    overdue = Overdue(bucket)
+    tests = []
+    store.on_complete = lambda key, _upload: tests.append(key)
+    for _ in range(60):
+        overdue.reconcile(after=60)
+    assert bool(tests) == may_be_minio
+    assert len(tests) <= most
+
+
+def test_upload_that_gets_stuck_after_hours_of_waiting_is_found(bucket, minio):
+    overdue = Overdue(bucket)
+    for _ in range(180):
+        overdue.reconcile(after=60)
+    minio.strand_open_uploads()
+    overdue.clock.now = overdue.reconcile().deadline
+    with pytest.raises(WriteFailed, match=overdue.KEY):
+        overdue.reconcile(after=900)
+
+
 def test_round_with_a_quorum_tests_no_upload(store, bucket):
     overdue = Overdue(bucket, min_count=1)
     keys = []
