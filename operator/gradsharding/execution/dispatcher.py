@@ -9,7 +9,7 @@ Each reconciliation takes a ``snapshot``, reads the store, and passes the result
 ended invocations, and the snapshot carries that count: a shard whose invocation ended after the
 snapshot is neither invoked nor failed by that step.
 
-A shard has at most one task, and all shard state belongs to one plan digest. A new digest cancels
+A shard has at most one task, and all shard state belongs to one ``PlanState``. A new digest cancels
 the tasks, and results that still arrive for the old one are ignored. A shard's retries start over
 when its missing parts change, so ``backoffLimit`` limits only attempts without progress. The
 dispatcher never ends a round. It marks a shard as failed and sets ``changed``, and the next
@@ -27,11 +27,12 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from math import inf
 
 from gradsharding.errors import RoundFailed, StoreError
+from gradsharding.execution.plan_state import PlanState
 from gradsharding.execution.race import End, Entrant, race
 from gradsharding.execution.retries import Limits, ShardState, after, terminal_failure
+from gradsharding.execution.stall_clock import StallClock
 from gradsharding.execution.stragglers import Pace, input_bytes
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
@@ -43,12 +44,12 @@ from gradsharding.platforms.base import (
     InvocationError,
     OutOfMemory,
     Platform,
+    PlatformWait,
     ReportsCapacity,
     StoreFailed,
     Throttled,
     TimedOut,
     Unreachable,
-    WaitReason,
 )
 from gradsharding.reason import Reason
 from gradsharding.rounds.rules.unreadable_input import describe_input, with_input_named
@@ -64,10 +65,6 @@ _MAX_ATTEMPTS_DURING_PLATFORM_HOLD = 1000
 
 Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 """Builds a task with new URLs. Runs in a thread; raises StoreError or RoundFailed."""
-
-
-def _blocks(wait_reason: WaitReason | None) -> bool:
-    return wait_reason is not None and wait_reason[0] != Reason.REDUCING
 
 
 def _is_outdated(end: ReduceResult | Exception) -> bool:
@@ -109,34 +106,21 @@ class Dispatcher:
         self._slots = asyncio.Semaphore(limits.max_concurrency)
         self._preparing = asyncio.Lock()
         self._prepared = ""
-        self._digest = ""
-        self._states: dict[int, ShardState] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._current = PlanState("", Pace(limits.pauses.straggler_floor))
+        self._stalls = StallClock(limits, self._monotonic())
         self._underway: set[asyncio.Task[None] | None] = set()
         self._queueing = 0
         """Number of invocations waiting for a platform slot that other rounds hold."""
         self._ends = 0
-        self._ended: dict[int, int] = {}
-        """Maps a shard to the value of ``_ends`` when its last invocation ended."""
         self._attempts: list[Attempt] = []
-        self._results: dict[int, ReduceResult] = {}
         self._awaits_platform = False
         self._tests_repair = False
         self._invocation_counts: dict[int, int] = {}
-        self._pace = Pace(limits.pauses.straggler_floor)
-        self._wanted = frozenset[int]()
-        """The shards that the last reconciliation requested. A suspended round requests none."""
-        self._duplicated: set[int] = set()
         self._may_duplicate = True
         self._may_add_buffer = True
         self._buffer_lacked_memory = False
-        self._last_progress = self._last_requested = self._monotonic()
-        self._missing = 0
-        """Number of shards with missing parts in the last reconciliation."""
-        self._blocked_until = inf
-        """The time at which the round fails if the platform still cannot start a function."""
         self._reconciliation_began = self._monotonic()
-        self._known_wait_reason = platform.trouble
+        self._known_wait = self.platform_wait
         self.store_error: StoreError | None = None
         self.changed = asyncio.Event()
         """Set when an invocation ends, a shard runs out of retries or the platform's wait reason
@@ -144,36 +128,37 @@ class Dispatcher:
         several."""
         self._wake_timer: asyncio.TimerHandle | None = None
 
+    @property
+    def platform_wait(self) -> PlatformWait:
+        """Why the platform's invocations are waiting now, if they are."""
+        return PlatformWait.of(self._platform.trouble)
+
     def begin_reconciliation(self) -> None:
         """Clear pending wake-ups, since the starting reconciliation sees all changes so far."""
         self.changed.clear()
         self._reconciliation_began = self._monotonic()
-        self._known_wait_reason = self._platform.trouble
+        self._known_wait = self.platform_wait
         if self._wake_timer is not None:
             self._wake_timer.cancel()
             self._wake_timer = None
 
     def snapshot(self) -> Calls:
         """Capture the invocation state. Call it before listing the store; pass it to ``follow``."""
+        current = self._current
+        shards = current.shards.items()
         return Calls(
-            digest=self._digest,
+            digest=current.digest,
             ends=self._ends,
-            running=frozenset(self._tasks),
+            running=frozenset(current.tasks),
             source_gone={
-                i: state.gone
-                for i, state in self._states.items()
-                if state.parked is Outcome.SOURCE_GONE
+                i: state.gone for i, state in shards if state.parked is Outcome.SOURCE_GONE
             },
-            upload_gone=frozenset(
-                i for i, state in self._states.items() if state.parked is Outcome.CANCELLED
-            ),
+            upload_gone=frozenset(i for i, state in shards if state.parked is Outcome.CANCELLED),
             given_up={
-                i: GivenUp(state.missing, state.failure)
-                for i, state in self._states.items()
-                if state.failure
+                i: GivenUp(state.missing, state.failure) for i, state in shards if state.failure
             },
             attempts=tuple(self._attempts),
-            results=dict(self._results),
+            results=dict(current.results),
         )
 
     def want(
@@ -193,82 +178,58 @@ class Dispatcher:
         neither retried nor failed until the next reconciliation has read its record.
         """
         now = self._monotonic()
-        pauses = self._limits.pauses
-        if digest != self._digest:
-            self._reset()
-            self._digest = digest
-            self._last_progress = now
-            self._blocked_until = inf
-        # A shard finished, the round was suspended, or the store was unreachable.
-        if len(missing) != self._missing or now - self._last_requested > pauses.outage_gap:
-            self._last_progress = now
-            self._blocked_until = inf
-        elif self._blocked_until < inf or (self._queueing and not self._underway):
-            # Time spent blocked has its own limit, and time behind other rounds does not count.
-            self._last_progress += now - self._last_requested
-        self._last_requested = now
-        self._missing = len(missing)
-        self._wanted = frozenset(missing)
+        if digest != self._current.digest:
+            self._current.cancel_tasks()
+            self._current = PlanState(digest, Pace(self._limits.pauses.straggler_floor))
+            self._stalls.restart(now)
+        current = self._current
+        current.wanted = frozenset(missing)
+        self._stalls.advance(now, len(missing), is_behind_others=self._is_behind_others)
         known = {
-            shard: parts for shard, parts in missing.items() if self._ended.get(shard, 0) <= ends
+            shard: parts for shard, parts in missing.items() if current.ended.get(shard, 0) <= ends
         }
         for shard, parts in known.items():
-            state = self._states.get(shard, ShardState())
-            where = (parts[0].number, parts[-1].number)
-            if shard in release:
-                state = replace(
-                    state,
-                    parked=None,
-                    gone=None,
-                    tries=state.tries + 1,
-                    not_before=now + pauses.retry_after_parking,
-                )
-            if where != state.missing:
-                self._last_progress = now
-                self._blocked_until = inf
-                state = replace(
-                    state, missing=where, tries=0, waits=0, failure=None, store_cause=None
-                )
-            self._states[shard] = state
-        blocked = self._check_blocked(now)
+            self._update_shard(shard, parts, now, is_released=shard in release)
+        blocked = self._stalls.check_blocked(self.platform_wait.blocker, now)
         # Time without progress counts only if no invocation has ended since the snapshot.
-        stuck = (
-            self._ends == ends
-            and now - self._last_progress > self._limits.timeout_seconds + pauses.busy
-        )
+        stuck = self._ends == ends and self._stalls.is_stuck(now)
         for shard, parts in known.items():
-            before = self._states[shard]
-            state = self._check_limits(before, shard in self._tasks, stuck)
+            before = current.shards[shard]
+            state = self._check_limits(before, shard in current.tasks, stuck)
             if blocked is not None and state.failure is None:
                 state = replace(state, failure=blocked)
-            self._states[shard] = state
+            current.shards[shard] = state
             if state.failure is not before.failure:
                 self.changed.set()  # only a reconciliation can end the round
-            if shard not in self._tasks and state.parked is None and state.failure is None:
-                self._tasks[shard] = asyncio.create_task(
-                    self._call(plan, digest, shard, parts, sizing)
-                )
-                self._tasks[shard].add_done_callback(partial(self._forget_unstarted, shard))
+            if shard not in current.tasks and state.parked is None and state.failure is None:
+                task = asyncio.create_task(self._call(plan, current, shard, parts, sizing))
+                task.add_done_callback(partial(self._forget_unstarted, shard))
+                current.tasks[shard] = task
+
+    def _update_shard(
+        self, shard: int, parts: tuple[PlannedPart, ...], now: float, *, is_released: bool
+    ) -> None:
+        """Unpark a released shard, and start its retries over if its missing parts have changed."""
+        state = self._current.shards.get(shard, ShardState())
+        if is_released:
+            state = replace(
+                state,
+                parked=None,
+                gone=None,
+                tries=state.tries + 1,
+                not_before=now + self._limits.pauses.retry_after_parking,
+            )
+        where = (parts[0].number, parts[-1].number)
+        if where != state.missing:
+            self._stalls.restart(now)
+            state = replace(state, missing=where, tries=0, waits=0, failure=None, store_cause=None)
+        self._current.shards[shard] = state
 
     def _forget_unstarted(self, shard: int, task: asyncio.Task[None]) -> None:
         """Remove a task that was cancelled before it started, since ``_call`` never ran."""
-        if self._tasks.get(shard) is task:
-            del self._tasks[shard]
+        if self._current.tasks.get(shard) is task:
+            del self._current.tasks[shard]
             self.changed.set()
-
-    def _check_blocked(self, now: float) -> RoundFailed | None:
-        """Return the failure of a round whose functions have been unable to start for too long."""
-        wait_reason = self._platform.trouble
-        limit = self._limits.pauses.blocked
-        if wait_reason is None or wait_reason[0] == Reason.REDUCING or not self._missing:
-            self._blocked_until = inf
-            return None
-        self._blocked_until = min(self._blocked_until, now + limit)
-        if now < self._blocked_until:
-            return None
-        return RoundFailed(
-            wait_reason[0], f"no function could start for {limit:g} s: {wait_reason[1]}"
-        )
 
     def _check_limits(self, state: ShardState, running: bool, stuck: bool) -> ShardState:
         """Fail a shard that is out of retries, or that the platform has throttled for too long.
@@ -280,7 +241,7 @@ class Dispatcher:
         if not running and state.tries >= max(1, self._limits.backoff_limit):
             return replace(state, failure=terminal_failure(None, self._limits, state.store_cause))
         if stuck and state.waits and not running:
-            waited = self._limits.timeout_seconds + self._limits.pauses.busy
+            waited = self._stalls.patience
             message = (
                 f"no part finished for {waited:.0f} s while the platform was busy or unreachable"
             )
@@ -295,7 +256,7 @@ class Dispatcher:
         self._tests_repair = step.tests_repair
         self._may_duplicate = step.may_duplicate
         if step.reset_retries:
-            self._states = {}
+            self._current.shards.clear()
             if self._awaits_platform:
                 self._prepared = ""  # the function may have been replaced
         if step.stop:
@@ -311,61 +272,55 @@ class Dispatcher:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self.changed.wait()
-        is_overdue = self._reconciliation_began < self._blocked_until <= self._monotonic()
+        is_overdue = self._stalls.block_expired_between(
+            self._reconciliation_began, self._monotonic()
+        )
         if is_overdue or self._has_new_wait_reason():
             self.changed.set()
 
     def _has_new_wait_reason(self) -> bool:
         # All queued rounds see each change of the pods, and would reconcile just to reword a message.
-        if self.is_queued and not _blocks(self._known_wait_reason):
+        if self.is_queued and self._known_wait.blocker is None:
             return False
-        return self._platform.trouble != self._known_wait_reason
+        return self.platform_wait != self._known_wait
+
+    @property
+    def _is_behind_others(self) -> bool:
+        return bool(self._queueing) and not self._underway
 
     @property
     def is_queued(self) -> bool:
         """Whether the round only waits for other rounds to free a slot of a working function."""
-        return bool(self._queueing) and not self._underway and not _blocks(self._platform.trouble)
+        return self._is_behind_others and self.platform_wait.blocker is None
 
     def cancel_queued(self) -> None:
         """Cancel queued invocations. Running ones finish, and their results count."""
-        self._wanted = frozenset()
-        for task in self._tasks.values():
+        self._current.wanted = frozenset()
+        for task in self._current.tasks.values():
             if task not in self._underway:
                 task.cancel()
 
     async def stop(self, grace: float = 10.0) -> None:
         """Cancel all invocations and wait up to ``grace`` seconds. Functions may keep running."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
+        tasks = self._current.cancel_tasks()
         if tasks:
             await asyncio.wait(tasks, timeout=grace)
-
-    def _reset(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        self._tasks = {}
-        self._states = {}
-        self._ended = {}
-        self._results = {}
-        self._pace = Pace(self._limits.pauses.straggler_floor)
-        self._duplicated = set()
 
     async def _call(
         self,
         plan: Plan,
-        digest: str,
+        owner: PlanState,
         shard: int,
         parts: tuple[PlannedPart, ...],
         max_sizing: memory.Sizing,
     ) -> None:
         end: ReduceResult | Exception | None = None
-        state = self._states.get(shard, ShardState())
+        state = owner.shards.get(shard, ShardState())
         started = 0.0
         sizing = plan.lowered(max_sizing, state.step) or max_sizing
         try:
             await asyncio.sleep(max(0.0, state.not_before - self._monotonic()))
-            await self._prepare(plan, digest)
+            await self._prepare(plan, owner.digest)
             async with self._slots, self._turn(plan.round):
                 started = self._clock()
                 self._underway.add(asyncio.current_task())
@@ -388,12 +343,12 @@ class Dispatcher:
             end = FunctionFailed(f"unexpected {type(error).__name__} in the platform")
         finally:
             self._underway.discard(asyncio.current_task())
-            if self._digest == digest:
-                self._tasks.pop(shard, None)
+            if owner is self._current:
+                owner.tasks.pop(shard, None)
                 self._ends += 1
-                self._ended[shard] = self._ends
+                owner.ended[shard] = self._ends
             self._notify(end)
-        if self._digest == digest:
+        if owner is self._current:
             if self._should_record(end, sizing):
                 self._attempts.append(self._attempt(plan, shard, parts, sizing, started, end))
             if sizing.has_second_buffer and _may_need_one_buffer(end):
@@ -401,14 +356,14 @@ class Dispatcher:
                 self._buffer_lacked_memory |= isinstance(end, OutOfMemory)
                 return  # The buffer was optional, so the shard keeps its attempts and its ranges.
             if isinstance(end, ReduceResult) and plan.measuring is None:  # sums can take megabytes
-                self._results[shard] = end
+                owner.results[shard] = end
             # Jitter only spreads retries, so it need not be cryptographic.
             jitter = random.random()  # noqa: S311
             function = None if plan.measuring else plan.method.custom
             limits = self._limits
             if self._tests_repair and isinstance(end, StoreFailed | DiskFailed):
                 limits = replace(limits, backoff_limit=1)  # the round schedules the next test
-            self._states[shard] = after(
+            owner.shards[shard] = after(
                 state,
                 end,
                 max_sizing,
@@ -434,7 +389,7 @@ class Dispatcher:
     async def _invoke(self, task: ReduceTask) -> ReduceResult:
         number = self._invocation_counts.get(task.shard, 0) + 1
         self._invocation_counts[task.shard] = number
-        pace = self._pace  # a new plan may replace it meanwhile
+        pace = self._current.pace  # a new plan may replace it meanwhile
         started = self._monotonic()
         result = await self._platform.invoke(task, number)
         if result.outcome is Outcome.DONE:
@@ -447,7 +402,7 @@ class Dispatcher:
         """Invoke a task, and once more if it straggles. The loser is recorded as an attempt."""
         platform = self._platform
         shard = task.shard
-        if not isinstance(platform, ReportsCapacity) or shard in self._duplicated:
+        if not isinstance(platform, ReportsCapacity) or shard in self._current.duplicated:
             return await self._invoke(task)
         if not (platform.stops_on_cancel or self._limits.sweeps_late_writes):
             return await self._invoke(task)  # the loser's record could outlast the cleanup
@@ -458,7 +413,7 @@ class Dispatcher:
             await self._until_straggling(platform, task, started)
             # Neither waits, so nothing can take the spare capacity first.
             async with self._slots, self._platform.turn(plan.round):
-                self._duplicated.add(shard)
+                self._current.duplicated.add(shard)
                 # The first task's URLs would expire too early.
                 again = await asyncio.to_thread(self._sign, plan, shard, parts, sizing)
                 return await entrant.run(partial(self._invoke, again), self._clock)
@@ -479,8 +434,8 @@ class Dispatcher:
         size = input_bytes(task)
         await asyncio.sleep(pauses.straggler_floor)
         while True:
-            patience = self._pace.patience(size, unfinished=len(self._tasks))
-            is_allowed = self._may_duplicate and task.shard in self._wanted
+            patience = self._current.pace.patience(size, unfinished=len(self._current.tasks))
+            is_allowed = self._may_duplicate and task.shard in self._current.wanted
             is_overdue = is_allowed and self._monotonic() - started > patience
             if is_overdue and self._has_room() and platform.has_spare_capacity(patience):
                 return
@@ -488,13 +443,13 @@ class Dispatcher:
 
     def _has_room(self) -> bool:
         """Return whether the round is below its concurrency, and has not run out of memory."""
-        lacked_memory = any(state.step for state in self._states.values())
+        lacked_memory = any(state.step for state in self._current.shards.values())
         return not self._slots.locked() and not (lacked_memory or self._buffer_lacked_memory)
 
     def _notify(self, end: ReduceResult | Exception | None) -> None:
         """Trigger a reconciliation, at once or soon. ``end`` is None after a cancellation."""
         is_done = isinstance(end, ReduceResult) and end.outcome is Outcome.DONE
-        if not (is_done and self._tasks):
+        if not (is_done and self._current.tasks):
             self.changed.set()
         elif self._wake_timer is None:
             loop = asyncio.get_running_loop()

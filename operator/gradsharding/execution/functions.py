@@ -17,6 +17,7 @@ from gradsharding.platforms.base import (
     InvocationError,
     OutOfMemory,
     Platform,
+    PlatformWait,
     Throttled,
     Unreachable,
     one_line,
@@ -162,7 +163,6 @@ async def _check_method(platform: Platform, function: FunctionSpec, seconds: flo
         cause = error.detail
     except TimeoutError:
         pass
-    reason, cause = platform.trouble or (Reason.REDUCING, cause)
-    if reason is Reason.REDUCING:  # the platform knows of nothing that the user must fix
-        reason = Reason.FUNCTIONS_NOT_STARTING
+    wait = PlatformWait.of(platform.trouble)
+    reason, cause = wait.blocker or (Reason.FUNCTIONS_NOT_STARTING, wait.note or cause)
     raise RoundFailed(reason, f"cannot check {custom} on a reducer: {one_line(cause)}")

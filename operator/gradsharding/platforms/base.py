@@ -55,9 +55,32 @@ class FunctionSpec:
 
 
 WaitReason = tuple[Reason, str]
-"""A ``Blocker``, or a plain tuple of a reason code and a message for the user. The reason is
-``Reducing`` for a wait that needs no action. Any other reason blocks the round, and fails it if it
-persists."""
+"""What a platform reports: a reason code and a message for the user. The reason is ``Reducing`` for
+a wait that needs no action. Any other reason blocks the round, and fails it if it persists."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlatformWait:
+    """Why a platform's invocations wait. At most one attribute is set.
+
+    Attributes:
+        blocker: What keeps the functions from starting until someone repairs it.
+        note: The description of a wait that ends by itself.
+    """
+
+    blocker: Blocker | None = None
+    note: str | None = None
+
+    @classmethod
+    def of(cls, trouble: WaitReason | None) -> PlatformWait:
+        """Interpret a platform's ``trouble``, which may be a plain tuple."""
+        if trouble is None:
+            return cls()
+        reason, message = trouble
+        if reason == Reason.REDUCING:
+            return cls(note=message)
+        return cls(blocker=Blocker(reason, message))
+
 
 MAX_MESSAGE_CHARACTERS = 900
 

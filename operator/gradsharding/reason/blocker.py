@@ -12,7 +12,8 @@ _OUTAGES = frozenset(
 class Blocker(NamedTuple):
     """The reason for a wait, and a message that tells the user how to end it.
 
-    It is a tuple, because users' own platforms report a plain ``(reason, message)``.
+    A wait that needs no action has no blocker. This is a tuple, so that a platform can report it
+    as its ``trouble``.
     """
 
     reason: Reason

@@ -64,7 +64,6 @@ class Stepped:
         self.dispatcher = make_dispatcher(self.round, platform, pauses=pauses)
         if clock is not None:
             self.dispatcher._clock = self.dispatcher._monotonic = clock
-            self.dispatcher._last_progress = self.dispatcher._last_asked = clock.now
 
     async def observe(self, intent=Intent.RUN):
         """Take a snapshot and reconcile, without following the step."""
