@@ -14,7 +14,8 @@ from gradsharding.api.spec import parse_round
 from gradsharding.client import Store, download
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.verification.verify import verify
 
 pytestmark = pytest.mark.timeout(180)

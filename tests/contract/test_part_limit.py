@@ -12,7 +12,8 @@ from support.strict_s3 import SCALEWAY, StrictStore
 
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.reason import Reason
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 
 SHARDS = 100
 

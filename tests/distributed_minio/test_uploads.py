@@ -14,9 +14,11 @@ from gradsharding.errors import StoreUnreachable
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.stuck_uploads import is_stuck
 from gradsharding.rounds.state.step import Calls
+from gradsharding.rounds.wait_policy import WaitPolicy
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding.verification.verify import verify
@@ -117,7 +119,7 @@ class PatchRound:
         wanted = patch_kit.patch_spec(
             "FedAdam", function_backoffLimit=1, output_bucket=name, updates_bucket=name
         )
-        options = RoundOptions(started=0.0, wait=False, awaits_store=True)
+        options = RoundOptions(started=0.0, policy=WaitPolicy(awaits_store=True), wait=False)
         self.round = Round(wanted, "uid", self.bucket, self.bucket, options)
         self.driver = RoundDriver(self.round, LocalPlatform(), pauses=NO_PAUSES)
 

@@ -17,7 +17,9 @@ from gradsharding.client.objects import receiving
 from gradsharding.client.series.access import renewal
 from gradsharding.execution.dispatcher import Dispatcher
 from gradsharding.execution.update_urls import UpdateUrls
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.collecting import Collection
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.outages import Watch
 
@@ -91,10 +93,10 @@ def scheduled_threads(world):
         return world.runners[scheduler.process.name]
 
     def attended(method):
-        def call(round_, *arguments, **options):
-            scheduler.actor.owner = round_
-            world.attendance.record_sample(round_.context.spec.sample)
-            return method(round_, *arguments, **options)
+        def call(self, *arguments, **options):
+            scheduler.actor.owner = self.context.round_store  # shared by a round and its collection
+            world.attendance.record_sample(self.context.spec.sample)
+            return method(self, *arguments, **options)
 
         return call
 
@@ -104,7 +106,7 @@ def scheduled_threads(world):
         _fix_secrets(patch)
         _rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
         patch.setattr(Round, "reconcile", attended(Round.reconcile))
-        patch.setattr(Round, "peek", attended(Round.peek))
+        patch.setattr(Collection, "peek", attended(Collection.peek))
         patch.setattr("gradsharding.sdk.rounds.preflight", _nothing)  # it races real threads
         patch.setattr("gradsharding.sdk.series.SeriesSession", lambda *_, **__: runner().session)
         patch.setattr("gradsharding.sdk.series_loop.SeriesStepper", lambda *_, **__: runner())

@@ -9,10 +9,12 @@ from simulation.scheduler import require
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.reason import Reason
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.custom_faults import missing_file
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Calls, GivenUp, Intent, RoundPhase
+from gradsharding.rounds.wait_policy import TRIAL
 from gradsharding.series.progress import RoundEnd
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
@@ -27,12 +29,10 @@ BACKOFF_LIMIT = 2
 class SimulatedDriver:
     """One process's work on one attempt."""
 
-    def __init__(self, world, owned, **options):
+    def __init__(self, world, owned, awaits_silent, **options):
         options = RoundOptions(
             started=owned.opened,
-            keeps_deadline=True,
-            keeps_result=True,
-            awaits_platform=True,
+            policy=replace(TRIAL, awaits_silent=awaits_silent),
             clock=world.scheduler.clock,
             timing=world.round_timing,
             tuning=world.duplicates.tuning,
@@ -50,11 +50,11 @@ class SimulatedDriver:
 
     def is_due(self):
         """Peek, as ``RoundDriver.wait`` does, and return whether to reconcile."""
-        return self._world.scheduler.now >= self.due or self.round.peek()
+        return self._world.scheduler.now >= self.due or self.round.collection.peek()
 
     @property
     def delay(self):
-        return max(0.0, min(self.round.peek_delay, self.due - self._world.scheduler.now))
+        return max(0.0, min(self.round.collection.peek_delay, self.due - self._world.scheduler.now))
 
     def reconcile(self, intent=Intent.RUN):
         self._world.attendance.record_sample(self.owned.spec.sample)

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import numpy as np
 import safetensors.numpy
@@ -12,8 +12,10 @@ from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.retries import Pauses
 from gradsharding.planning.sizing.memory import Sizing
 from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.timing import Timing
+from gradsharding.rounds.wait_policy import SINGLE_ROUND, WaitPolicy
 from gradsharding.verification import reference
 
 OUTPUT = "round/model.safetensors"
@@ -195,7 +197,9 @@ def make_round(bucket, uid="uid-1", clock=None, **options):
     options.setdefault("timing", SOON)
     if "started" not in options:
         options["started"] = clock.now
-    return Round(changes, uid, bucket, bucket, RoundOptions(clock=clock, **options))
+    waits = {name: options.pop(name) for name in asdict(SINGLE_ROUND) if name in options}
+    options = RoundOptions(clock=clock, policy=WaitPolicy(**waits), **options)
+    return Round(changes, uid, bucket, bucket, options)
 
 
 def run(round_, platform, **options):

@@ -144,7 +144,7 @@ class RoundDriver:
         self._forecast = None
         if self._waker is not None:
             with suppress(GradsShardingError):  # a reconciliation reports it if it matters
-                self._forecast = self.round.forecast(step)
+                self._forecast = self.round.collection.forecast(step)
         return step
 
     def _steer_waker(self, step: Step) -> None:
@@ -175,7 +175,7 @@ class RoundDriver:
             self._peeking = asyncio.create_task(self._peek_until_news())
         while self._is_collecting and seconds > self._members_poll_seconds:
             await dispatcher.wait(self._members_poll_seconds)
-            if self.round.has_new_members:
+            if self.round.collection.has_new_members:
                 dispatcher.changed.set()
             if dispatcher.changed.is_set():
                 return
@@ -183,11 +183,11 @@ class RoundDriver:
         await dispatcher.wait(seconds)
 
     async def _peek_until_news(self) -> None:
-        while (delay := self.round.peek_delay) < inf:
+        while (delay := self.round.collection.peek_delay) < inf:
             await asyncio.sleep(delay)
             if self._before_peek is not None:
                 await self._before_peek(delay)
-            peek = in_thread(self.round.peek)
+            peek = in_thread(self.round.collection.peek)
             self._reconciliation = peek
             await asyncio.wait([peek], timeout=PEEK_SECONDS)
             # A reconciliation reports an outage, and meets any other error again.

@@ -110,7 +110,10 @@ class CollectionTimer:
         self._measure()
 
     def note_outage(self, since: float) -> None:
-        """Stop the deadlines until the next ``update``."""
+        """Stop the deadlines until the next ``update``.
+
+        Rejected keys count too, since they have also signed the sites' URLs.
+        """
         self._next_due = inf
         if self._outage_since is None:
             self._outage_since = since

@@ -1,8 +1,7 @@
 """Decide which trouble a round waits for instead of failing, by who would repair it."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, fields
-from typing import Any
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,10 +24,6 @@ class WaitPolicy:
     awaits_platform: bool = False
     awaits_store: bool = False
     awaits_silent: Callable[[], bool] = lambda: False
-
-    def as_options(self) -> dict[str, Any]:
-        """Return the policy as arguments of ``RoundOptions``."""
-        return {field.name: getattr(self, field.name) for field in fields(WaitPolicy)}
 
 
 SINGLE_ROUND = WaitPolicy()

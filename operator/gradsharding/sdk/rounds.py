@@ -18,10 +18,11 @@ from gradsharding.execution.store_retries import retry_until_reachable
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import Platform, StartsEarly
 from gradsharding.platforms.registry import measured_cost
-from gradsharding.rounds.reconcile import CurrentMembers, Round, RoundOptions
+from gradsharding.rounds.options import CurrentMembers, RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
-from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND, TRIAL, WaitPolicy
+from gradsharding.rounds.wait_policy import SINGLE_ROUND, WaitPolicy
 from gradsharding.sdk.session.arguments import check_callback, require_posix, secret_for
 from gradsharding.sdk.session.background import BackgroundLoop
 from gradsharding.sdk.session.connections import certificates
@@ -142,12 +143,11 @@ async def run_on_platform(
     *,
     noise_secret: str | None = None,
     members: CurrentMembers | None = None,
+    policy: WaitPolicy = SINGLE_ROUND,
     opened: float | None = None,
     leaves_cleanup: bool = False,
-    is_method_replaced: bool = False,
     keeps_failure: bool = False,
     outage_seconds: float = 0.0,
-    awaits_silent: Callable[[], bool] = lambda: False,
 ) -> Finished:
     """Start or resume a round on open buckets. Cancellation leaves it resumable.
 
@@ -166,18 +166,13 @@ async def run_on_platform(
         noise_secret: Defaults to the environment variable `GRADSHARDING_NOISE_SECRET`.
         members: Returns the current members, if they can change while the round collects. It is
             called often and from any thread, so it must not block. Defaults to `spec.members`.
-        opened: For a round of a series, the Unix time at which this run announced it. Such a
-            round stores its deadline, and keeps one that an earlier run has stored. It also
-            waits for an unusable platform instead of failing.
+        policy: The trouble that the round waits for instead of failing.
+        opened: For a round of a series, the Unix time at which this run announced it.
         leaves_cleanup: Whether the caller removes the working objects of a round that ends as
             `Succeeded`, as a series does once it has announced the next round.
-        is_method_replaced: Whether the series has moved on to another file of its custom method.
-            The round then does not wait for its own, which may never return.
         keeps_failure: Whether to report a stored failure instead of running the round again.
         outage_seconds: The least time for which an unreachable, full or read-only store is
-            retried. Unless it is 0, the round also waits while its functions cannot use the store.
-        awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
-            from its quorum.
+            retried.
 
     Returns:
         The outcome, whether the round succeeded or failed.
@@ -189,12 +184,9 @@ async def run_on_platform(
     """
     if spec.suspend:
         raise ResourceError("spec.suspend is true: set it to false to start the round")
-    policy = replace(_wait_policy(opened, outage_seconds), awaits_silent=awaits_silent)
-    if is_method_replaced:
-        policy = replace(policy, awaits_platform=False)
     options = RoundOptions(
-        **policy.as_options(),
         started=time.time() if opened is None else opened,
+        policy=policy,
         leaves_cleanup=leaves_cleanup,
         wait=wait,
         rerun=True,
@@ -211,7 +203,7 @@ async def run_on_platform(
     await retry_until_reachable(
         lambda: asyncio.to_thread(round_.prepare_rerun, keeps_failure=keeps_failure),
         tries=0,
-        tell=lambda _error: round_.note_outage(options.started),
+        tell=lambda _error: round_.collection.timer.note_outage(options.started),
         seconds=outage_seconds,
     )
     monitor = outages.Watch()
@@ -231,10 +223,3 @@ async def run_on_platform(
         return await driver.run(observe, outage_seconds=outage_seconds)
     finally:
         monitor.stop()
-
-
-def _wait_policy(opened: float | None, outage_seconds: float) -> WaitPolicy:
-    awaits_store = outage_seconds > 0
-    if opened is None:
-        return replace(SINGLE_ROUND, awaits_store=awaits_store)
-    return SERIES if awaits_store else TRIAL

@@ -17,6 +17,7 @@ from gradsharding.execution.functions import check_usable
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.reason import AnyReason, Reason
 from gradsharding.rounds.state.step import Calls, Finished, RoundPhase, Step
+from gradsharding.rounds.wait_policy import SERIES, TRIAL, WaitPolicy
 from gradsharding.sdk.rounds import run_on_platform
 from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding.sdk.session.arguments import check_callback, require_posix
@@ -144,10 +145,6 @@ def execute_series(
                 on_step(step)
                 observer.watch(step, calls)
 
-            def awaits_silent() -> bool:
-                # Like its store, the sites of a trial have nobody to bring them back.
-                return runtime.awaits_store and awaits_silent_in(series_run.series, spec)
-
             opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, pool)
             return await run_on_platform(
                 spec,
@@ -162,10 +159,9 @@ def execute_series(
                 unusable,
                 noise_secret=noise_secret,
                 members=lambda: members_of(series_run.series, spec),
+                policy=_wait_policy(series_run, spec, runtime),
                 opened=series_run.opened,
                 leaves_cleanup=True,
-                awaits_silent=awaits_silent,
-                is_method_replaced=is_method_replaced(spec, series_run.series),
                 keeps_failure=not series_run.may_discard_failure,
                 outage_seconds=series_run.outage_seconds,
             )
@@ -199,6 +195,15 @@ def execute_series(
     with runtime.cluster_hint(first):
         end = run(run_all())
     return _result(series_run.series, first.output.bucket, end, time.monotonic() - started)
+
+
+def _wait_policy(series_run: SeriesRun, spec: RoundSpec, runtime: Runtime) -> WaitPolicy:
+    policy = TRIAL
+    if runtime.awaits_store:
+        policy = replace(SERIES, awaits_silent=lambda: awaits_silent_in(series_run.series, spec))
+    if is_method_replaced(spec, series_run.series):  # the round's own file may never return
+        policy = replace(policy, awaits_platform=False)
+    return policy
 
 
 def pointer_bucket(

@@ -23,7 +23,8 @@ from support.round_kit import spec
 from gradsharding.client import Store, download, upload
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 
 ROOT = Path(__file__).parents[3]
 PYTHON = ROOT / ".venv-torch/bin/python"

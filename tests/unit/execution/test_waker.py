@@ -60,7 +60,7 @@ class Collecting:
             step = self.round.reconcile(Calls(), intent)
             while step.phase is RoundPhase.COLLECTING and not step.delay:
                 step = self.round.reconcile(Calls(), intent)
-            self.waker.follow(self.round.forecast(step))
+            self.waker.follow(self.round.collection.forecast(step))
             await asyncio.sleep(seconds)
 
         self._runner.run(follow())
@@ -129,7 +129,7 @@ def test_wakes_are_bounded_if_the_deadline_keeps_moving(collecting, bucket):
     deliver(bucket, "ab")
     waiting = collecting(plain_spec())
     for _ in range(3 * MAX_WAKES):
-        waiting.round.note_earlier_outage()
+        waiting.round.collection.timer.note_earlier_outage()
         waiting.wait(HOUR - 1)
     assert len(waiting.wakes) == MAX_WAKES
 

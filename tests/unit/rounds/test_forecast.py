@@ -29,9 +29,9 @@ def test_updates_are_compared_with_the_model_as_it_is_when_they_arrive(
     if at_opening is not None:
         bucket.put(MODEL, safetensors.numpy.save(at_opening))
     round_ = make_round(bucket, spec=spec(updates_model={"key": MODEL}))
-    round_.forecast(settle(round_))
+    round_.collection.forecast(settle(round_))
 
     bucket.put(MODEL, safetensors.numpy.save(at_first_update))
     upload(bucket, "a.safetensors", tensors(1))
-    forecast = round_.forecast(settle(round_))
+    forecast = round_.collection.forecast(settle(round_))
     assert (forecast.present if forecast else 0) == accepted

@@ -242,8 +242,8 @@ def test_step_of_the_clock_does_not_change_the_peeks_of_a_secure_round(bucket, c
     coordinator.poll()
     clock.now += 5
     monotonic.now += 5
-    coordinator.round._exchange.peek()
-    delay = coordinator.round._exchange.peek_delay
+    coordinator.round.collection._exchange.peek()
+    delay = coordinator.round.collection._exchange.peek_delay
     clock.now -= 3600
-    coordinator.round._exchange.peek()
-    assert coordinator.round._exchange.peek_delay >= delay
+    coordinator.round.collection._exchange.peek()
+    assert coordinator.round.collection._exchange.peek_delay >= delay

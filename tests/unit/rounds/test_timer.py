@@ -69,7 +69,7 @@ def test_hang_extends_the_deadline(bucket, clock, round_, during, seconds, exten
         round_.reconcile(Calls())
     delay_listings(bucket, clock, seconds)
     if during == "peek":
-        assert round_.peek() == bool(extension)
+        assert round_.collection.peek() == bool(extension)
     else:
         round_.reconcile(Calls())
     assert deadline_of(round_) == deadline + extension
@@ -107,7 +107,7 @@ def test_every_jump_leaves_the_full_time(clock, round_, seconds):
     round_.reconcile(Calls())
     for _ in range(2):
         clock.jump(seconds)
-        assert round_.peek()
+        assert round_.collection.peek()
         assert deadline_of(round_) == clock.now + SECONDS
     assert collect(round_, clock) == SECONDS
 
@@ -115,7 +115,7 @@ def test_every_jump_leaves_the_full_time(clock, round_, seconds):
 @pytest.mark.parametrize("seconds", [HOUR, -HOUR])
 def test_jump_during_an_outage_is_not_added_to_it(clock, round_, seconds):
     round_.reconcile(Calls())
-    round_.note_outage(clock.now)
+    round_.collection.timer.note_outage(clock.now)
     clock.jump(seconds)
     assert deadline_of(round_) == clock.now + SECONDS
 
@@ -149,6 +149,6 @@ def test_secure_phase_keeps_its_time(bucket, clock, fault):
         coordinator.poll()
     else:
         clock.jump(HOUR if fault == "sleep" else -HOUR)
-    assert coordinator.round.peek()
+    assert coordinator.round.collection.peek()
     assert coordinator.poll().until == clock.now + WINDOW
     assert coordinator.run(sites).finished.succeeded

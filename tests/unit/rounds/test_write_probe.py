@@ -12,7 +12,8 @@ from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 from gradsharding.errors import StoreNotWritable, StoreRefused, StoreUnreachable
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collected import Collected
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.write_probe import WriteProbe
 from gradsharding.rounds.state.step import Calls, RoundPhase
 from gradsharding.rounds.wait_policy import SERIES
@@ -75,7 +76,7 @@ def test_working_store_is_probed_rarely_and_moves_no_deadline(bucket, awaits_sto
     while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
         assert step.delay > 0
         clock.now += step.delay
-    assert clock.now == round_.started + 60
+    assert clock.now == round_.collection.started + 60
     assert parts.sizes == [bucket.stat(f"{PREFIX}a.safetensors").size] * probes
 
 
@@ -132,7 +133,7 @@ def test_only_the_last_probe_is_large_and_it_fits_the_uplink(bucket, mib_per_sec
 
     bucket.put_part = put_part
     while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
-        assert step.deadline == round_.started + 60
+        assert step.deadline == round_.collection.started + 60
         clock.now += step.delay
     assert sent_mib == [1, 1, 1, 1, last_mib]
 
@@ -144,7 +145,7 @@ def round_with_own_bucket(bucket, names, **changes):
         upload(updates, f"{name}.safetensors", tensors(0))
     clock = Clock()
     limits = spec(updates_bucket="inbox", updates_minCount=2, updates_maxCount=3, **changes)
-    options = RoundOptions(**SERIES.as_options(), started=clock.now, clock=clock, tuning=SMALL)
+    options = RoundOptions(started=clock.now, policy=SERIES, clock=clock, tuning=SMALL)
     round_ = Round(limits, "uid", updates, bucket, options)
     round_.reconcile(Calls())
     return round_, clock, updates
@@ -170,9 +171,9 @@ def test_quorum_that_fills_its_own_bucket_closes_after_one_more_deadline(bucket,
     Parts(updates).error = error
     clock.now += 15
     while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
-        assert (step.blocker.reason, step.deadline) == (reason, round_.started + 120)
+        assert (step.blocker.reason, step.deadline) == (reason, round_.collection.started + 120)
         clock.now += step.delay
-    assert (step.phase, clock.now) == (RoundPhase.REDUCING, round_.started + 120)
+    assert (step.phase, clock.now) == (RoundPhase.REDUCING, round_.collection.started + 120)
 
 
 def test_repair_within_that_deadline_admits_the_other_sites(bucket):
@@ -184,7 +185,7 @@ def test_repair_within_that_deadline_admits_the_other_sites(bucket):
     parts.error = None
     clock.now += 20
     step = round_.reconcile(Calls())
-    assert (step.blocker, step.deadline) == (None, round_.started + 120)
+    assert (step.blocker, step.deadline) == (None, round_.collection.started + 120)
 
 
 def test_secure_round_needs_no_room_for_an_update_once_it_has_its_survivors(bucket):

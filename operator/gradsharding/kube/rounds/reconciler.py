@@ -208,7 +208,7 @@ class RoundReconciler:
             if blocker.reason in _STORE_ERRORS:
                 self._metrics.store_errors.labels(_STORE_ERRORS[blocker.reason]).inc()
             elif blocker.pauses_deadline and self._driver is not None:  # the round saw no error
-                self._driver.round.note_outage(self._factory.clock())
+                self._driver.round.collection.timer.note_outage(self._factory.clock())
             return self._blocked(spec, status, blocker, intent)
 
     def _describe(self, error: SecretUnusable | StoreError) -> str:
@@ -251,7 +251,7 @@ class RoundReconciler:
         if self._api_failed_at is None:
             self._api_failed_at = self._factory.clock()
         if self._driver is not None:
-            self._driver.round.note_outage(self._api_failed_at)
+            self._driver.round.collection.timer.note_outage(self._api_failed_at)
         cause = getattr(error, "status", type(error).__name__)
         return self._postponed(f"cannot read it or its series ({cause})")
 
@@ -273,13 +273,13 @@ class RoundReconciler:
             raise
         earlier = blocker_in(status)
         if driver is not previous and earlier is not None and earlier.pauses_deadline:
-            driver.round.note_earlier_outage()
+            driver.round.collection.timer.note_earlier_outage()
         if driver is not previous and self._api_failed_at is not None:
-            driver.round.note_outage(self._api_failed_at)
+            driver.round.collection.timer.note_outage(self._api_failed_at)
         self._api_failed_at = None
         if intent is Intent.RUN:
             now = self._factory.clock()
-            driver.round.started = collecting_since(status, self.identity.created, now)
+            driver.round.collection.started = collecting_since(status, self.identity.created, now)
         started = self._monotonic()
         while True:
             with self._metrics.passes.time():

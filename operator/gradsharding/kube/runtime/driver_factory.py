@@ -23,7 +23,8 @@ from gradsharding.planning.inputs.noise import MIN_SECRET_BYTES
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import FunctionSpec, Platform, WaitReason
 from gradsharding.platforms.registry import measured_cost
-from gradsharding.rounds.reconcile import CurrentMembers, Round, RoundOptions
+from gradsharding.rounds.options import CurrentMembers, RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.results import unusable_updates
 from gradsharding.rounds.state.timing import Timing
 from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND
@@ -195,8 +196,8 @@ class DriverFactory:
         policy = SERIES if identity.is_in_series else SINGLE_ROUND
         policy = replace(policy, awaits_silent=awaits_silent)
         options = RoundOptions(
-            **policy.as_options(),
             started=identity.created,
+            policy=policy,
             check_store=self.check_store,
             clock=self.clock,
             price=measured_cost,

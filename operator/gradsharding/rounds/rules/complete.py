@@ -75,55 +75,75 @@ class Completing:
         ETags never come from a part listing. Rules 2 and 3 have just found the model's key free.
         A round that ``may_wait`` outlasts a store that fails to complete its uploads.
         """
-        context = self._context
-        plan = revision.plan
-        released = frozenset[int]()
         if self._digest != revision.digest:
-            self._complete_files = set()
-            self._has_listed_files = False
-            self._digest = revision.digest
-            self._completed = set()
-            self._unclear = 0
-            self._rejected = 0
-        self._keeps_upload = may_wait and upload_lost(context, plan) is not None
+            self._begin_revision(revision.digest)
+        self._keeps_upload = may_wait and upload_lost(self._context, revision.plan) is not None
+        released = frozenset[int]()
         if self._ambiguous_since is not None:
-            if context.monotonic() < self._ambiguous_since + context.timing.doubt:
-                return self._waiting_step(self._waiting_message())
-            following = self._next_output(plan)
-            if following is not None:
-                self._rule_out_outage(following.key)
-            self._ambiguous_since = None
-            if following is None:
-                return Step(RoundPhase.COMPLETING)
-            key, upload, *_ = following
-            if context.output.list_parts(key, upload) is None:
-                if self._has_appeared(plan, following):  # the upload is gone because it completed
-                    return Step(RoundPhase.COMPLETING)
-                lost = upload_lost(context, plan)
-                for other, its_upload in plan.uploads.items():  # prevent a partial set of outputs
-                    context.output.abort_upload(other, its_upload)
-                return (
-                    fail(context, observation, lost)
-                    if lost
-                    else revise(context, observation, plan, ())
-                )
-            if self._unclear >= MAX_UNCLEAR and not self._keeps_upload:
-                return self._abandon(key, upload)
+            if step := self._settle_ambiguous(observation, revision.plan, self._ambiguous_since):
+                return step
             released = observation.calls.upload_gone  # the upload exists, despite those responses
         if not revision.state.complete:  # records were deleted after a rejected Complete
-            terminal_failure = given_up(observation.calls, revision.state)
-            if terminal_failure is not None:
-                # The upload may be damaged, and take no more parts.
-                return self._give_up(observation, plan, self._next_output(plan), terminal_failure)
-            if observation.calls.upload_gone - released:
-                return self._await_output()
-            # This revision can no longer exclude updates: a missing source exhausts the retries.
-            return call(
-                context,
-                observation,
-                revision,
-                release=released | frozenset(observation.calls.source_gone or ()),
+            return self._repair_parts(observation, revision, released)
+        return self._complete_next(observation, revision)
+
+    def _begin_revision(self, digest: str) -> None:
+        self._digest = digest
+        self._complete_files = set()
+        self._has_listed_files = False
+        self._completed = set()
+        self._unclear = 0
+        self._rejected = 0
+
+    def _settle_ambiguous(self, observation: Observation, plan: Plan, since: float) -> Step | None:
+        """Find out what an ambiguous response meant. Return None if the upload is still usable."""
+        context = self._context
+        if context.monotonic() < since + context.timing.doubt:
+            return self._waiting_step(self._waiting_message())
+        following = self._next_output(plan)
+        if following is not None:
+            self._rule_out_outage(following.key)
+        self._ambiguous_since = None
+        if following is None:
+            return Step(RoundPhase.COMPLETING)
+        key, upload, *_ = following
+        if context.output.list_parts(key, upload) is None:
+            if self._has_appeared(plan, following):  # the upload is gone because it completed
+                return Step(RoundPhase.COMPLETING)
+            lost = upload_lost(context, plan)
+            for other, its_upload in plan.uploads.items():  # prevent a partial set of outputs
+                context.output.abort_upload(other, its_upload)
+            return (
+                fail(context, observation, lost) if lost else revise(context, observation, plan, ())
             )
+        if self._unclear >= MAX_UNCLEAR and not self._keeps_upload:
+            return self._abandon(key, upload)
+        return None
+
+    def _repair_parts(
+        self, observation: Observation, revision: Revision, released: frozenset[int]
+    ) -> Step:
+        """Run the shards without records again, even the ``released`` that found no upload."""
+        context = self._context
+        plan = revision.plan
+        terminal_failure = given_up(observation.calls, revision.state)
+        if terminal_failure is not None:
+            # The upload may be damaged, and take no more parts.
+            return self._give_up(observation, plan, self._next_output(plan), terminal_failure)
+        if observation.calls.upload_gone - released:
+            return self._await_output()
+        # This revision can no longer exclude updates: a missing source exhausts the retries.
+        return call(
+            context,
+            observation,
+            revision,
+            release=released | frozenset(observation.calls.source_gone or ()),
+        )
+
+    def _complete_next(self, observation: Observation, revision: Revision) -> Step:
+        """Send one Complete request, unless another writer has a key, and interpret its response."""
+        context = self._context
+        plan = revision.plan
         # Some stores ignore the condition, so a rival's output must be noticed shortly before. With
         # a reused listing, the check of rules 2 and 3 was the previous request.
         is_checked = observation.listing.is_reused

@@ -13,7 +13,8 @@ from gradsharding.execution.functions import function_spec, with_disk
 from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.planning.sizing import memory
 from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.step import Calls
 from gradsharding_reducer.task import Outcome
 

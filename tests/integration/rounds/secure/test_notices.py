@@ -105,7 +105,7 @@ def test_an_invalid_notice_is_ignored_until_it_is_replaced(bucket, kind):
     for _ in range(2):
         assert coordinator.poll().awaited == ("b",)
     assert seen.requests.count(("read", key)) <= 1
-    assert not coordinator.round.peek()
+    assert not coordinator.round.collection.peek()
     leave(bucket, "b")
-    assert coordinator.round.peek()
+    assert coordinator.round.collection.peek()
     assert "(Shares)" in coordinator.poll().message

@@ -111,7 +111,7 @@ def test_polling_starts_quick_and_backs_off_to_the_ordinary_cadence(bucket):
     delays = []
     for seconds in (0, 4, 56):
         coordinator.clock.now += seconds
-        delays.append(min(coordinator.poll().delay, coordinator.round.peek_delay))
+        delays.append(min(coordinator.poll().delay, coordinator.round.collection.peek_delay))
     assert delays == [0.1, 0.4, 2.0]
 
 
@@ -120,9 +120,9 @@ def test_a_peek_makes_one_request_and_wakes_the_round_for_the_last_message(bucke
     sites, coordinator = opened(bucket, Phase.SHARES, seen=seen)
     sites.act("abc")
     seen.requests.clear()
-    assert not coordinator.round.peek()
+    assert not coordinator.round.collection.peek()
     sites.act("d")
-    assert coordinator.round.peek()
+    assert coordinator.round.collection.peek()
     assert len(seen.requests) == 2
 
 

@@ -6,7 +6,8 @@ from support.round_kit import PREFIX, spec, tensors, upload
 
 from gradsharding.execution.dispatcher import Calls
 from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.step import RoundPhase
 
 

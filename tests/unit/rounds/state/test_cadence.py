@@ -5,7 +5,8 @@ from support.round_kit import PREFIX, make_round, spec, tensors, upload
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.execution.dispatcher import Calls
-from gradsharding.rounds.reconcile import Round, RoundOptions
+from gradsharding.rounds.options import RoundOptions
+from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.state.step import RoundPhase
 from gradsharding.rounds.state.timing import Cadence, ListingCadence, SpinGuard, Timing, next_pause
 
@@ -90,9 +91,13 @@ def test_changed_updates_reset_backoff(bucket):
     ):
         change()
         assert [round_.reconcile(Calls()).delay for _ in range(3)] == [2, 3, 4.5]
-        assert round_.peek_delay == 0.02
+        assert round_.collection.peek_delay == 0.02
         clock.now += 5000
-        assert [round_.reconcile(Calls()).delay for _ in range(5)][-1] == round_.peek_delay == 30
+        assert (
+            [round_.reconcile(Calls()).delay for _ in range(5)][-1]
+            == round_.collection.peek_delay
+            == 30
+        )
 
 
 def delays(timing, seconds, updates=0, ignored=0, took=0.0):

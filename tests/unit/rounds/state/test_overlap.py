@@ -193,7 +193,7 @@ def test_waiting_round_plans_and_commits_in_seven_waves_each(bucket, platform):
     planning = "stat, list list, stat read_first, create_upload, put_new, list, stat put"
     committing = "list, stat, put_new, stat, complete_upload, stat get, put"
     bucket.store.before = waves = Waves(f"{planning}, {committing}")
-    assert round_.peek()
+    assert round_.collection.peek()
     assert run(round_, platform, pauses=AT_ONCE).reason == "Succeeded"
     assert waves.seen == waves.expected
 

@@ -34,12 +34,12 @@ def simulate(round_, seconds, on_time=lambda _elapsed: None):
     start, due = clock.now, 0.0
     while (elapsed := clock.now - start) < seconds:
         on_time(elapsed)
-        if clock.now >= due or round_.peek():
+        if clock.now >= due or round_.collection.peek():
             step = round_.reconcile(Calls())
             if step.phase is not RoundPhase.COLLECTING:
                 return elapsed
             due = clock.now + step.delay
-        clock.now = min(due, clock.now + round_.peek_delay)
+        clock.now = min(due, clock.now + round_.collection.peek_delay)
     return None
 
 
@@ -88,17 +88,17 @@ def test_no_quick_peeks_while_the_round_is_far_from_closing(bucket, count):
     deliver(bucket, 0)
     round_ = collecting(bucket, SERIES, count)
     round_.reconcile(Calls())
-    assert round_.peek_delay == 2
+    assert round_.collection.peek_delay == 2
 
 
 def test_peek_makes_one_request_and_reports_progress_every_two_seconds(store, bucket):
     round_, requests = collecting(bucket, SERIES), []
     round_.reconcile(Calls())
     deliver(bucket, 0)
-    assert not round_.peek()
+    assert not round_.collection.peek()
     store.before = lambda *request: requests.append(request)
     round_.context.clock.now += 2
-    assert round_.peek()
+    assert round_.collection.peek()
     assert requests == [("list", PREFIX)]
 
 
@@ -111,7 +111,7 @@ def test_failed_peek_leaves_the_error_to_a_reconciliation(store, bucket, error):
         raise error
 
     store.before = fail
-    assert (round_.peek(), round_.peek_delay) == (True, inf)
+    assert (round_.collection.peek(), round_.collection.peek_delay) == (True, inf)
     with pytest.raises(type(error)):
         round_.reconcile(Calls())
 
@@ -124,7 +124,7 @@ def test_no_peeks_while_a_reconciliation_is_blocked(store, bucket):
         await driver.step()
         store.before = lambda *request: requests.append(request)
         driver.begin_reconciliation()
-        await driver.wait(5 * driver.round.peek_delay)
+        await driver.wait(5 * driver.round.collection.peek_delay)
 
     asyncio.run(block())
     assert requests == []
@@ -163,7 +163,7 @@ def test_peeks_ask_for_the_missing_members_in_turn(store, bucket):
     round_, requests = with_members(bucket), []
     round_.reconcile(Calls())
     store.before = lambda *request: requests.append(request)
-    assert not any(round_.peek() for _ in range(3))
+    assert not any(round_.collection.peek() for _ in range(3))
     assert requests == [("stat", f"{PREFIX}{name}.safetensors") for name in "020"]
 
 
