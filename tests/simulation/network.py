@@ -35,10 +35,14 @@ class Network:
         self._store = store
         self._scheduler = scheduler
         self._outages = outages
+        self.intercept = lambda _method, _url: None
+        """Returns a response to give instead of the store's, or None."""
 
     def send(self, method, url, headers, body, _limit, timeouts, _into=None):
         """Stand in for ``Connections.send``."""
         assert method in ("GET", "HEAD", "PUT", "POST"), method
+        if (response := self.intercept(method, url)) is not None:
+            return response
         claims = self._claims(url)
         if claims is None:
             return self._response(403, error="AccessDenied")

@@ -10,7 +10,6 @@ from simulation.ledger import POINTER
 from simulation.scheduler import Violation
 
 from gradsharding.reason import Reason
-from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.response import Response
 
 pytestmark = pytest.mark.parametrize("start_real", ["run"], indirect=True)
@@ -27,20 +26,19 @@ RECONNECT_SECONDS = 15
 @contextmanager
 def denying(world, code, is_denied):
     """Give the sites a 404 whenever ``is_denied(path)``. Yields the paths that got one."""
-    send = Connections.send
     denied = []
 
-    def deny_or_send(method, url, *arguments):
+    def deny(method, url):
         path = unquote(urlsplit(url).path)
         is_affected = code == "NoSuchBucket" or method in ("GET", "HEAD")
         if not (is_affected and is_denied(path)):
-            return send(method, url, *arguments)
+            return None
         denied.append(path)
         body = f"<Error><Code>{code}</Code></Error>".encode()
         return Response(404, {}, body, world.store.origin)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Connections, "send", staticmethod(deny_or_send))
+        patch.setattr(world.network, "intercept", deny)
         yield denied
 
 
@@ -108,6 +106,16 @@ def test_lasting_absence_ends_the_sites(start_real, kind, code, cause):
     ):
         world.settle()
     assert RECONNECT_SECONDS < time.monotonic() - deleted < 60
+
+
+@pytest.mark.parametrize("code", ["NoSuchKey", "NoSuchBucket"])
+def test_invited_site_that_starts_during_a_restart_waits_and_says_why(start_real, code, caplog):
+    world = start_real(rounds=2, **SITES["invited"])
+    until = time.monotonic() + RECONNECT_SECONDS
+    with denying(world, code, lambda _path: time.monotonic() < until) as denied:
+        assert_nothing_is_lost(world)
+    assert ".access/" in denied[0]
+    assert "is missing: asking again for 20 s" in caplog.text
 
 
 def test_site_sends_no_update_once_the_pointer_stays_missing(start_real):

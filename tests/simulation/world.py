@@ -76,8 +76,8 @@ def simulated(mode, spec, seed=0, limits=DEFAULT_LIMITS, has_real_loops=False):
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         scheduler = Scheduler(random.Random(seed))
         world = World(mode, spec, scheduler, store, Path(folder), limits, has_real_loops)
-        network = Network(store, scheduler, world.outages)
-        stack.enter_context(deterministic(scheduler, network, folder))
+        world.network = Network(store, scheduler, world.outages)
+        stack.enter_context(deterministic(scheduler, world.network, folder))
         if has_real_loops:
             stack.enter_context(scheduled_threads(world))
         stack.callback(world.stop_sites)

@@ -33,7 +33,6 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.names import INDEX_NAMES, is_config_path
 from gradsharding.model_files.filesystem import remove_file, sha256_of
 from gradsharding.reason import WarningCode
-from gradsharding.store.wire.absence import Doubt
 from gradsharding.store.wire.response import Response
 from gradsharding.transfer_sizes import PIECE_BYTES
 
@@ -226,11 +225,9 @@ def download_copy(
     store: Access, model: Model, path: Path, options: DownloadOptions, manifests: ManifestCache
 ) -> Downloaded:
     """Download a pointer's model for the state folder: as one file, which nothing will map."""
-    request, source = _find(store, model.key, model, options, manifests)
     # A model with a digest has a manifest, without which a pinned model would lack its config files.
-    doubt = Doubt()
-    while model.sha256 and request.manifest is None and doubt.should_retry(store.retry_policy):
-        request, source = _find(store, model.key, model, options, manifests)
+    has_manifest = bool(model.sha256)
+    request, source = _find(store, model.key, model, options, manifests, has_manifest=has_manifest)
     return _issue_warnings(_download_file(request, source, path))
 
 
@@ -272,6 +269,8 @@ def _find(
     pointed: Model | None,
     options: DownloadOptions,
     manifests: ManifestCache,
+    *,
+    has_manifest: bool = False,
 ) -> tuple[DownloadRequest, Source]:
     """Wait for an object, and determine how to verify it."""
     # The object needs no inspection if the manifest agrees with the pointer: every read is
@@ -282,7 +281,7 @@ def _find(
         if manifest is not None and _describes(manifest, pointed):
             source = Source(key, pointed.bytes, pointed.etag, manifest.parts)
             return DownloadRequest(store, key, manifest, options), source
-    manifest, stored = _wait_for_object(store, key, options)
+    manifest, stored = _wait_for_object(store, key, options, has_manifest=has_manifest)
     source = source_of(key, stored, _expected_parts(pointed, manifest, stored))
     return DownloadRequest(store, key, manifest, options), source
 
@@ -549,7 +548,7 @@ def _files_in_index(store: Access, key: str) -> list[str]:
 
 
 def _wait_for_object(
-    store: Access, key: str, options: DownloadOptions
+    store: Access, key: str, options: DownloadOptions, *, has_manifest: bool
 ) -> tuple[Manifest | None, Response]:
     """Wait for an object. Returns its manifest, if one matches, and its HEAD response."""
     wait_seconds = options.wait_seconds
@@ -558,7 +557,7 @@ def _wait_for_object(
     has_responded = False
     while True:
         try:
-            manifest = read_manifest(store, key)
+            manifest = read_manifest(store, key, should_exist=has_manifest)
             stored = store.head(key)
         except StoreUnreachable:
             # If the store has never responded, the endpoint is probably wrong.

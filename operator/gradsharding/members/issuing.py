@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, timedelta
 
-from gradsharding.client.connection.operations import begin_upload, head_if_permitted
+from gradsharding.client.connection.operations import IgnoreDenied, begin_upload
 from gradsharding.client.connection.store import Store
 from gradsharding.client.connection.waiting import warn
 from gradsharding.documents.urls import (
@@ -161,7 +161,8 @@ class Issuer:
         """
         if bucket not in self._signing:
             store = self._store.other(bucket)
-            head_if_permitted(store, "upload-urls")  # the issuer need not have read permission
+            with IgnoreDenied():  # the issuer need not have read permission
+                store.head("upload-urls")
             if self._public is not None:
                 public = self._public.other(bucket)
                 public.region = store.region

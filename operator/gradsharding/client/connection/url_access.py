@@ -169,21 +169,23 @@ class UrlAccess(Access):
         needed = -(-size // len(multipart.parts))
         return max(needed, MIN_PART_BYTES), multipart.upload_id
 
-    def reports_no_quorum(self, key: str) -> bool:
-        """Ask the MinIO behind a key's part URLs whether it lacks a write quorum altogether.
+    def has_write_quorum(self, key: str) -> bool | None:
+        """Ask the MinIO behind a key's part URLs whether it can write at all.
 
-        That takes no credentials. The result is False if a gateway does not pass on the request.
+        That takes no credentials. The result is None if a gateway does not pass on the request.
         """
         multipart = self._multipart(key)
         if multipart is None:
-            return False
+            return None
         url = f"{origin_of(multipart.complete)}/minio/health/cluster"
         timeouts = (self.retry_policy.connect, self.retry_policy.read)
         try:
             response = self._sender.connections.send("HEAD", url, {}, None, 0, timeouts)
         except (NoResponse, StoreRefused):
-            return False
-        return response.status == 503 and "X-Minio-Write-Quorum" in response.headers
+            return None
+        if response.status not in (200, 503) or "X-Minio-Write-Quorum" not in response.headers:
+            return None
+        return response.status == 200
 
     def _multipart(self, key: str) -> Multipart | None:
         update = self._index().updates.get((self.bucket, key))

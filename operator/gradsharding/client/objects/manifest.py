@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 from gradsharding.api.pointer import digest_of
 from gradsharding.client.connection.operations import IgnoreDenied, read_if_exists
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.shapes import DocumentError
+from gradsharding.store.wire.absence import Doubt
 
 if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
@@ -17,11 +19,18 @@ _MAX_BYTES = 64 << 20
 """The largest manifest that a round reads back. It lists every file of every update."""
 
 
-def read_manifest(store: Access, key: str) -> Manifest | None:
-    """Read the manifest of a round's output. Returns None if it is missing or unreadable."""
+def read_manifest(store: Access, key: str, *, should_exist: bool = False) -> Manifest | None:
+    """Read the manifest of a round's output. Returns None if it is missing or unreadable.
+
+    One that ``should_exist`` is read again for a while if the store reports it missing.
+    """
     name = f"{key}.manifest.json"
+    read = partial(read_if_exists, store, name, f"read {name!r}", limit=_MAX_BYTES, subject=key)
+    doubt = Doubt()
     with IgnoreDenied(), suppress(DocumentError):
-        response = read_if_exists(store, name, f"read {name!r}", limit=_MAX_BYTES, subject=key)
+        response = read()
+        while response is None and should_exist and doubt.should_retry(store.retry_policy):
+            response = read()
         return None if response is None else Manifest.from_json(response.body)
     return None
 

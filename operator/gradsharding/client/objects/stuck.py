@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from gradsharding.client.connection import operations
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.errors import StoreError, StoreRefused
+from gradsharding.store.wire.error_mapping import NoWriteQuorum
 
 if TYPE_CHECKING:
     from gradsharding.client.objects.writing import Writer
-    from gradsharding.store.wire.error_mapping import NoWriteQuorum
 
 STUCK = "SlowDownWrite"
 """The code of the error that ends such an upload."""
@@ -39,14 +39,15 @@ class QuorumRetries:
         """Pause before the upload continues.
 
         Raises:
-            NoWriteQuorum: Other writes fail too.
+            NoWriteQuorum: Other writes fail too, or may do so while parts are at stake.
             StoreRefused: The upload is stuck, with the code ``STUCK``. With presigned URLs that is
                 not certain, so the caller must keep the parts.
         """
         if stored_parts != self._stored_parts:
             self._stored_parts = stored_parts
             self._failures = 0
-        if self._is_outage():
+        can_write = self._store_can_write()
+        if can_write is False:
             raise error
         self._failures += 1
         if self._failures == 1:
@@ -54,16 +55,23 @@ class QuorumRetries:
         has_waited = time.monotonic() - self._first_failure >= _PATIENCE_SECONDS
         # Without a second failure, an outage may merely have ended just before the check.
         is_stuck = self._failures > 1 and (has_waited or not stored_parts)
-        if is_stuck or not self._writer.back_off(self._failures):
+        if not is_stuck and self._writer.back_off(self._failures):
+            return
+        if can_write or not stored_parts:
             raise StoreRefused(str(error), STUCK) from None
+        raise NoWriteQuorum(
+            f"{error} The stored parts are kept. If other writes work, this upload is stuck: a "
+            "series replaces it after the round's deadline, and a URL file must be issued again."
+        ) from None
 
-    def _is_outage(self) -> bool:
+    def _store_can_write(self) -> bool | None:
+        """Return whether other writes work, or None if this site cannot find out."""
         destination = self._writer.destination
         if isinstance(destination.store, UrlAccess):
             # It cannot start an upload. And MinIO may hold a PUT until the outage has ended, which
             # would send the stored parts again.
-            return destination.store.reports_no_quorum(destination.key)
-        return not self._new_upload_works()
+            return destination.store.has_write_quorum(destination.key)
+        return self._new_upload_works()
 
     def _new_upload_works(self) -> bool:
         store = self._writer.destination.store

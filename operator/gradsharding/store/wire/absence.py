@@ -6,6 +6,7 @@ by mistake while its peers restart. Doubt only delays the result, and costs no r
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from math import inf
@@ -15,6 +16,8 @@ from weakref import WeakValueDictionary
 
 if TYPE_CHECKING:
     from gradsharding.store.wire.retry import RetryPolicy
+
+_log = logging.getLogger("gradsharding.store.outages")  # the CLI displays this one
 
 NO_SUCH_BUCKET = "NoSuchBucket"
 
@@ -28,6 +31,7 @@ _LONGEST_GAP = 10
 """The most that the time between two reports counts, since it may have been an outage."""
 
 _MIN_REPORTS = 3
+_REPORTS_UNTIL_WARNING = 2
 _MAX_OBJECTS = 1024
 
 
@@ -61,6 +65,16 @@ class Doubt:
         patience = _PATIENCE_IF_SEEN if self.was_seen else _PATIENCE_IF_UNSEEN
         has_lasted = self._seconds >= patience * policy.pause
         return policy.tries <= 1 or (has_lasted and self._reports >= _MIN_REPORTS)
+
+    def explain_wait(self, what: str, policy: RetryPolicy) -> None:
+        """Tell the user once why a long wait has begun. A single report is not worth a warning."""
+        if self.was_seen and self._reports == _REPORTS_UNTIL_WARNING:
+            _log.warning(
+                "the store reports that %s is missing: asking again for %g s, because a "
+                "restarting store can say so by mistake",
+                what,
+                _PATIENCE_IF_SEEN * policy.pause,
+            )
 
     def pause(self, policy: RetryPolicy, until: float = inf) -> bool:
         """Sleep before the next request. Returns False at once if ``until`` has passed."""

@@ -12,7 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
-from gradsharding.store.wire.absence import NO_SUCH_BUCKET
+from gradsharding.store.wire.absence import NO_SUCH_BUCKET, Doubt
 from gradsharding.store.wire.connections import Lagged, NoResponse, origin_of
 from gradsharding.store.wire.error_mapping import (
     TOO_MANY_HEADERS,
@@ -215,6 +215,14 @@ class Sender:
                 raise failure
             policy.wait(failures, left, requested_delay)
 
+    def expect_bucket(self, url: str) -> None:
+        """Record that the bucket behind an invitation's URL has existed."""
+        self._bucket_doubt("", url).was_seen = True
+
+    def _bucket_doubt(self, bucket: str, url: str) -> Doubt:
+        name = bucket or urlsplit(url).path  # an invitation does not name its bucket
+        return self.connections.known_stores.bucket(origin_of(url), name).doubt
+
     def _doubts_missing_bucket(
         self, request: Request, bucket: str, url: str, response: Response
     ) -> bool:
@@ -223,12 +231,12 @@ class Sender:
         Raises StoreUnreachable if no time is left to confirm that a known bucket is gone.
         """
         origin = origin_of(url)
-        name = bucket or urlsplit(url).path  # an invitation does not name its bucket
-        doubt = self.connections.known_stores.bucket(origin, name).doubt
+        doubt = self._bucket_doubt(bucket, url)
         if response.status < 300 or response.status == 304 or response.no_such_key:
             doubt.record_presence()
         if response.code != NO_SUCH_BUCKET or doubt.confirms_absence(self.policy):
             return False
+        doubt.explain_wait("the bucket", self.policy)
         if not self.is_cancelled() and doubt.pause(self.policy, request.until):
             return True
         if doubt.was_seen:

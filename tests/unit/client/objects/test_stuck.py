@@ -36,7 +36,8 @@ class Minio(Gateway):
 
     def _serve(self, request, stack):
         if request.target == "/minio/health/cluster":
-            response = error(503 if self.is_outage and self.routes_health else 404, "", "")
+            status = 503 if self.is_outage else 200
+            response = error(status if self.routes_health else 404, "", "")
             response.body = b""
             response.headers["X-Minio-Write-Quorum"] = "3"
             return response
@@ -97,11 +98,29 @@ def test_outage_costs_no_stored_part(minio, kind, routes_health):
     minio.routes_health = routes_health
     with pytest.raises(NoWriteQuorum):
         send(access)
-    has_tried_put = "PutObject" in minio.failed
-    assert has_tried_put == (kind == "URLs" and not routes_health)
+    assert "PutObject" not in minio.failed
     minio.failures_left = 0
     sent = send(access)
     assert sent.bytes_sent == sent.bytes - 5 * MIB
+    minio.assert_delivered()
+
+
+def test_outage_that_ends_as_the_site_gives_up_costs_no_stored_part(minio):
+    access = connect(minio, "URLs")
+    minio.is_outage = True
+    minio.routes_health = False
+    minio.failures_left = QUICK.tries**2
+    with pytest.raises(NoWriteQuorum):
+        send(access)
+    assert minio.failures_left == 0
+    sent = send(access)
+    assert sent.bytes_sent == sent.bytes - 5 * MIB
+
+
+def test_upload_without_parts_is_bypassed_without_evidence(minio):
+    minio.routes_health = False
+    minio.begins = lambda request: request.operation == "UploadPart"
+    send(connect(minio, "URLs"))
     minio.assert_delivered()
 
 

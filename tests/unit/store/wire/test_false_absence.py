@@ -1,6 +1,7 @@
 """A missing bucket, or a missing object that was there before, is believed only if that lasts."""
 
 from contextlib import closing
+from datetime import timedelta
 from math import inf
 from types import SimpleNamespace
 
@@ -9,7 +10,9 @@ from support.scripted_server import Reply, refusal, serving
 
 from gradsharding.client import Store
 from gradsharding.client.connection import operations
+from gradsharding.client.objects.manifest import read_manifest
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
+from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.rounds.rules.revise import UNPINNED, changed_participants
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
@@ -183,6 +186,18 @@ def test_deleted_bucket_is_an_outage_until_there_is_time_to_confirm_it(store):
     with pytest.raises(StoreRefused) as caught:
         operations.read(site, "k", 4096)
     assert caught.value.code == "NoSuchBucket"
+
+
+def test_issuer_does_not_doubt_the_key_that_it_expects_to_miss(store):
+    store.lose(NO_KEY)
+    Issuer(store.site(), timedelta(hours=1)).issue("a", UrlRequest([(1, "bucket", "1/")], []))
+    assert len(store.requests) <= 2
+
+
+def test_denied_manifest_is_not_read_again(store):
+    store.lose(refusal("AccessDenied", 403))
+    assert read_manifest(store.site(), "k", should_exist=True) is None
+    assert len(store.requests) == 1
 
 
 def test_site_finds_a_config_file(store):

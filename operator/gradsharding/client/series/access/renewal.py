@@ -110,7 +110,7 @@ class InvitationRenewal:
         self.index = UrlIndex(UrlSet(self.client, invitation.expires, None, None, (), ()))
         self.sender = url_sender()
         self._last_read: _LastRead | None = None
-        self._doubt = Doubt()
+        self._doubt = Doubt(was_seen=True)  # the invitation proves that the document has existed
         self._file = InvitationFile(file, state_dir)
         self._lock = threading.Lock()
         self._stored = invitation
@@ -339,12 +339,14 @@ class InvitationRenewal:
         action = f"read the access document of {self.client!r}"
         request = Request(action, "GET", headers, until=until)
         policy = self.sender.policy
+        self.sender.expect_bucket(invitation.url)
         while True:
             response = self.sender.send(request, "", lambda: invitation.url)
             if response.status in _READABLE:
                 self._doubt.record_presence()
             if not response.no_such_key or self._doubt.confirms_absence(policy):
                 return response
+            self._doubt.explain_wait(f"the access document of {self.client!r}", policy)
             if not self._doubt.pause(policy, until):
                 raise unreachable_error(response.origin, "", action, response.code, response.route)
 
