@@ -434,11 +434,10 @@ class RoundReconciler:
             last = calls.attempts[-1] if calls.attempts else None
             if last is not None and step.plan and last.revision == step.plan.revision:
                 message = describe_retry(last) or message
-            trouble = driver.platform.trouble
-            blocker = None if trouble is None else Blocker(*trouble)
-            if blocker is not None and blocker.reason == Reason.REDUCING:
-                message = blocker.message
-                blocker = None
+            wait = driver.dispatcher.platform_wait
+            blocker = wait.blocker
+            if wait.note is not None:
+                message = wait.note
         if blocker is None and step.blocker is not None:
             blocker = step.blocker
             if step.phase is not RoundPhase.COLLECTING:

@@ -15,7 +15,7 @@ from typing import Any
 from kubernetes.aio.client import ApiException
 
 from gradsharding.kubernetes_api import API_ERRORS
-from gradsharding.platforms.base import NodeLost, not_starting, one_line
+from gradsharding.platforms.base import NodeLost, WaitReason, not_starting, one_line
 from gradsharding.platforms.knative.api import Json, KnativeApi
 from gradsharding.platforms.knative.disk import with_taint_advice
 from gradsharding.platforms.knative.lost_pods import LostPods
@@ -31,7 +31,6 @@ from gradsharding.platforms.knative.pods import (
 )
 from gradsharding.platforms.knative.timing import KnativeTiming
 from gradsharding.reason import Reason
-from gradsharding.reason.blocker import Blocker
 
 _REJECTED = re.compile(r"is forbidden|is invalid|denied (the )?request|failed calling webhook")
 """Matches the API server's messages for a request that admission or validation rejected."""
@@ -249,7 +248,7 @@ class PodWait:
         """Whether the function has been without pods for longer than a normal cold start."""
         return now - self._had_pods >= self._timing.cold_start
 
-    def report(self, found: Inspection, is_queued: bool, now: float) -> Blocker | None:
+    def report(self, found: Inspection, is_queued: bool, now: float) -> WaitReason | None:
         """Describe the wait. ``is_queued`` means that other rounds hold all slots."""
         if found.ready:
             self._had_pods = now
@@ -276,7 +275,7 @@ class PodWait:
             message = f"running on fewer pods than requested{detail}"
         else:
             return None
-        return Blocker(Reason.REDUCING, one_line(message))
+        return Reason.REDUCING, one_line(message)
 
 
 def _latest(events: list[Any]) -> Any:
