@@ -41,7 +41,16 @@ class StoreUnreachable(StoreError):
 
     The connection was refused or reset, the request timed out, or the response was a 5xx error.
     Retrying later may succeed.
+
+    Attributes:
+        code: The store's error code, such as ``InternalError``, or else what the last attempt met.
+        bucket: The bucket of the request. Empty if unknown.
+        key: The object that a coordinator failed to read. Empty for any other request.
     """
+
+    code: str = ""
+    bucket: str = ""
+    key: str = ""
 
 
 class StoreRefused(StoreError):

@@ -128,5 +128,6 @@ class Outages:
             return
         action = f"{'write' if operation in STORING else operation} {key!r}"
         if fault in RUNNER_PATIENCE:
-            raise unreachable_error(self._origin, BUCKET, action, fault.value)
+            read_key = key if operation == "read" else ""
+            raise unreachable_error(self._origin, BUCKET, action, fault.value, key=read_key)
         raise rejection_error(self._origin, BUCKET, action, *RESPONSES[fault])

@@ -52,7 +52,11 @@ from gradsharding.platforms.base import (
     Unreachable,
 )
 from gradsharding.reason import Reason
-from gradsharding.rounds.rules.unreadable_input import describe_input, with_input_named
+from gradsharding.rounds.rules.unreadable_input import (
+    describe_input,
+    failed_input_in,
+    with_input_named,
+)
 from gradsharding.rounds.state.outcome import Attempt, attempt_of
 from gradsharding.rounds.state.step import Calls, GivenUp, Step
 from gradsharding.store.clock import monotonic_for
@@ -337,7 +341,8 @@ class Dispatcher:
             if isinstance(error, Unreachable) and error.prepare_anew:
                 self._prepared = ""
             if isinstance(error, FunctionFailed):
-                error.detail = with_input_named(error.detail, plan)
+                error.failed_input = error.failed_input or failed_input_in(error.detail)
+                error.detail = with_input_named(error.detail, error.failed_input, plan)
         except Exception as error:
             log.exception("unexpected error in shard %d of revision %d", shard, plan.revision)
             end = FunctionFailed(f"unexpected {type(error).__name__} in the platform")

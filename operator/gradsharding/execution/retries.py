@@ -87,7 +87,7 @@ class ShardState:
     gone: int | None = None
     """The participant that SourceGone named."""
     failure: RoundFailed | None = None
-    store_cause: str | None = None
+    store_cause: StoreFailed | None = None
     """The last complaint about the store among the invocations that ``tries`` counts."""
 
 
@@ -178,7 +178,7 @@ def after(
         case _:
             tries = state.tries + 1
             if isinstance(end, StoreFailed):
-                state = replace(state, store_cause=end.detail)
+                state = replace(state, store_cause=end)
             failure = None
             if tries >= limits.backoff_limit:
                 failure = terminal_failure(end, limits, state.store_cause)
@@ -209,7 +209,7 @@ def _denial(refusal: Refusal | None, describe_input: Callable[[int], str]) -> Ro
 
 
 def terminal_failure(
-    end: Exception | None, limits: Limits, store_cause: str | None = None
+    end: Exception | None, limits: Limits, store_cause: StoreFailed | None = None
 ) -> RoundFailed:
     """Build the failure for a shard that has used ``backoff_limit`` attempts.
 
@@ -218,7 +218,9 @@ def terminal_failure(
     failure = _out_of_attempts(end, limits)
     if store_cause is None:
         return failure
-    return StoreTrouble(failure.reason, failure.message, store_cause)
+    return StoreTrouble(
+        failure.reason, failure.message, store_cause.detail, store_cause.failed_input
+    )
 
 
 def _out_of_attempts(end: Exception | None, limits: Limits) -> RoundFailed:

@@ -16,6 +16,7 @@ from gradsharding.api.platforms import Capabilities
 from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
 from gradsharding_reducer.custom.declaration import CustomFunction
+from gradsharding_reducer.invocation.failures import FailedInput
 from gradsharding_reducer.task import ReduceResult, ReduceTask
 
 if TYPE_CHECKING:
@@ -398,7 +399,13 @@ class NodeLost(Unreachable):
 
 
 class FunctionFailed(InvocationError):
-    """The function ran and failed, because of a bug or an incompatible environment."""
+    """The function ran and failed, because of a bug or an incompatible environment.
+
+    Attributes:
+        failed_input: The input that the function could not read, if it has named one.
+    """
+
+    failed_input: FailedInput | None = None
 
 
 class StoreFailed(FunctionFailed):

@@ -19,7 +19,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError
 from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
-from gradsharding.reason import Reason
+from gradsharding.reason import Reason, WarningCode
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
@@ -111,7 +111,9 @@ class SeriesRun:
         self._sleep = sleep
         self._stepper = SeriesStepper(session, in_process=True)
         self._cleanup = RoundCleanup(session)
-        self._messages = SeriesMessages(notify)
+        # Such a run never waits for silent sites, so following that warning would change nothing.
+        muted = () if awaits_store else (WarningCode.SILENCE_SKIPS_ROUNDS,)
+        self._messages = SeriesMessages(notify, muted)
         self._round: OwnedRound | None = None
         self._attempt: asyncio.Task[RoundResult] | None = None
         self._recorded = (-1, 1)

@@ -1,6 +1,6 @@
 """Turn the positions and rounds of a series into the messages of ``run``."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.manifest import Manifest
@@ -12,15 +12,20 @@ from gradsharding.series.stepping.position import SeriesPosition
 
 
 class SeriesMessages:
-    """Passes each message to ``notify`` once, for as long as it holds."""
+    """Passes each message to ``notify`` once, for as long as it holds.
 
-    def __init__(self, notify: Callable[[str], None]) -> None:
+    It leaves out the series' warnings whose codes are in ``muted``.
+    """
+
+    def __init__(self, notify: Callable[[str], None], muted: Collection[str] = ()) -> None:
+        self._muted = muted
         self._notify = notify
         self._shown: list[str] = []
 
     def show(self, series: SeriesSpec, position: SeriesPosition) -> None:
         """Report what is new about a step's position."""
-        messages = [*_describe_history(series, position), *_describe_wait(series, position)]
+        history = _describe_history(series, position, self._muted)
+        messages = [*history, *_describe_wait(series, position)]
         for message in messages:
             if message not in self._shown:
                 self._notify(message)
@@ -46,7 +51,9 @@ class SeriesMessages:
             self._notify(f"round {result.round}: clients reported {metrics}")
 
 
-def _describe_history(series: SeriesSpec, position: SeriesPosition) -> Iterator[str]:
+def _describe_history(
+    series: SeriesSpec, position: SeriesPosition, muted: Collection[str]
+) -> Iterator[str]:
     progress = position.progress
     assert progress is not None
     last = progress.last_successful_round
@@ -58,7 +65,8 @@ def _describe_history(series: SeriesSpec, position: SeriesPosition) -> Iterator[
             value = best.describe(series.best.metric)
             yield f"best so far: {value} {best.source}, for the model {best.model}"
         for warning in standing.warnings:
-            yield f"warning: {warning.code}: {warning.message}"
+            if warning.code not in muted:
+                yield f"warning: {warning.code}: {warning.message}"
     if position.number is not None and position.number > series.last_round:
         yield (
             f"warning: spec.rounds ends the series with round {series.last_round}, so round "

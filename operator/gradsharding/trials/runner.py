@@ -10,7 +10,6 @@ from typing import Any
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import UNCAPPED_WARNING, ModelWarning
-from gradsharding.reason import WarningCode
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
 from gradsharding.sdk.series_loop import SeriesEnd, ServeSites
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver
@@ -19,7 +18,7 @@ from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.trials.errors import TrialFailed
 from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.logs import Log, has_code
+from gradsharding.trials.logs import Log
 
 
 class Runner:
@@ -61,7 +60,7 @@ class Runner:
                 thread.join()
 
     def _serve(self, loop: asyncio.AbstractEventLoop, sites: ServeSites | None) -> None:
-        callbacks = SeriesCallbacks(self._observe, self._notify, self._record)
+        callbacks = SeriesCallbacks(self._observe, self.log.write, self._record)
         try:
             with asyncio.Runner(loop_factory=lambda: loop) as runner:
                 result = execute_series(
@@ -95,11 +94,6 @@ class Runner:
     def _observe(self, _number: int) -> AbstractContextManager[RoundObserver]:
         self.has_opened_round = True
         return nullcontext(ProgressReporter(lambda _progress: None))
-
-    def _notify(self, message: str) -> None:
-        # A trial never waits for silent sites, so following that warning would change nothing.
-        if not has_code(message.removeprefix("warning: "), WarningCode.SILENCE_SKIPS_ROUNDS):
-            self.log.write(message)
 
     def _record(self, result: RoundResult) -> None:
         for warning in result.warnings:

@@ -39,7 +39,7 @@ def too_many_sat_out(report: SeriesReport, since: int) -> bool:
     """Whether a plain round from ``since`` on missed its quorum after some sites sat out, not all."""
     for summary in report.rounds:
         is_relevant = summary.round >= since and summary.secure is None
-        if is_relevant and summary.message.startswith(Reason.QUORUM_NOT_MET):
+        if is_relevant and summary.reason == Reason.QUORUM_NOT_MET:
             sat_out = list(summary.clients.values()).count(SITTING_OUT)
             if 0 < sat_out < len(summary.clients):
                 return True

@@ -96,13 +96,15 @@ def describe(error: Exception) -> str:
     return f"internal reducer error: {type(error).__name__}"  # the message could contain a URL
 
 
-def error_document(error: Exception) -> dict[str, str]:
+def error_document(error: Exception) -> dict[str, object]:
     """Describe a failed invocation to its caller. Earlier coordinators read only ``error``."""
-    document = {"error": describe(error)}
+    document: dict[str, object] = {"error": describe(error)}
     if isinstance(error, StoreFailure):
         document["cause"] = STORE_CAUSE
     elif isinstance(error, DiskFailure):
         document["cause"] = DISK_CAUSE
+    if isinstance(error, ReducerFailure) and error.failed_input is not None:
+        document["input"] = error.failed_input._asdict()
     return document
 
 

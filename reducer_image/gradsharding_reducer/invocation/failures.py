@@ -2,11 +2,28 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from gradsharding_reducer.task import Outcome, Refusal
+
+
+class FailedInput(NamedTuple):
+    """The input whose request ended an invocation.
+
+    Attributes:
+        source: Its index in ``ReduceTask.read``. A reducer has only signed URLs, and no keys.
+        may_be_damaged: Whether the store was reached, but did not serve it. Other failures, such as
+            a refused connection or a certificate, cannot depend on the object.
+    """
+
+    source: int
+    may_be_damaged: bool = False
 
 
 class ReducerFailure(Exception):
     """The invocation failed without a result. The message gives cause and fix, without URLs."""
+
+    failed_input: FailedInput | None = None
 
 
 class StoreFailure(ReducerFailure):

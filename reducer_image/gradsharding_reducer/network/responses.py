@@ -46,16 +46,21 @@ class Request:
     """Called after each slice of the body, with the bytes that this attempt has sent so far."""
 
     def __str__(self) -> str:
+        # Coordinators up to 0.9.0, and those that use Lambda, find the source by these words.
         verb = "reading" if self.method == "GET" else "writing"
         return f"{verb} {self.kind}" + ("" if self.source is None else f" {self.source}")
 
 
 class RetryableError(Exception):
-    """A request failed and may be retried, at the earliest after ``min_delay`` seconds."""
+    """A request failed and may be retried, at the earliest after ``min_delay`` seconds.
 
-    def __init__(self, reason: str, min_delay: float = 0.0) -> None:
+    ``is_unserved`` means that the store responded, but failed to deliver.
+    """
+
+    def __init__(self, reason: str, min_delay: float = 0.0, *, is_unserved: bool = False) -> None:
         super().__init__(reason)
         self.min_delay = min_delay
+        self.is_unserved = is_unserved
 
 
 class _Received:
@@ -94,7 +99,10 @@ def classify(
     if is_forwarded and not code and status in (401, 407):
         return proxy_rejection(request, status)
     if cause := _cause_to_retry(received, request.method):
-        return RetryableError(cause + _redirect_hint(status), _min_delay(response))
+        is_foreign = retry_rules.is_intercepted(received, request.method, is_known_store=True)
+        is_unserved = status >= 500 and not is_foreign
+        reason = cause + _redirect_hint(status)
+        return RetryableError(reason, _min_delay(response), is_unserved=is_unserved)
     if status < 400:
         hint = _redirect_hint(status)
         if (status, expected) == (200, 206):

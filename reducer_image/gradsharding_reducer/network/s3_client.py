@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding_reducer.invocation import small_threads
 from gradsharding_reducer.invocation.failures import (
+    FailedInput,
     ReducerFailure,
     Refused,
     StoreFailure,
@@ -210,13 +211,17 @@ class Channel:
         try:
             return self._with_retries(address, request, expected, receive)
         except ReducerFailure as failure:
+            if request.source is not None and failure.failed_input is None:
+                failure.failed_input = FailedInput(request.source)
             proxy = self._allowed.proxy(address)
             if proxy is None:
                 raise
-            raise type(failure)(
+            proxied = type(failure)(
                 f"{failure} (sent through proxy {proxy.origin} from {proxy.variable}; "
                 f"to connect directly, add {address.host} to NO_PROXY)"
-            ) from None
+            )
+            proxied.failed_input = failure.failed_input
+            raise proxied from None
 
     def _with_retries(
         self,
@@ -280,9 +285,12 @@ class Channel:
         in_time = in_budget and policy.can_report_after(retry_at, error, took)
         if tries >= policy.tries or not in_time:
             attempts = f"{tries} attempt{'s' * (tries != 1)}"
-            raise StoreFailure(
+            failure = StoreFailure(
                 f"{request}: the request failed after {attempts}; last error: {_reason(error)}"
             )
+            if request.source is not None:
+                failure.failed_input = FailedInput(request.source, _is_unserved(error))
+            raise failure
         self.retries += 1
         self._cancellation.sleep(delay)
 
@@ -442,7 +450,9 @@ class Channel:
         while at < len(view):
             received = receive_batch(self._socket, view[at:], deadline)
             if not received:
-                raise RetryableError(f"the body ended after {at} of {len(view)} bytes")
+                raise RetryableError(
+                    f"the body ended after {at} of {len(view)} bytes", is_unserved=True
+                )
             at += received
             self.received = at
             if at < len(view) and time.monotonic() > deadline:
@@ -535,6 +545,13 @@ def _exceeds_header_limits(error: Exception) -> bool:
     A client can attach that much metadata to its object during the round, and retries cannot help.
     """
     return type(error) is http.client.HTTPException or isinstance(error, http.client.LineTooLong)
+
+
+def _is_unserved(error: Exception) -> bool:
+    if isinstance(error, RetryableError):
+        return error.is_unserved
+    # The kernel's own timeout has an errno, and means that the host is away.
+    return isinstance(error, TimeoutError) and error.errno is None
 
 
 def _reason(error: Exception) -> str:

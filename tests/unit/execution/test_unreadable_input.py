@@ -1,6 +1,7 @@
 """A round names the object that its functions cannot read, and its advice ends the wait."""
 
 import asyncio
+import json
 from dataclasses import replace
 from math import inf
 
@@ -22,11 +23,16 @@ from support.round_kit import (
 )
 
 from gradsharding.execution.driver import RoundDriver
-from gradsharding.platforms.base import StoreFailed
+from gradsharding.platforms.reducer_errors import reported_failure
 from gradsharding.reason import Reason
-from gradsharding.rounds.rules.unreadable_input import with_advice, with_input_named
+from gradsharding.rounds.rules.unreadable_input import (
+    failed_input_in,
+    with_advice,
+    with_input_named,
+)
 from gradsharding.rounds.state.step import Calls
 from gradsharding.store.wire.error_mapping import unreachable_error
+from gradsharding_reducer.entrypoints.incoming import error_document
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import StoreFailure
 from gradsharding_reducer.network.s3_client import RetryPolicy
@@ -42,7 +48,25 @@ class Functions(InlinePlatform):
         try:
             return await asyncio.to_thread(reduce, task, self._allowed, Cancellation(), policy)
         except StoreFailure as failure:
-            raise StoreFailed(str(failure)) from None
+            raise self._report(failure) from None
+
+    def _report(self, failure):
+        # Earlier coordinators, and those that use Lambda, have only the text.
+        assert failed_input_in(str(failure)) == failure.failed_input
+        return self._error(json.dumps(error_document(failure)), str(failure))
+
+    def _error(self, document, message):
+        return reported_failure(document, message, "")
+
+
+class RewordedFunctions(Functions):
+    def _error(self, document, _message):
+        return reported_failure(document, "other words", "")
+
+
+class OlderFunctions(Functions):
+    def _error(self, _document, message):
+        return reported_failure(json.dumps({"error": message, "cause": "store"}), message, "")
 
 
 @pytest.fixture
@@ -66,11 +90,11 @@ def upload_updates(bucket):
         upload(bucket, f"{number}.safetensors", tensors(number))
 
 
-def run_in_series(bucket, wanted, repair):
+def run_in_series(bucket, wanted, repair, functions=Functions):
     """Call ``repair`` with the message once the round waits. Return that and the result."""
     clock = Clock()
     round_ = make_round(bucket, clock=clock, wait=False, awaits_store=True, spec=wanted)
-    driver = RoundDriver(round_, Functions(bucket.origin), pauses=NO_PAUSES)
+    driver = RoundDriver(round_, functions(bucket.origin), pauses=NO_PAUSES)
     blockers = []
 
     async def drive():
@@ -95,10 +119,13 @@ def run_in_series(bucket, wanted, repair):
     return message, finished
 
 
-def test_deleting_the_named_update_frees_the_round(bucket, damage):
+@pytest.mark.parametrize("functions", [Functions, RewordedFunctions, OlderFunctions])
+def test_deleting_the_named_update_frees_the_round(bucket, damage, functions):
     upload_updates(bucket)
     damage(LAST_UPDATE)
-    message, finished = run_in_series(bucket, spec(), lambda _: bucket.delete([LAST_UPDATE]))
+    message, finished = run_in_series(
+        bucket, spec(), lambda _: bucket.delete([LAST_UPDATE]), functions
+    )
     assert f"the update {LAST_UPDATE!r}" in message
     assert "delete it, and the round goes on" in message
     assert finished.succeeded
@@ -194,7 +221,9 @@ def collect_despite(store, bucket, causes, repair, **options):
 
     def fail(operation, key):
         if operation in ("read", "read_first") and key in causes:
-            raise unreachable_error(bucket.origin, bucket.name, f"read {key!r}", causes[key])
+            raise unreachable_error(
+                bucket.origin, bucket.name, f"read {key!r}", causes[key], key=key
+            )
 
     def watch(step, _calls):
         if step.blocker:
@@ -241,7 +270,12 @@ def explain(bucket):
     round_ = make_round(bucket, wait=False)
     steps = (round_.reconcile(Calls()) for _ in range(5))
     plan = next(step.plan for step in steps if step.plan)
-    return lambda message: with_advice(with_input_named(message, plan), round_.context, plan)
+
+    def explain(message):
+        failed = failed_input_in(message)
+        return with_advice(with_input_named(message, failed, plan), failed, round_.context, plan)
+
+    return explain
 
 
 def test_message_of_release_0_8_0_is_understood(explain):
@@ -261,3 +295,8 @@ def test_message_of_release_0_8_0_is_understood(explain):
 )
 def test_failure_that_no_update_can_cause_suggests_no_deletion(explain, sent):
     assert "delete" not in explain(sent)
+
+
+@pytest.mark.parametrize("sent", [None, 2, {}, {"source": -1, "may_be_damaged": True}])
+def test_malformed_input_of_an_error_document_is_ignored(sent):
+    assert reported_failure(json.dumps({"input": sent}), "failed", "").failed_input is None

@@ -56,7 +56,9 @@ def test_faulty_update_that_arrives_during_a_poll_is_named():
 )
 def test_lower_quorum_is_suggested_unless_every_site_sat_out(south, helps):
     clients = {"north": SITTING_OUT, "south": south}
-    failed = RoundSummary(1, "Skipped", "", "QuorumNotMet: too few", clients=clients)
+    failed = RoundSummary(
+        1, "Skipped", "", "QuorumNotMet: too few", clients=clients, reason="QuorumNotMet"
+    )
     warnings = follow(snapshot_of(failed, RoundSummary(2, "Succeeded", "")))
     assert any("--min-clients" in warning for warning in warnings) == helps
 

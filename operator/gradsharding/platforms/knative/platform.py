@@ -28,6 +28,7 @@ from gradsharding.platforms.base import (
     FunctionFailed,
     FunctionSpec,
     OutOfMemory,
+    PlatformWait,
     Throttled,
     TimedOut,
     Unreachable,
@@ -51,7 +52,7 @@ from gradsharding.platforms.knative.preparation import PullSecretMissing, Shared
 from gradsharding.platforms.knative.service import build_service, service_name
 from gradsharding.platforms.method_check import require_passed
 from gradsharding.platforms.outdated import ReleaseCheck
-from gradsharding.platforms.reducer_errors import failure_type
+from gradsharding.platforms.reducer_errors import failure_type, reported_failure
 from gradsharding.platforms.slots import Slots
 from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
@@ -218,7 +219,7 @@ class KnativePlatform:
         except Unreachable as error:
             if service.is_name_taken:
                 raise  # the retry uses another name, so nobody has to act
-            if self.trouble is None or self.trouble[0] is Reason.REDUCING:
+            if PlatformWait.of(self.trouble).blocker is None:
                 rejection = await self._monitor.why_unrouted()
                 self._report(not_starting(rejection or error.detail))
             self._is_unrouted = True
@@ -390,10 +391,9 @@ class KnativePlatform:
         detail = _detail(text)
         if detail.startswith("OutOfMemory"):
             raise OutOfMemory(detail, pod, memory_cap="kubernetes")
-        error_type = failure_type(text)
-        if error_type is DiskFailed:
+        if failure_type(text) is DiskFailed:
             await self._raise_disk_failure(detail, pod, function)
-        raise error_type(f"{detail} (HTTP {status})", pod)
+        raise reported_failure(text, f"{detail} (HTTP {status})", pod)
 
     async def _raise_disk_failure(self, detail: str, pod: str, function: FunctionSpec) -> NoReturn:
         """Replace the pod, unless its reducer is too old to name it with a failure."""

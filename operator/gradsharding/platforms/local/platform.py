@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +27,7 @@ from gradsharding.platforms.disk_advice import or_more_memory
 from gradsharding.platforms.local import disk
 from gradsharding.platforms.local.capped import RLIMIT_KIND, UNCAPPED_KIND
 from gradsharding.platforms.local.cgroups import CgroupOwner, owners
+from gradsharding.platforms.local.disk_slots import DiskSlots
 from gradsharding.platforms.local.launcher import MIB, PROBE_SECONDS, Launcher, Sandbox
 from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding.platforms.local.process import (
@@ -37,7 +37,7 @@ from gradsharding.platforms.local.process import (
     failure_message,
     ignore_progress,
 )
-from gradsharding.platforms.reducer_errors import failure_type
+from gradsharding.platforms.reducer_errors import failure_type, reported_failure
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.printing import logged_lines
 from gradsharding_reducer.network.addresses import is_loopback
@@ -120,6 +120,7 @@ class LocalPlatform:
         self._starts = asyncio.Semaphore(self._cores)
         # One more than the cores, since a reducer sometimes waits for the store.
         self._running = asyncio.Semaphore(self._cores + 1)
+        self._disk = DiskSlots()
 
     def start_early(self, function: FunctionSpec) -> None:
         """Start reducers in the background. Failures are left for ``prepare`` to report."""
@@ -156,21 +157,40 @@ class LocalPlatform:
             ) from None
         self._prepared = function, sandbox
 
-    def turn(self, round_: str) -> AbstractAsyncContextManager[None]:  # noqa: ARG002 (protocol)
-        """Admit the invocation immediately, unless the store is on this machine.
+    @contextlib.asynccontextmanager
+    async def turn(self, round_: str) -> AsyncIterator[None]:  # noqa: ARG002 (protocol)
+        """Admit the invocation once its temporary files fit on the disk.
 
-        Such a round is limited by the cores. More reducers would only start more processes and
-        touch more memory, whose first use costs more CPU time than the fold.
+        If the store is on this machine, the round is also limited by the cores. More reducers would
+        only start more processes and touch more memory, whose first use costs more CPU time than
+        the fold.
         """
         origins = self._prepared[0].origins if self._prepared else ()
         is_nearby = origins and all(
             is_loopback(urlsplit(origin).hostname or "") for origin in origins
         )
-        return self._running if is_nearby else contextlib.nullcontext()
+        async with contextlib.AsyncExitStack() as stack:
+            if is_nearby:
+                await stack.enter_async_context(self._running)
+            if files := self._files():
+                await stack.enter_async_context(self._disk.reserve(*files))
+            yield
 
     def has_spare_capacity(self, seconds: float) -> bool:  # noqa: ARG002 (protocol)
         """Return whether a reducer can start at once. It takes the memory of a finished shard."""
-        return not self._running.locked() and not self._starts.locked()
+        if self._running.locked() or self._starts.locked():
+            return False
+        files = self._files()
+        return files is None or self._disk.has_room(*files)
+
+    def _files(self) -> tuple[Path, int] | None:
+        """Return the folder and the size of an invocation's temporary files, if it has any."""
+        if self._prepared is None:
+            return None
+        function, sandbox = self._prepared
+        if not function.disk_mib or sandbox.temporary_folder is None:
+            return None
+        return sandbox.temporary_folder, function.disk_mib * MIB
 
     async def invoke(self, task: ReduceTask, attempt: int) -> ReduceResult:  # noqa: ARG002 (protocol)
         """Run one task in a subprocess. Cancelling terminates it, after a grace period."""
@@ -328,8 +348,7 @@ class LocalPlatform:
 def _failure(ended: FinishedProcess, function: FunctionSpec, request: str) -> FunctionFailed:
     """Build the error for a reducer that has exited without a result."""
     last_line = ended.stderr.strip().rpartition("\n")[2]
-    error_type = failure_type(last_line)
     detail = failure_message(ended)
-    if error_type is DiskFailed:
+    if failure_type(last_line) is DiskFailed:
         detail += f": {or_more_memory(disk.FULL_DISK_REMEDY, function)}"
-    return error_type(detail, request)
+    return reported_failure(last_line, detail, request)

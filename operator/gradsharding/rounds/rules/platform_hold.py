@@ -101,7 +101,7 @@ class PlatformHold:
         is_denied = failure.reason is Reason.STORE_DENIED
         reason = Reason.STORE_DENIED if is_denied else Reason.STORE_UNREACHABLE
         origin = self._context.output.origin
-        cause = with_advice(failure.cause, self._context, plan)
+        cause = with_advice(failure.cause, failure.failed_input, self._context, plan)
         message = f"the functions cannot use the store {origin}: {cause}"
         self._blocker = Blocker(reason, self._stuck_outputs.cause or message)
         self._testing_shard = failed_shard

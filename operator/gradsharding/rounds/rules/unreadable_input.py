@@ -1,27 +1,21 @@
-"""Name the object that a round cannot read, and say what would free its round. No I/O.
-
-A reducer has only signed URLs, so its messages give an input's index in the task. Deployed
-functions may be of an earlier release, so the index is taken from the text, which all share.
-"""
+"""Name the object that a round cannot read, and say what would free its round. No I/O."""
 
 import re
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import StoreError
+from gradsharding.errors import StoreError, StoreUnreachable
 from gradsharding.planning.inputs.participant import Participant
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.rules.context import Context
 from gradsharding.secure.phases import FOLDER
+from gradsharding_reducer.invocation.failures import FailedInput
 
 _SOURCE = re.compile(r"reading source (\d{1,9})\b")
 
 _SIGN_OF_DAMAGE = re.compile(r"last error: (5\d\d|the body ended|TimeoutError)")
-"""Other failures, such as a refused connection or a certificate, cannot depend on the object."""
 
-_FAILED_READ = re.compile(
-    r"failed to read (['\"])(?P<key>.+)\1 in bucket .+ \((InternalError|SlowDown\w*|HTTP 5\d\d)\)"
-)
-"""The coordinator's own error, if the store has responded but not served the object."""
+_UNSERVED_CODES = re.compile(r"InternalError|SlowDown\w*|HTTP 5\d\d")
+"""The store has responded to the coordinator, but not served the object."""
 
 _REPAIR = "repair it in the store. Do not delete it, because the round cannot do without it"
 
@@ -40,24 +34,34 @@ def describe_input(plan: Plan, index: int) -> str:
     return f"{role} {others[position].object.key!r}"
 
 
-def with_input_named(message: str, plan: Plan) -> str:
+def failed_input_in(message: str) -> FailedInput | None:
+    """Find the input in the message of a reducer that has sent no ``FailedInput``.
+
+    Reducers up to 0.9.0 send none, and Lambda passes on only an error's class and message.
+    """
+    found = _SOURCE.search(message)
+    if found is None:
+        return None
+    return FailedInput(int(found[1]), may_be_damaged=bool(_SIGN_OF_DAMAGE.search(message)))
+
+
+def with_input_named(message: str, failed: FailedInput | None, plan: Plan) -> str:
     """Add the key of the input that a reducer's message is about, if it is about one."""
+    if failed is None:
+        return message
+    name = describe_input(plan, failed.source)
+    before, index, after = message.partition(f"source {failed.source}")
+    return f"{before}{index}, {name}{after}" if index else f"{message} ({name})"
 
-    def name(found: re.Match[str]) -> str:
-        return f"{found[0]}, {describe_input(plan, int(found[1]))}"
 
-    return _SOURCE.sub(name, message, count=1)
-
-
-def with_advice(message: str, context: Context, plan: Plan) -> str:
+def with_advice(message: str, failed: FailedInput | None, context: Context, plan: Plan) -> str:
     """Add how to end the wait, if a single damaged input could explain a reducer's message.
 
     An outage of the whole store looks the same, so the user must check before deleting anything.
     """
-    found = _SOURCE.search(message)
-    if found is None or not _SIGN_OF_DAMAGE.search(message):
+    if failed is None or not failed.may_be_damaged:
         return message
-    index = int(found[1])
+    index = failed.source
     if index >= len(plan.sources):
         return f"{message}. {_IF_DAMAGED}: {_REPAIR}"
     deletion = _deletion(plan.sources[index])
@@ -66,10 +70,11 @@ def with_advice(message: str, context: Context, plan: Plan) -> str:
 
 def explain_failed_collection(error: StoreError, spec: RoundSpec) -> str | None:
     """Describe an update or base model whose header the store does not serve, or return None."""
-    found = _FAILED_READ.search(str(error))
-    if found is None:
+    if not isinstance(error, StoreUnreachable) or not _UNSERVED_CODES.fullmatch(error.code):
         return None
-    key = found["key"]
+    key = error.key
+    if not key:
+        return None
     base = spec.aggregation.base
     if base is not None and key == base.key:
         advice = _REPAIR
@@ -81,7 +86,8 @@ def explain_failed_collection(error: StoreError, spec: RoundSpec) -> str | None:
         )
     else:
         return None
-    return f"the store {found[0]}. {_IF_DAMAGED}: {advice}"
+    failure = f"failed to read {key!r} in bucket {error.bucket!r} ({error.code})"
+    return f"the store {failure}. {_IF_DAMAGED}: {advice}"
 
 
 def _deletion(update: Participant) -> str:

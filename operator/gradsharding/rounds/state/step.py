@@ -14,6 +14,7 @@ from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.state.outcome import Attempt
 from gradsharding.rounds.state.rejections import RejectedUpdate
 from gradsharding.store import ObjectInfo
+from gradsharding_reducer.invocation.failures import FailedInput
 from gradsharding_reducer.task import ReduceResult
 
 
@@ -23,9 +24,12 @@ class StoreTrouble(RoundFailed):
     ``reason`` and ``message`` are for a round that fails, and ``cause`` for one that waits.
     """
 
-    def __init__(self, reason: AnyReason, message: str, cause: str) -> None:
+    def __init__(
+        self, reason: AnyReason, message: str, cause: str, failed_input: FailedInput | None = None
+    ) -> None:
         super().__init__(reason, message)
         self.cause = cause
+        self.failed_input = failed_input
 
 
 @dataclass(frozen=True, slots=True)

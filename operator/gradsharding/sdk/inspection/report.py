@@ -109,6 +109,7 @@ class RoundSummary:
         secure: The roster and phases of secure aggregation, if the round uses it.
         discarded: Whether the round succeeded, but its model no longer counts because of
             `spec.discardedRounds`.
+        reason: The reason code with which `message` starts, if it is about a failure.
     """
 
     round: int
@@ -131,6 +132,7 @@ class RoundSummary:
     late_updates: Mapping[str, LateUpdate] = field(default_factory=dict)
     secure: SecureSummary | None = None
     discarded: bool = False
+    reason: str = ""
 
     @property
     def used(self) -> int:
@@ -195,6 +197,8 @@ class SeriesReport:
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding report --json` prints for a series."""
         document = asdict(self)
+        for summary in document["rounds"]:
+            del summary["reason"]  # the message has it
         ancestry = document["ancestry"]
         return document | {
             "rounds": [
@@ -519,7 +523,8 @@ class SeriesReader:
         if state != "Succeeded" and (damage := manifest_damage(self._output, summary.key)):
             self._warnings[summary.key] = str(damage)
         if manifest is not None and state != "Succeeded":
-            summary = replace(summary, message=f"{manifest.reason}: {manifest.message}")
+            message = f"{manifest.reason}: {manifest.message}"
+            summary = replace(summary, message=message, reason=manifest.reason)
         if state == "Open":
             awaited = dict.fromkeys(self._open_members(number), ABSENT)
             summary = replace(summary, members=tuple(awaited), clients=awaited)

@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store.credentials import credentials_for
 from gradsharding.store.endpoint import VIRTUAL_HOST, bucket_origin, in_region, parse_endpoint
 from gradsharding.store.s3.signing import UnsignedRequest, authorize, presign
@@ -215,7 +215,12 @@ class Transport:
         while True:
             region = state.region
             offset = state.clock_offset
-            response = self.sender.send(request, self.bucket, sign)
+            try:
+                response = self.sender.send(request, self.bucket, sign)
+            except StoreUnreachable as error:
+                if request.method == "GET":
+                    error.key = key
+                raise
             ambiguous |= response.follows_ambiguous_attempt
             if response.clock_offset is not None:
                 state.clock_offset = response.clock_offset

@@ -161,7 +161,7 @@ def bare_404_hint(cause: str) -> str:
 
 
 def unreachable_error(
-    origin: str, bucket: str, action: str, cause: str, route: str = ""
+    origin: str, bucket: str, action: str, cause: str, route: str = "", *, key: str = ""
 ) -> StoreUnreachable:
     """Build the error for a request that got no response, or only transient errors."""
     hint = _OTHER_SCHEME.get((origin.partition(":")[0], cause.partition(":")[0]), "")
@@ -169,11 +169,15 @@ def unreachable_error(
         hint = "the host of a Service is SERVICE.NAMESPACE.svc; "
     hint += bare_404_hint(cause)
     kind = NoWriteQuorum if cause == "SlowDownWrite" else StoreUnreachable
-    return kind(
+    error = kind(
         f"The store {origin} is unreachable or failed to {_purpose(action, bucket)} "
         f"({cause}): {hint}check the endpoint and that the store is running, then "
         f"retry.{route}"
     )
+    error.code = cause
+    error.bucket = bucket
+    error.key = key
+    return error
 
 
 def write_error(origin: str, bucket: str, action: str) -> WriteFailed:

@@ -12,7 +12,9 @@ def test_status_names_the_update_and_deleting_it_frees_the_round(world):
 
     def fail(operation, key):
         if operation in ("read", "read_first") and key == DAMAGED:
-            raise unreachable_error(bucket.origin, bucket.name, f"read {key!r}", "InternalError")
+            raise unreachable_error(
+                bucket.origin, bucket.name, f"read {key!r}", "InternalError", key=key
+            )
 
     world.operator()
     world.operators[-1].store.before = fail

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import sys
 import threading
@@ -157,3 +158,27 @@ def test_unusable_disk_names_its_remedies_and_works_after_a_repair(folder):
         detail = asyncio.run(run(server))
     for text in (str(scratch), "TMPDIR", "memoryMiB to 720"):
         assert text in detail
+
+
+@pytest.mark.parametrize("origin", ["http://127.0.0.1:9", "https://store.invalid"])
+@pytest.mark.parametrize(("share", "fitting"), [(0.4, 2), (0.7, 1), (5, 1)])
+def test_only_as_many_functions_start_as_fit_on_the_disk(folder, origin, share, fitting):
+    disk_mib = int(share * shutil.disk_usage(folder).free) >> 20
+    function = with_files(FunctionSpec(128, 60, 3, 3, (origin,)), disk_mib)
+    running = set()
+    counts = []
+
+    async def take_turn(platform, shard):
+        async with platform.turn("round"):
+            running.add(shard)
+            await asyncio.sleep(0)
+            counts.append(len(running))
+            assert len(running) < fitting or not platform.has_spare_capacity(0)
+            running.remove(shard)
+
+    async def run():
+        async with prepared(function, [folder]) as platform:
+            await asyncio.gather(*(take_turn(platform, shard) for shard in range(3)))
+
+    asyncio.run(run())
+    assert max(counts) == fitting

@@ -102,6 +102,15 @@ class TestRetries:
         with scripted(trouble, trouble, (200, b"body")) as bucket:
             assert bucket.get("x") == b"body"
 
+    def test_failed_read_carries_its_code_and_key(self):
+        with (
+            scripted(*[(500, error("InternalError"))] * 5) as bucket,
+            pytest.raises(StoreUnreachable) as caught,
+        ):
+            bucket.read_first("x", 8, "etag")
+        failure = caught.value
+        assert (failure.code, failure.bucket, failure.key) == ("InternalError", bucket.name, "x")
+
     def test_retries_are_bounded(self):
         with (
             scripted(*[(503, error("SlowDown"))] * 5) as bucket,
