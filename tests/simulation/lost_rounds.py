@@ -23,8 +23,13 @@ PUBLISHED_KEYS = re.compile(r"(\d+)/updates/\.secure/keys\.json")
 RECOVERY_SECONDS = 35
 """After an outage, a site may still have to end its backoff, and to train."""
 
-MAX_RENEWALS = 3
-"""Of the deadline of a round that enough sites have responded to."""
+FIRST_RENEWALS = 3
+
+
+def max_renewals(ledger, number):
+    """Return the renewals of a round that enough sites have responded to."""
+    skipped = max(0, number - 1 - ledger.before(number))
+    return FIRST_RENEWALS * 2**skipped
 
 
 def failure_in(ledger, key):
@@ -83,7 +88,8 @@ class LostRounds:
         responded = unusable | ledger.delivered(number) | self._with_keys(number)
         has_responses = bool(unusable) and len(responded) >= ledger.current_quorum
         share = 0.5 if world.series.secure else 1  # a secure round renews at half time
-        has_waited = world.attendance.deadlines_waited(number) >= share * (1 + MAX_RENEWALS)
+        deadlines = 1 + max_renewals(ledger, number)
+        has_waited = world.attendance.deadlines_waited(number) >= share * deadlines
         if has_responses and has_waited:
             return "the limit on renewals"
         return None

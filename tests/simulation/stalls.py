@@ -5,7 +5,7 @@ the series goes on. A round that fails also lets it go on: ``lost_rounds`` judge
 """
 
 from simulation.features import trainer_names
-from simulation.lost_rounds import MAX_RENEWALS, failure_in
+from simulation.lost_rounds import failure_in, max_renewals
 from simulation.scheduler import require
 
 SPARE_DEADLINES = 3
@@ -55,4 +55,5 @@ class Stalls:
         world = self._world
         deadline = world.spec["template"]["updates"]["deadlineSeconds"]
         training = max(site.training_seconds for site in world.sites.values())
-        return (1 + MAX_RENEWALS + SPARE_DEADLINES) * deadline + training
+        renewals = max_renewals(world.ledger, world.pointer.round)
+        return (1 + renewals + SPARE_DEADLINES) * deadline + training

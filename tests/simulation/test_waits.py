@@ -38,6 +38,32 @@ def test_round_that_enough_sites_have_answered_gives_up_on_a_member_that_left(st
     assert world.ledger.counted == [2]
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_skipped_rounds_lengthen_the_wait_for_a_member_that_is_away(start_real, restarts):
+    world = start_real(rounds=3, members=members("abc"))
+    world.sites["b"].empty_rounds = {1, 2, 3}
+    world.sites["c"].stop()
+    for _ in range(4):
+        world.scheduler.run(3.5 * LONG_DEADLINE_SECONDS)
+        if restarts:
+            world.start_runner()
+    world.start_site("c")
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [3]
+    assert sites_in(world, 3) == ["a", "c"]
+
+
+def test_success_shortens_the_wait_again(start_real):
+    world = start_real(rounds=4, members=members("abc"))
+    world.sites["c"].leave()
+    world.sites["b"].empty_rounds = {1, 3}
+    world.scheduler.run(9 * LONG_DEADLINE_SECONDS, lambda: world.ledger.counted)
+    world.scheduler.run(4.5 * LONG_DEADLINE_SECONDS)
+    assert world.pointer.round == 4
+    assert world.settle() is Reason.FINISHED
+    assert world.ledger.counted == [2, 4]
+
+
 def test_lowered_min_count_ends_the_wait_for_a_member_that_left(start_real):
     world = start_real(rounds=1)
     world.sites["b"].leave()
@@ -52,6 +78,16 @@ def test_quorum_that_fills_the_bucket_of_the_updates_closes_its_round(start_real
     world.outages.quota = 2
     assert world.settle() is Reason.FINISHED
     assert len(sites_in(world, 1)) == 2
+
+
+def test_quorum_waits_for_the_third_site_while_the_whole_store_is_nearly_full(start_real):
+    world = start_real(rounds=1, members=members("abc"), updates_bucket=UPDATES_BUCKET)
+    world.sites["c"].training_seconds = 20
+    world.run_until(lambda: len(world.ledger.stored_updates(1)) == 2)
+    world.outages.begin(Fault.NEARLY_FULL, 3 * LONG_DEADLINE_SECONDS)
+    world.scheduler.run(world.outages.seconds_left)
+    assert world.settle() is Reason.FINISHED
+    assert sites_in(world, 1) == ["a", "b", "c"]
 
 
 def reject_late_update_of_c(world):

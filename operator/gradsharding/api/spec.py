@@ -81,7 +81,8 @@ BEST_METRIC = "gradsharding.dev/best-metric"
 SAMPLE = "gradsharding.dev/sample"
 RESERVE = "gradsharding.dev/has-reserve"
 WIDENINGS = "gradsharding.dev/widenings"
-_ANNOTATED = ("best_metric", "sample", "has_reserve", "widenings")
+SKIPPED_BEFORE = "gradsharding.dev/skipped-before"
+_ANNOTATED = ("best_metric", "sample", "has_reserve", "widenings", "skipped_before")
 """The fields of a ``RoundSpec`` that come from these annotations, and enter no digest."""
 
 
@@ -122,6 +123,9 @@ class RoundSpec:
     waits instead of failing. It reaches a round in a cluster as the annotation ``RESERVE``."""
     widenings: int = field(default=0, compare=False)
     """The number of times that the sample grew after a missed quorum. Its annotation is ``WIDENINGS``."""
+    skipped_before: int = field(default=0, compare=False)
+    """The number of rounds that its series has skipped since the last success, each of which makes
+    the round wait longer for silent members. Its annotation is ``SKIPPED_BEFORE``."""
 
     @property
     def prefixes(self) -> tuple[str, ...]:
@@ -251,7 +255,8 @@ def parse_round(document: object) -> RoundSpec:
         best_metric=_annotation(manifest.mapping("metadata"), BEST_METRIC),
         sample=annotated_sample(manifest.mapping("metadata")),
         has_reserve=_annotation(manifest.mapping("metadata"), RESERVE) == "true",
-        widenings=_widenings(manifest.mapping("metadata")),
+        widenings=_annotated_count(manifest.mapping("metadata"), WIDENINGS),
+        skipped_before=_annotated_count(manifest.mapping("metadata"), SKIPPED_BEFORE),
     )
 
 
@@ -261,9 +266,9 @@ def annotated_sample(metadata: Mapping[str, Any]) -> tuple[str, ...] | None:
     return None if text is None else tuple(text.split())
 
 
-def _widenings(metadata: Mapping[str, Any]) -> int:
+def _annotated_count(metadata: Mapping[str, Any], key: str) -> int:
     try:
-        return int(_annotation(metadata, WIDENINGS) or 0)
+        return max(0, int(_annotation(metadata, key) or 0))
     except ValueError:
         return 0
 

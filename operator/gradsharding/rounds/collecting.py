@@ -216,7 +216,7 @@ class Collection:
                 self.timer.note_outage(begun - self._write_probe.unnoticed_seconds)
                 raise
             self._write_probe.tolerate(error)
-            self.timer.extend_once()
+            self.timer.extend_within_limit(self._write_probe.unnoticed_seconds)
 
     def _has_all_updates(self, collected: Collected) -> bool:
         """Return whether no site needs to write. The updates may have used up their bucket's quota."""
@@ -230,12 +230,14 @@ class Collection:
     def _can_do_without_updates(self, collected: Collected) -> bool:
         """Return whether closing could succeed although the updates' bucket takes no more.
 
-        A bucket that the model shares has no room for that either, so waiting costs nothing.
+        If the model has no room either, the round needs a repair anyway, so waiting costs nothing.
         """
         context = self.context
         if context.updates.name == context.output.name or self._has_survivors:
             return False
-        return len(collected.accepted) >= context.spec.least_updates
+        if len(collected.accepted) < context.spec.least_updates:
+            return False
+        return self._write_probe.output_has_room(collected)
 
     @property
     def _has_survivors(self) -> bool:
@@ -334,7 +336,7 @@ class Collection:
         is_overdue = self.timer.renewals > 0 or self.context.spec.widenings > 1
         if silence is None or not is_overdue:
             return step
-        return replace(step, blocker=silence.blocker(step.message, self.timer.limited_renewals))
+        return replace(step, blocker=silence.blocker(step.message, self.timer.renewals_left))
 
     def _secure_silence(self, exchange: SecureCollection) -> Silence | None:
         return secure_silence(self.context.spec, self._listed_members or (), exchange.silence)

@@ -7,7 +7,7 @@ Nothing else moves it: a round and its runner report what happened, and read the
   has just started, if its clock has jumped, or if it was frozen until after the deadline.
 - After a step back of the clock, no more than the round's full time is left.
 - A series may renew the deadline for silent members: see ``rounds/collection/silence.py``.
-- A round that has its quorum gives a full bucket of updates one more deadline, and no longer.
+- A round that has its quorum gives a full bucket of updates at most one more deadline.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from math import inf
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.rounds.collection.silence import MAX_LIMITED_RENEWALS, Silence
+from gradsharding.rounds.collection.silence import Silence, renewal_limit
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.secure.exchange import SecureCollection
 from gradsharding.rounds.state.deadline import Deadline
@@ -87,9 +87,9 @@ class CollectionTimer:
         return self._deadline.renewals
 
     @property
-    def limited_renewals(self) -> int:
-        """The number of those that count toward ``MAX_LIMITED_RENEWALS``."""
-        return self._deadline.limited_renewals
+    def renewals_left(self) -> int:
+        """The number of further deadlines that a limited wait may take."""
+        return max(0, renewal_limit(self._spec) - self._deadline.limited_renewals)
 
     @property
     def has_news(self) -> bool:
@@ -162,15 +162,15 @@ class CollectionTimer:
 
     def renew(self, silence: Silence) -> bool:
         """Give silent members another deadline. Returns False if they have had their last."""
-        if silence.is_limited and self.limited_renewals >= MAX_LIMITED_RENEWALS:
+        if silence.is_limited and not self.renewals_left:
             return False
         self._deadline.renew(self._measure(), is_limited=silence.is_limited)
         self._hung_seconds = 0.0
         return True
 
-    def extend_once(self) -> None:
-        """Give the other sites of a round that has its quorum one more deadline in all."""
-        self._deadline.extend_to(self._seconds)
+    def extend_within_limit(self, seconds: float) -> None:
+        """Give the other sites of a round that has its quorum more time: one deadline in all."""
+        self._deadline.extend_up_to(seconds, self._seconds)
 
     def suspend(self, listing: Listing) -> None:
         """Forget the deadlines, which begin again when the round resumes. Raises StoreError."""

@@ -97,6 +97,7 @@ def start_round(
         spec,
         has_reserve=has_reserve(series, written, expired),
         widenings=count_widenings(series, written, tries, expired),
+        skipped_before=sum(before is None or skipped > before for skipped in progress.skipped),
     )
 
 

@@ -10,11 +10,12 @@ from support.round_kit import PREFIX, Clock, make_round, run, spec, tensors, upl
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
+from gradsharding.api.spec import SKIPPED_BEFORE, parse_round
 from gradsharding.documents.sit_out import notice_for
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collected import Attendance, Collected, Rejection
 from gradsharding.rounds.collection.eligibility import Lateness
-from gradsharding.rounds.collection.silence import Silence, find_silence
+from gradsharding.rounds.collection.silence import Silence, find_silence, renewal_limit
 from gradsharding.rounds.state.step import Calls
 from gradsharding.secure.phases import Phase, message_key
 from gradsharding.secure.roster import default_threshold
@@ -192,6 +193,17 @@ def test_earlier_outage_does_not_use_up_the_limited_renewals(bucket, clock):
     assert count_renewals(new_round, clock) == inf
     respond(bucket, a="update", b="notice")
     assert count_renewals(new_round, clock) == 3
+
+
+@pytest.mark.parametrize(
+    ("annotation", "limit"), [("1", 6), ("2", 12), ("999999", 3072), ("-1", 3), ("many", 3)]
+)
+def test_each_skipped_round_doubles_the_limit(annotation, limit):
+    document = spec().to_manifest()
+    document["metadata"]["annotations"] = {SKIPPED_BEFORE: annotation}
+    annotated = parse_round(document)
+    assert renewal_limit(annotated) == limit
+    assert annotated.digest() == spec().digest()
 
 
 def test_rejected_late_update_limits_the_wait_for_its_member():

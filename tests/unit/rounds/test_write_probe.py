@@ -188,6 +188,43 @@ def test_repair_within_that_deadline_admits_the_other_sites(bucket):
     assert (step.blocker, step.deadline) == (None, round_.collection.started + 120)
 
 
+def test_each_refusal_adds_a_quarter_up_to_one_deadline(bucket):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab", updates_deadlineSeconds=600)
+    Parts(updates).error = FULL
+    started = clock.now
+    deadlines = set()
+    while (step := round_.reconcile(Calls())).phase is RoundPhase.COLLECTING:
+        deadlines.add(step.deadline - started)
+        clock.now += step.delay
+    assert deadlines == {600, 750, 900, 1050, 1200}
+    assert not unfinished_keys(updates)
+    assert unfinished_keys(bucket) == [round_.context.keys.output]
+
+
+@pytest.mark.parametrize("error", [FULL, WriteFailed("500")])
+def test_quorum_waits_while_the_output_has_no_room_either(bucket, error):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab")
+    Parts(updates).error = FULL
+    output_parts = Parts(bucket)
+    output_parts.error = error
+    for seconds in (60, 3600):
+        clock.now += seconds
+        with pytest.raises(StoreNotWritable):
+            round_.reconcile(Calls())
+    assert not unfinished_keys(bucket)
+    output_parts.error = None
+    clock.now += round_.reconcile(Calls()).until - clock.now
+    assert round_.reconcile(Calls()).phase is RoundPhase.REDUCING
+
+
+def test_denied_probe_of_the_output_does_not_hold_the_quorum(bucket):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab")
+    Parts(updates).error = FULL
+    Parts(bucket).error = StoreRefused("", "AccessDenied")
+    clock.now += 120
+    assert round_.reconcile(Calls()).phase is RoundPhase.REDUCING
+
+
 def test_secure_round_needs_no_room_for_an_update_once_it_has_its_survivors(bucket):
     roster = make_roster("abcd")
     sites = Sites(bucket, roster)

@@ -11,6 +11,7 @@ from gradsharding.api.spec import (
     BEST_METRIC,
     RESERVE,
     SAMPLE,
+    SKIPPED_BEFORE,
     WIDENINGS,
     RoundSpec,
     annotated_sample,
@@ -192,6 +193,8 @@ def round_body(
         annotations[RESERVE] = "true"
     if start is not None and start.widenings:
         annotations[WIDENINGS] = str(start.widenings)
+    if start is not None and start.skipped_before:
+        annotations[SKIPPED_BEFORE] = str(start.skipped_before)
     if series.awaits_silent:
         annotations[ON_SILENT_MEMBERS] = WAIT
     if series.pointer is not None:

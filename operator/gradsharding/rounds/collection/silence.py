@@ -6,6 +6,7 @@ its response, so it is not silent.
 While fewer than ``minCount`` sites have responded, an outage that the runner cannot see may be the
 cause, so the wait has no limit. Once that many have, the sites that are present could fill the next
 round's quorum. A member that has left for good must not keep them idle, so the wait is limited.
+If rounds keep being skipped, the present sites evidently fill no quorum, so the limit grows.
 """
 
 from collections.abc import Sequence
@@ -22,7 +23,8 @@ from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members
 from gradsharding.secure.roster import MIN_MEMBERS
 
-MAX_LIMITED_RENEWALS = 3
+_FIRST_LIMIT = 3
+_MAX_DOUBLINGS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,21 +37,26 @@ class Silence:
     remedy: str = "lower minCount"
     """The edit that lets the series go on without the silent sites."""
 
-    def blocker(self, progress: str, limited_renewals: int) -> Blocker:
+    def blocker(self, progress: str, renewals_left: int) -> Blocker:
         """Explain a renewed deadline, given the round's usual status message."""
         who = f"these members are silent: {describe_members(self.names)}"
         if not self.names:
             who = "too few sites have sent anything"
         limit = ""
         if self.is_limited:
-            left = max(0, MAX_LIMITED_RENEWALS - limited_renewals)
-            limit = f"Enough sites for a later round have responded (renewals left: {left}). "
+            left = f"renewals left: {renewals_left}"
+            limit = f"Enough sites for a later round have responded ({left}). "
         message = (
             f"the round keeps its updates and has a new deadline, because {who}. {limit}Check the "
             f"sites and their route to the store. If they have left, {self.remedy}. To give the "
             f"round up, set spec.onSilentMembers to Fail ({progress})"
         )
         return Blocker(Reason.MEMBERS_SILENT, message)
+
+
+def renewal_limit(spec: RoundSpec) -> int:
+    """Return the number of deadlines that a limited wait may add to a round."""
+    return _FIRST_LIMIT << min(spec.skipped_before, _MAX_DOUBLINGS)
 
 
 def find_silence(limits: UpdatesSpec, collected: Collected) -> Silence | None:

@@ -7,8 +7,6 @@ Healthy rounds wait too, so the periodic probes are small. Only before the round
 does it write as much as a site sends at once.
 """
 
-import logging
-from contextlib import suppress
 from dataclasses import replace
 from math import inf
 
@@ -17,12 +15,11 @@ from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
+from gradsharding.rounds.rules.probe_uploads import ProbeUploads
 from gradsharding.rounds.rules.stuck_updates import StuckUpdates
 from gradsharding.rounds.state.step import Step
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding_reducer.task import stored_bytes
-
-_log = logging.getLogger("gradsharding.store.preflight")  # the CLI displays this one
 
 _PROBES_PER_DEADLINE = 4
 _MIN_INTERVAL_SECONDS = 10.0
@@ -41,16 +38,6 @@ _RETRY_SECONDS = 60.0
 """The time in which a waiting site notices a repair and uploads: twice its longest pause."""
 
 _F32_BYTES = 4
-_DENIED_CODES = ("AccessDenied", "HTTP403")
-
-_Identity = tuple[str, str, str]
-"""An origin, a bucket and an access key."""
-
-_denied_aborts: dict[_Identity, tuple[str, str]] = {}
-"""The key and ID of the upload that each identity could not abort, and so stopped probing. It
-outlasts a round, or each round of a series would leave another upload behind."""
-
-_warned: set[_Identity] = set()
 
 
 class WriteProbe:
@@ -69,11 +56,12 @@ class WriteProbe:
         self._is_overdue = False
         self._stuck_updates = StuckUpdates(context)
         self._blocker: Blocker | None = None
-        self._may_have_leftovers = True  # an earlier process may have died during a probe
         # Not the output's own key: a round cannot finish before it has aborted the uploads there.
-        self._key = f"{context.keys.folder}write-check"
+        key = f"{context.keys.folder}write-check"
+        self._output = ProbeUploads(context.output, key, context.monotonic)
         if context.updates.name != context.output.name:
-            self._key = f"{context.spec.updates.prefix}.write-check"
+            key = f"{context.spec.updates.prefix}.write-check"
+        self._updates = ProbeUploads(context.updates, key, context.monotonic)
 
     @property
     def is_due(self) -> bool:
@@ -103,11 +91,11 @@ class WriteProbe:
     def check(self, collected: Collected | None, *, expects_updates: bool) -> None:
         """Probe the store. Raises StoreNotWritable or StoreUnreachable."""
         try:
-            self._retry_denied_abort()
-            self._abort_leftovers()
-            self._probe(self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES)
+            self._updates.abort_earlier()
+            size = self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES
+            self._probe(self._updates, size)
             self._is_overdue |= self._context.clock() >= self._closing
-            if self._is_overdue and expects_updates and self._identity() not in _denied_aborts:
+            if self._is_overdue and expects_updates and self._updates.may_abort:
                 self._stuck_updates.check(collected)
         except (StoreNotWritable, StoreUnreachable):
             self._stuck_updates.reset_backoff()
@@ -116,6 +104,17 @@ class WriteProbe:
             pass  # this process's permissions, or its gateway's limits, say nothing about the sites
         self._blocker = None
         self._schedule_next()
+
+    def output_has_room(self, collected: Collected) -> bool:
+        """Return whether the output's bucket takes a write of the size that ``check`` tries."""
+        try:
+            self._output.abort_earlier()
+            self._probe(self._output, self._update_bytes(collected))
+        except (StoreNotWritable, StoreUnreachable):
+            return False
+        except StoreRefused:
+            pass  # it says nothing about the functions
+        return True
 
     def tolerate(self, error: StoreError) -> None:
         """Only report the error of ``check``, because the round can close without more updates."""
@@ -131,10 +130,6 @@ class WriteProbe:
         self._due = inf
         self._needs_last_probe = False
 
-    def _identity(self) -> _Identity:
-        bucket = self._context.updates
-        return bucket.origin, bucket.name, bucket.signing_credentials().access_key
-
     def _update_bytes(self, collected: Collected | None) -> int:
         """Estimate an update's size. Too high an estimate would stop a round that has room."""
         spec = self._context.spec
@@ -146,65 +141,15 @@ class WriteProbe:
             return stored_bytes(spec.output.patch.lower(), stored.size // _F32_BYTES)
         return min([stored.size, *sizes])
 
-    def _probe(self, update_bytes: int) -> None:
+    def _probe(self, uploads: ProbeUploads, update_bytes: int) -> None:
         try:
-            seconds = self._write(min(update_bytes, _SMALL_BYTES))
+            seconds = uploads.write(min(update_bytes, _SMALL_BYTES))
             bytes_in_time = int(_SMALL_BYTES * _MAX_SECONDS / seconds) if seconds else _MAX_BYTES
             size = min(update_bytes, bytes_in_time, _MAX_BYTES)
             if size > _SMALL_BYTES and self._context.clock() >= self._closing:
-                self._write(size)
+                uploads.write(size)
         except WriteFailed:
             raise
         except StoreUnreachable:
             # This process's own link may be too slow for its gateway, which must not hold the round.
-            self._write(1)
-
-    def _write(self, size: int) -> float:
-        """Write and discard a part, and return the seconds that the part took."""
-        if self._identity() in _denied_aborts:
-            return 0.0
-        context = self._context
-        upload = context.updates.create_upload(self._key)
-        try:
-            begun = context.monotonic()
-            context.updates.put_part(self._key, upload, 1, bytes(size))
-            return context.monotonic() - begun
-        finally:
-            self._abort(upload)
-
-    def _retry_denied_abort(self) -> None:
-        """Resume the probes if the denial has passed, as after a gateway's fault or a new policy."""
-        identity = self._identity()
-        if (denied := _denied_aborts.get(identity)) is None:
-            return
-        key, upload = denied
-        with suppress(StoreError):
-            self._context.updates.abort_upload(key, upload)
-            _denied_aborts.pop(identity, None)
-
-    def _abort_leftovers(self) -> None:
-        if not self._may_have_leftovers or self._identity() in _denied_aborts:
-            return
-        self._may_have_leftovers = False
-        with suppress(StoreError):
-            for upload in self._context.updates.list_uploads(self._key):
-                self._abort(upload)
-
-    def _abort(self, upload: str) -> None:
-        try:
-            self._context.updates.abort_upload(self._key, upload)
-        except StoreError as error:
-            self._may_have_leftovers = True
-            if isinstance(error, StoreRefused) and error.code in _DENIED_CODES:
-                self._stop_probing(upload, error)
-
-    def _stop_probing(self, upload: str, error: StoreRefused) -> None:
-        identity = self._identity()
-        _denied_aborts.setdefault(identity, (self._key, upload))
-        if identity not in _warned:
-            _warned.add(identity)
-            _log.warning(
-                "rounds no longer test whether the store is full, because each test would leave an "
-                "unfinished upload. The tests resume once you grant s3:AbortMultipartUpload. %s",
-                error,
-            )
+            uploads.write(1)

@@ -103,9 +103,10 @@ class Deadline:
         """Add a time in which no site could upload."""
         self._time = replace(self._time, outage_seconds=self._time.outage_seconds + seconds)
 
-    def extend_to(self, seconds: float) -> None:
-        """Raise the sum of the extensions to ``seconds``. Repeating the call changes nothing."""
-        self._time = replace(self._time, outage_seconds=max(self._time.outage_seconds, seconds))
+    def extend_up_to(self, seconds: float, limit: float) -> None:
+        """Add as much of ``seconds`` as keeps the sum of the extensions within ``limit``."""
+        left = max(0.0, limit - self._time.outage_seconds)
+        self.extend(min(seconds, left))
 
     def load(self, listing: Listing) -> None:
         """Adopt the deadline that an earlier process has stored, if any."""

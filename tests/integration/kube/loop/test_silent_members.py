@@ -1,5 +1,7 @@
 """A series that waits for silent members, run by the real operator."""
 
+import re
+
 from support.member_series import UPDATES, members
 from support.operator_series import Training
 from support.round_kit import tensors, upload
@@ -29,6 +31,20 @@ def test_round_waits_until_its_members_deliver_or_the_policy_changes(world, eage
     status = training.get()["status"]
     assert (status["succeeded"], status["skipped"]) == (1, 1)
     assert training.created() == ["digits-1", "digits-2"]
+
+
+def test_round_after_a_skipped_one_has_twice_the_renewals(world, eager):
+    training = start(world, members=members("123"), rounds=2, onRoundFailure="Skip")
+    for number in (1, 2):
+        prefix = f"digits/{number}/updates/"
+        upload(world.bucket, "1.safetensors", tensors(1), prefix=prefix)
+        world.bucket.put(f"{prefix}2.safetensors", b"damaged")
+
+    def has_more_than_three():
+        return re.search("renewals left: [45]", str(training.get().get("status")))
+
+    world.cluster.wait(has_more_than_three, "a longer wait")
+    assert training.pointer().round == 2
 
 
 def test_jump_of_the_clock_renews_the_deadline_under_any_policy(world, eager):
