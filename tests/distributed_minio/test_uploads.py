@@ -1,12 +1,14 @@
 """An upload that began without server 4 is stuck once server 3 is down. An outage costs no part."""
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import numpy as np
 import pytest
 from support import patch_kit
-from support.distributed_minio import KEYS
+from support.distributed_minio import KEYS, PATIENCE_SECONDS
+from support.e2e.waiting import wait_for
 from support.round_kit import NO_PAUSES, OUTPUT
 
 from gradsharding.client import RetryPolicy, Store, UrlAccess, upload
@@ -31,6 +33,18 @@ QUICK = RetryPolicy(tries=3, max_pause=1.0)
 
 def connect(endpoint, name):
     return S3Bucket.connect(endpoint, name, "us-east-1", static(*KEYS), retry_policy=QUICK)
+
+
+def await_writes(minio, name, servers):
+    """Wait until these servers use each other's drives, which their health does not show."""
+
+    def writes(server):
+        with suppress(StoreUnreachable):
+            bucket = connect(minio.endpoint_of(server), name)
+            bucket.put_part("ready", bucket.create_upload("ready"), 1, b"x")
+            return True
+
+    wait_for("writes through each server", lambda: all(map(writes, servers)), PATIENCE_SECONDS)
 
 
 def strand_uploads(minio):
@@ -96,12 +110,14 @@ def test_sites_keep_their_parts_in_an_outage_and_replace_a_stuck_upload(minio):
         with pytest.raises(StoreUnreachable):
             upload(UPDATE, access, key, num_examples=1)
     minio.start(3)
+    await_writes(minio, name, [1, 2, 3])
     for key, access in sites:
         sent = upload(UPDATE, access, key, num_examples=1)
         assert sent.bytes_sent == sent.bytes - 16 * MIB
 
     sites = begin("stuck/")
     strand_uploads(minio)
+    await_writes(minio, name, [1, 2, 4])
     bucket = connect(minio.endpoint_of(1), name)
     for key, access in sites:
         (stuck,) = bucket.list_uploads(key)
