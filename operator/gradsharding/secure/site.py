@@ -25,8 +25,9 @@ class SiteRound:
     """Turns each published object into the site's next message.
 
     Each step runs once, in order. A violation raises ProtocolError, or LeftOut if a phase closed
-    without this site, and no step runs after an error. Of all objects for the same series and round,
-    the caller may let only one go beyond ``keys``: the site could confirm two sets of survivors.
+    without this object's message, and no step runs after an error. Of all objects for the same series
+    and round, the caller may let only one go beyond ``keys``: the site could confirm two sets of
+    survivors.
     """
 
     def __init__(self, identity: Identity, roster: Roster, round: int, member: str) -> None:  # noqa: A002
@@ -144,12 +145,15 @@ class SiteRound:
             raise LeftOut(
                 f"{phase} of round {self._transcript.round} closed without {self._member}"
             )
-        if self._transcript.piece(phase, self._member, 0, len(self._sent)) != self._sent:
-            raise ProtocolError(
-                f"the published {phase} message of {self._member} is not the one that this process "
-                "sent: unless the site has just restarted, check that no other process uses its "
-                "identity"
-            )
+        if self._transcript.piece(phase, self._member, 0, len(self._sent)) == self._sent:
+            return
+        mismatch = (
+            f"the published {phase} message of {self._member} is not the one that this process sent"
+        )
+        advice = "check that no other process uses its identity"
+        if phase is Phase.KEYS:  # it can close between a restart and the arrival of the new keys
+            raise LeftOut(f"{mismatch} (unless the site has just restarted, {advice})")
+        raise ProtocolError(f"{mismatch}: {advice}")
 
     def _sign(self, body: bytes) -> bytes:
         self._sent = body

@@ -168,6 +168,22 @@ def put_bytes(store: Access, key: str, body: bytes, until: float = inf) -> None:
     store.ask(f"write {key!r}", "PUT", key, signed=signed, body=body, until=until)
 
 
+def put_bytes_if_absent(store: Access, key: str, body: bytes, until: float = inf) -> bool:
+    """Write a small object like ``put_bytes``, unless it exists. Return whether it was written."""
+    signed = content_md5(body) if store.can_sign else {}
+    response = store.ask(
+        f"write {key!r}",
+        "PUT",
+        key,
+        signed=signed,
+        headers=IF_ABSENT,
+        body=body,
+        accept=(200, 204, 412),
+        until=until,
+    )
+    return response.status != 412
+
+
 def if_unchanged(etag: str) -> list[dict[str, str]]:
     """List the conditions to try in turn, to replace only the object with this ETag."""
     # Ceph RGW matches an ETag on PUT only without its quotes.

@@ -10,7 +10,12 @@ from math import inf
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.connection.access import Access
-from gradsharding.client.connection.operations import IgnoreDenied, put_bytes, read_if_exists
+from gradsharding.client.connection.operations import (
+    IgnoreDenied,
+    put_bytes,
+    put_bytes_if_absent,
+    read_if_exists,
+)
 from gradsharding.client.connection.url_access import URLS_EXPIRED
 from gradsharding.client.errors import TooLate
 from gradsharding.client.secure.dropout_notice import is_collecting
@@ -38,6 +43,8 @@ _MAX_PAUSE = 2.0
 _BACKOFF = 0.1
 """Between reads of an open phase, a site pauses for a tenth of the time that it has waited."""
 _READS_PER_POINTER = 4
+_READS_PER_RESEND = 15 * _READS_PER_POINTER
+"""At most two minutes of pauses. A resend thus follows a check that the round still collects."""
 _LONGEST_PHASE_SECONDS = 60.0
 _JOIN_SECONDS = 2.0
 """How long ``join`` waits for a request of the thread. A silent store must not delay an exit."""
@@ -197,12 +204,28 @@ class EnteredRound:
                     if published := read_published(self._store, self.pointer, phase, until):
                         return published
                     raise
+            if phase is Phase.KEYS and reads % _READS_PER_RESEND == 0:
+                self._resend_keys_if_lost()
             pause = min(max((time.monotonic() - started) * _BACKOFF, _MIN_PAUSE), self._max_pause)
             if self.is_closed or self._stop.wait(pause):
                 break
         if self.is_closed:
             raise TooLate(f"this site has left round {self.pointer.round}: wait for the next round")
         raise _Stopped
+
+    def _resend_keys_if_lost(self) -> None:
+        """A bucket that was restored from a backup may lack the message, and Keys may wait for it.
+
+        An invited site cannot read its message to find out. The write is conditional, because it
+        must not replace the keys of a process that has taken this one's place.
+        """
+        if self.is_closed:
+            return
+        store = self._store.other(self.pointer.bucket)
+        key = message_key(self.pointer.prefix, Phase.KEYS, self._member)
+        with suppress(StoreError):  # the message is probably there, so this must not end the wait
+            if put_bytes_if_absent(store, key, self._messages[Phase.KEYS], until=0.0):
+                log.info("round %d: sent the lost Keys message again", self.pointer.round)
 
     def _require_collecting(self, until: float) -> None:
         number = self.pointer.round

@@ -10,7 +10,7 @@ from support.secure_sites import BASE, STEPS, eventually, trained
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client.errors import TooLate
 from gradsharding.client.secure.ledger import Ledger
-from gradsharding.secure.phases import Phase, ProtocolError
+from gradsharding.secure.phases import Phase, ProtocolError, message_key
 
 
 def restart(board, name):
@@ -31,6 +31,47 @@ def test_site_that_restarts_before_the_key_exchange_completes_the_round(board):
     board.run()
     weights = [board.roster.weight_of(name) for name in STEPS]
     assert np.allclose(board.mean(), np.average(list(STEPS.values()), weights=weights))
+
+
+def test_site_whose_earlier_keys_were_published_is_too_late(board):
+    board.join("abc")
+    board.fetch("d")
+    published = board.forge(board.messages())
+    board.sites["d"].close()
+    restart(board, "d")
+    board.show(Phase.KEYS, published, to="d")
+    with pytest.raises(TooLate):
+        board.sites["d"].upload(trained("d"))
+    assert board.written("d") == [Phase.KEYS]
+    board.start(2)
+    assert board.wait("d").round == 2
+
+
+def test_site_sends_lost_keys_again(board):
+    board.bucket.store.before = lambda _operation, _key: None  # do not slow the polls down
+    board.fetch("d")
+    keys = board.messages("d")
+    board.bucket.delete([message_key(board.prefix, Phase.KEYS, "d")])
+    assert board.messages("d") == keys
+    board.join()
+    board.run()
+    assert set(board.transcript.survivors) == set(STEPS)
+
+
+def test_resending_never_replaces_the_keys_of_a_later_process(board):
+    board.fetch("d")
+    board.messages("d")
+    key = message_key(board.prefix, Phase.KEYS, "d")
+    board.bucket.put(key, b"later keys")
+    writes = []
+
+    def count_writes(operation, written):
+        if (operation, written) == ("http PUT", key):
+            writes.append(written)
+
+    board.bucket.store.before = count_writes
+    eventually(lambda: len(writes) >= 2)  # the second shows that the first has ended
+    assert board.stored(Phase.KEYS, "d") == b"later keys"
 
 
 def test_hiding_the_published_keys_does_not_lead_back_into_the_round(board):
