@@ -322,7 +322,7 @@ spec:
                   fieldPath: .compression
                 - rule: >-
                     !has(self.secureAggregation) || self.onRoundFailure != 'Retry'
-                  message: must not be Retry with secureAggregation, because a site enters each round only once
+                  message: must not be Retry with secureAggregation, because a round exchanges its keys only once
                   fieldPath: .onRoundFailure
                 - rule: >-
                     !has(self.secureAggregation) || !has(self.trainerSettings) ||
@@ -634,7 +634,8 @@ spec:
                   description: >-
                     onSilentMembers is the policy for a round that misses its quorum only because sites have sent nothing.
                     Wait keeps its updates and gives it a new deadline, as often as needed, but only three times once
-                    minCount sites have responded. Fail leaves it to onRoundFailure.
+                    minCount sites have responded. Each round skipped since the last success doubles that limit.
+                    Fail leaves it to onRoundFailure.
                     A change also applies to the open round. Unset means Fail.
                   enum: [Fail, Wait]
                 retries:

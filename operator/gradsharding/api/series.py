@@ -122,7 +122,7 @@ SECURE_NEEDS = (
     "requires spec.members, spec.initialModel and spec.pointer, from which sites learn the roster "
     "and the model"
 )
-NO_RETRY = "must not be Retry with secureAggregation, because a site enters each round only once"
+NO_RETRY = "must not be Retry with secureAggregation, because a round exchanges its keys only once"
 USE_HISTORY = "must not be set: use spec.history to limit how many finished rounds are kept"
 
 STAYS_DISCARDED = "must keep its entries, because a discarded model never counts again"
