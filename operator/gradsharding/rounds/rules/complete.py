@@ -157,7 +157,7 @@ class Completing:
             return Step(RoundPhase.COMPLETING)
         key, upload, replaces, _ = following
         is_first = key == next(iter(plan.uploads))
-        if len(plan.uploads) > 1 and is_first and self._wrong_parts(revision):
+        if len(plan.uploads) > 1 and is_first and self._has_lost_parts(revision, key):
             # Completion is irreversible, so check the parts of all outputs before the first.
             return self._discard_records(observation, revision, key)
         etags = {part: etag for _, part, etag in _recorded(revision, key)}
@@ -311,6 +311,14 @@ class Completing:
         """
         keys = self._context.keys
         return any(self._context.output.stat(key) for key in (keys.plan(later), keys.output))
+
+    def _has_lost_parts(self, revision: Revision, key: str) -> bool:
+        """Check the parts of all outputs. Raises StoreError if new uploads fail."""
+        if not self._wrong_parts(revision):
+            return False
+        # While it lacks a write quorum, MinIO can omit parts from a listing with status 200.
+        check_new_upload(self._context.output, key)
+        return bool(self._wrong_parts(revision))
 
     def _wrong_parts(self, revision: Revision) -> set[int] | None:
         """Return the numbers of parts whose recorded ETag the store lacks, in any output.

@@ -5,6 +5,7 @@ from contextlib import suppress
 from math import inf
 
 import pytest
+from support import patch_kit
 from support.inline_platform import InlinePlatform
 from support.lost_quorum import LostQuorum
 from support.round_kit import (
@@ -15,6 +16,7 @@ from support.round_kit import (
     Clock,
     assert_mean,
     make_round,
+    run,
     spec,
     tensors,
     upload,
@@ -92,10 +94,10 @@ class Run:
 
 
 def strand(minio, *, revisions=1, seconds=inf):
-    def disturb(run, revision):
-        if run.clock.now >= seconds:
+    def disturb(attempt, revision):
+        if attempt.clock.now >= seconds:
             minio.stuck.clear()
-        elif revision <= revisions and run.revisions == revision:
+        elif revision <= revisions and attempt.revisions == revision:
             minio.strand_open_uploads()
 
     return disturb
@@ -104,49 +106,75 @@ def strand(minio, *, revisions=1, seconds=inf):
 @pytest.mark.parametrize("awaits_store", [True, False])
 @pytest.mark.parametrize("finished_shards", [1, 2], ids=["part", "Complete"])
 def test_stuck_output_is_replaced(store, bucket, minio, awaits_store, finished_shards):
-    def disturb(run, revision):
+    def disturb(attempt, revision):
         if not minio.stuck:
             minio.strand_open_uploads()
 
-    run = Run(bucket, minio, disturb, awaits_store=awaits_store, finished_shards=finished_shards)
+    attempt = Run(
+        bucket, minio, disturb, awaits_store=awaits_store, finished_shards=finished_shards
+    )
     assert_mean(bucket, UPDATES)
-    assert run.revisions == 2
+    assert attempt.revisions == 2
     assert store.content(bucket.name).uploads == {}
-    assert all(OUTPUT in message for _, message in run.blockers)
+    assert all(OUTPUT in message for _, message in attempt.blockers)
 
 
 @pytest.mark.parametrize("finished_shards", [1, 2], ids=["part", "Complete"])
 def test_outage_costs_no_finished_shard(bucket, minio, finished_shards):
-    def disturb(run, _revision):
-        minio.is_outage = run.clock.now < 1000
+    def disturb(attempt, _revision):
+        minio.is_outage = attempt.clock.now < 1000
 
-    run = Run(bucket, minio, disturb, finished_shards=finished_shards)
+    attempt = Run(bucket, minio, disturb, finished_shards=finished_shards)
     assert_mean(bucket, UPDATES)
-    assert run.clock.now >= 1000
-    assert run.computed == [(1, 0), (1, 1)]
+    assert attempt.clock.now >= 1000
+    assert attempt.computed == [(1, 0), (1, 1)]
+
+
+def test_parts_that_an_outage_hides_are_not_computed_again(store, bucket, minio, platform):
+    patch_kit.fill(bucket)
+    round_ = make_round(bucket, wait=False, spec=patch_kit.patch_spec())
+    list_parts = bucket.list_parts
+    pauses = []
+
+    def begin_outage(operation, key):
+        if (operation, key) == ("put_new", round_.context.keys.outcome(1)):
+            minio.is_outage = True
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+        minio.is_outage = len(pauses) < 5
+
+    store.after = begin_outage
+    bucket.list_parts = lambda *upload: {} if minio.is_outage else list_parts(*upload)
+    assert run(round_, platform, sleep=sleep).succeeded
+    assert len(pauses) == 5
+    shards = [task.shard for task in platform.tasks]
+    assert len(shards) == len(set(shards))
 
 
 def test_functions_that_are_cut_off_cost_no_finished_shard(bucket, minio):
-    def disturb(run, _revision):
-        run.is_cut_off = run.clock.now < 1000
+    def disturb(attempt, _revision):
+        attempt.is_cut_off = attempt.clock.now < 1000
 
     assert Run(bucket, minio, disturb).computed == [(1, 0), (1, 1)]
     assert_mean(bucket, UPDATES)
 
 
 def test_restart_of_a_server_costs_no_finished_shard(bucket, minio):
-    run = Run(bucket, minio, strand(minio, seconds=PATIENCE_SECONDS))
-    assert run.blockers
-    assert run.computed == [(1, 0), (1, 1)]
+    attempt = Run(bucket, minio, strand(minio, seconds=PATIENCE_SECONDS))
+    assert attempt.blockers
+    assert attempt.computed == [(1, 0), (1, 1)]
 
 
 @pytest.mark.parametrize(
     ("awaits_store", "reason"), [(True, Reason.SUCCEEDED), (False, Reason.UPLOAD_LOST)]
 )
 def test_uploads_are_replaced_only_twice(bucket, minio, awaits_store, reason):
-    run = Run(bucket, minio, strand(minio, revisions=9, seconds=2000), awaits_store=awaits_store)
-    assert (run.finished.reason, run.revisions) == (reason, 3)
-    message = run.blockers[-1][1] if awaits_store else run.finished.message
+    attempt = Run(
+        bucket, minio, strand(minio, revisions=9, seconds=2000), awaits_store=awaits_store
+    )
+    assert (attempt.finished.reason, attempt.revisions) == (reason, 3)
+    message = attempt.blockers[-1][1] if awaits_store else attempt.finished.message
     assert "servers" in message
 
 
