@@ -101,10 +101,10 @@ def error_document(error: Exception) -> dict[str, object]:
     document: dict[str, object] = {"error": describe(error)}
     if isinstance(error, StoreFailure):
         document["cause"] = STORE_CAUSE
+        if error.failed_input is not None:
+            document["input"] = error.failed_input._asdict()
     elif isinstance(error, DiskFailure):
         document["cause"] = DISK_CAUSE
-    if isinstance(error, ReducerFailure) and error.failed_input is not None:
-        document["input"] = error.failed_input._asdict()
     return document
 
 

@@ -23,8 +23,6 @@ class FailedInput(NamedTuple):
 class ReducerFailure(Exception):
     """The invocation failed without a result. The message gives cause and fix, without URLs."""
 
-    failed_input: FailedInput | None = None
-
 
 class StoreFailure(ReducerFailure):
     """The store, or the network on the way to it, kept the invocation from doing its work.
@@ -32,6 +30,8 @@ class StoreFailure(ReducerFailure):
     It is an error and not an ``Outcome``, because earlier coordinators reject unknown outcomes.
     Lambda reports this class's name, so it must not change.
     """
+
+    failed_input: FailedInput | None = None
 
 
 STORE_CAUSE = "store"

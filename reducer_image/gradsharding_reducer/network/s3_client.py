@@ -211,17 +211,15 @@ class Channel:
         try:
             return self._with_retries(address, request, expected, receive)
         except ReducerFailure as failure:
-            if request.source is not None and failure.failed_input is None:
-                failure.failed_input = FailedInput(request.source)
+            if isinstance(failure, StoreFailure) and request.source is not None:
+                failure.failed_input = failure.failed_input or FailedInput(request.source)
             proxy = self._allowed.proxy(address)
-            if proxy is None:
-                raise
-            proxied = type(failure)(
-                f"{failure} (sent through proxy {proxy.origin} from {proxy.variable}; "
-                f"to connect directly, add {address.host} to NO_PROXY)"
-            )
-            proxied.failed_input = failure.failed_input
-            raise proxied from None
+            if proxy is not None:
+                failure.args = (
+                    f"{failure} (sent through proxy {proxy.origin} from {proxy.variable}; "
+                    f"to connect directly, add {address.host} to NO_PROXY)",
+                )
+            raise
 
     def _with_retries(
         self,

@@ -235,10 +235,10 @@ def _read(pipe: IO[bytes]) -> bytes:
 
 def failure_message(ended: FinishedProcess) -> str:
     """Return the process's own error message, with URL queries redacted."""
-    line = ended.stderr.strip().rpartition("\n")[2][:500]
+    line = ended.stderr.strip().rpartition("\n")[2]
     with contextlib.suppress(ValueError, TypeError, KeyError):
         line = str(json.loads(line)["error"])
-    line = SIGNED.sub("?...", line)
+    line = SIGNED.sub("?...", line[:500])
     if ended.status == NOT_STARTED:
         return line
     ending = f"signal {-ended.status}" if ended.status < 0 else f"exit status {ended.status}"

@@ -524,7 +524,7 @@ class SeriesReader:
             self._warnings[summary.key] = str(damage)
         if manifest is not None and state != "Succeeded":
             message = f"{manifest.reason}: {manifest.message}"
-            summary = replace(summary, message=message, reason=manifest.reason)
+            summary = replace(summary, message=message, reason=manifest.reason or "")
         if state == "Open":
             awaited = dict.fromkeys(self._open_members(number), ABSENT)
             summary = replace(summary, members=tuple(awaited), clients=awaited)
