@@ -4,11 +4,10 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from gradsharding.api.spec import RoundSpec
-from gradsharding.execution.driver import Watch
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import Platform
 from gradsharding.rounds.options import CurrentMembers
-from gradsharding.rounds.state.step import Finished
+from gradsharding.rounds.state.step import Calls, Finished, Step
 from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND
 from gradsharding.sdk.rounds import run_on_platform
@@ -23,7 +22,7 @@ async def run_round(
     output: Bucket,
     platform: Platform,
     wait: bool,
-    watch: Watch,
+    watch: Callable[[Step, Calls], None],
     ca_pem: str | None = None,
     tuning: Tuning = DEFAULT,
     timing: Timing = DEFAULT_TIMING,
