@@ -215,10 +215,11 @@ class Channel:
                 failure.failed_input = failure.failed_input or FailedInput(request.source)
             proxy = self._allowed.proxy(address)
             if proxy is not None:
-                failure.args = (
+                message = (
                     f"{failure} (sent through proxy {proxy.origin} from {proxy.variable}; "
-                    f"to connect directly, add {address.host} to NO_PROXY)",
+                    f"to connect directly, add {address.host} to NO_PROXY)"
                 )
+                failure.args = (message,)
             raise
 
     def _with_retries(

@@ -27,7 +27,7 @@ def bucket():
         yield store.bucket("federation")
 
 
-def run(bucket, messages=None, on_round=lambda _result: None, **changes):
+def run(bucket, messages=None, on_round=lambda _result: None, awaits_store=False, **changes):
     """Run a series of two rounds, and return its end and its backoff pauses."""
     clock = Clock()
 
@@ -51,8 +51,17 @@ def run(bucket, messages=None, on_round=lambda _result: None, **changes):
         notify,
         on_round,
         sleep=clock.sleep,
+        awaits_store=awaits_store,
     )
     return asyncio.run(runs.run()), clock.slept
+
+
+@pytest.mark.parametrize("awaits_store", [True, False])
+def test_only_a_run_that_could_wait_for_silent_sites_suggests_it(bucket, awaits_store):
+    fill(bucket)
+    messages = []
+    run(bucket, messages, awaits_store=awaits_store, onRoundFailure="Skip")
+    assert any("SilenceSkipsRounds" in message for message in messages) is awaits_store
 
 
 def outage(bucket, operation, key, times, states=()):
