@@ -447,6 +447,13 @@ SERIES_REJECTED = [
         for number in (1, 22, 30)
     ),
     Bad("retention", {"spec.retention": {"rounds": 1}}, "spec.retention.rounds"),
+    Bad("retention-empty", {"spec.retention": {}}, "spec.retention"),
+    Bad("retention-no-updates", {"spec.retention": {"updates": 0}}, "spec.retention.updates"),
+    Bad(
+        "retention-more-updates",
+        {"spec.retention": {"rounds": 2, "updates": 3}},
+        "spec.retention.updates",
+    ),
     Bad("patience", {"spec.best": {"metric": "loss", "patience": 0}}, "spec.best.patience"),
     Bad("trainer-settings-list", {"spec.trainerSettings": [1]}, "spec.trainerSettings"),
     Bad("discarded-not-a-list", {"spec.discardedRounds": 3}, "spec.discardedRounds"),
@@ -489,6 +496,8 @@ SERIES_ALLOWED_CHANGES = [
     Good("keys", {"spec.template.store.credentialsSecretName": "others"}),
     Good("best", {"spec.best": {"metric": "loss"}}),
     Good("retention", {"spec.retention": {"rounds": 2}}),
+    Good("retention-updates", {"spec.retention": {"updates": 1}}),
+    Good("retention-both", {"spec.retention": {"rounds": 2, "updates": 2}}),
     Good("trainer-settings", {"spec.trainerSettings": {"lr": 1e-4}}),
     Good("discarded", {"spec.discardedRounds": [3]}),
     Good("members-added", members("north", "south")),

@@ -717,15 +717,31 @@ spec:
                 retention:
                   type: object
                   description: >-
-                    retention deletes the updates, states, patches and models of old rounds. Manifests, the initial
+                    retention deletes the files of old rounds, or only their updates. Manifests, the initial
                     model and the best model are kept. Unset means nothing is deleted.
-                  required: [rounds]
+                  x-kubernetes-validations:
+                    - rule: has(self.rounds) || has(self.updates)
+                      message: must set rounds, updates or both
+                    - rule: "!has(self.rounds) || !has(self.updates) || self.updates <= self.rounds"
+                      fieldPath: .updates
+                      message: must not exceed retention.rounds, which deletes updates too
                   properties:
                     rounds:
                       type: integer
                       format: int32
-                      description: rounds is the number of most recent successful rounds to keep.
+                      description: >-
+                        rounds is the number of most recent successful rounds that keep their updates, states,
+                        patches and models. Unset means every model, state and patch is kept.
                       minimum: 2
+                      maximum: 1000000
+                    updates:
+                      type: integer
+                      format: int32
+                      description: >-
+                        updates is the number of most recent successful rounds that keep their updates. It deletes
+                        no model, state or patch, and must not exceed rounds. Unset means updates expire with
+                        their rounds.
+                      minimum: 1
                       maximum: 1000000
                 pointer:
                   type: object

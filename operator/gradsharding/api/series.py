@@ -156,9 +156,15 @@ class BestSpec:
 
 @dataclass(frozen=True, slots=True)
 class RetentionSpec:
-    """The number of successful rounds whose updates, states and models are kept."""
+    """How many of the latest successful rounds keep their files. At least one field is set.
 
-    rounds: int
+    Attributes:
+        rounds: The number that keep their updates, states, patches and models.
+        updates: The number that keep their updates, which is at most ``rounds``.
+    """
+
+    rounds: int | None = None
+    updates: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -501,8 +507,16 @@ _METRIC = (names.Rule(lambda name: 1 <= len(name) <= 64, "must be 1 to 64 charac
 def _retention(spec: Fields) -> RetentionSpec | None:
     if not spec.given("retention"):
         return None
-    at = spec.section("retention", ("rounds",))
-    return RetentionSpec(at.integer("rounds", range(2, _MAX_ROUNDS + 1)))
+    at = spec.section("retention", ("rounds", "updates"))
+    rounds = at.integer("rounds", range(2, _MAX_ROUNDS + 1), None)
+    updates = at.integer("updates", range(1, _MAX_ROUNDS + 1), None)
+    if rounds is None and updates is None:
+        raise ResourceError("spec.retention must set rounds, updates or both")
+    if rounds is not None and updates is not None and updates > rounds:
+        raise ResourceError(
+            "spec.retention.updates must not exceed retention.rounds, which deletes updates too"
+        )
+    return RetentionSpec(rounds, updates)
 
 
 def _evaluation(spec: Fields, series: SeriesSpec) -> EvaluationSpec | None:

@@ -238,5 +238,6 @@ def _patches(series: SeriesSpec, ended: Sequence[int]) -> list[str]:
         return []
     counted = [number for number in ended if not series.restarts.drops(number)]
     # Retention is about to delete the older patches.
-    kept = min(RECENT_ROUNDS, series.retention.rounds if series.retention else RECENT_ROUNDS)
+    retained = series.retention.rounds if series.retention else None
+    kept = min(RECENT_ROUNDS, retained or RECENT_ROUNDS)
     return [series.output_key(number) + PATCH_SUFFIX for number in counted[:kept]]

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from gradsharding.api.series import SeriesSpec, load_series
+from gradsharding.api.series import RetentionSpec, SeriesSpec, load_series
 from gradsharding.errors import ResourceError
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.sdk.session.resources import Resource, read_text
@@ -127,8 +127,12 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
     if new.on_silent_members != old.on_silent_members:
         changes.append(f"onSilentMembers is now {new.on_silent_members or 'unset'}")
     if new.retention != old.retention:
-        kept = "unset" if new.retention is None else new.retention.rounds
-        changes.append(f"retention.rounds is now {kept}")
+        before = old.retention or RetentionSpec()
+        after = new.retention or RetentionSpec()
+        if after.rounds != before.rounds:
+            changes.append(f"retention.rounds is now {after.rounds or 'unset'}")
+        if after.updates != before.updates:
+            changes.append(f"retention.updates is now {after.updates or 'unset'}")
     if new.max_request_mib != old.max_request_mib:
         changes.append(f"maxRequestMiB is now {new.max_request_mib or 'unset'}")
     if new.template != old.template:
