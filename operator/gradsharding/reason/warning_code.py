@@ -31,6 +31,7 @@ class WarningCode(StrEnum):
     INITIAL_MODEL_IGNORED = "InitialModelIgnored"
     DISCARD_IGNORED = "DiscardIgnored"
     ROUND_NOT_REPEATED = "RoundNotRepeated"
+    SUMS_COMPARABLE = "SumsComparable"
     STATE_RESET = "StateReset"
     STATE_INHERITED = "StateInherited"
     UPKEEP_FAILED = "UpkeepFailed"

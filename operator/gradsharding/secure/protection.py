@@ -28,9 +28,13 @@ def against_honest_coordinator(roster: Roster) -> str:
     if _allows_dropouts(roster):
         return (
             f"It learns who took part, and one weighted sum per round of at least "
-            f"{roster.threshold} updates. It can compare the sums of different sets of sites."
+            f"{roster.threshold} updates. If two rounds start from one model, as after going back "
+            "or a failed round, their sums reveal the update of a site that is in only one."
         )
-    return f"It learns one weighted sum per round, of all {roster.threshold} updates."
+    return (
+        f"It learns one weighted sum per round, of all {roster.threshold} updates. If the series "
+        "goes back and a site is added or removed, two sums reveal that site's update."
+    )
 
 
 def against_cheating_coordinator(roster: Roster) -> str:
@@ -54,9 +58,10 @@ def weaknesses(roster: Roster) -> list[str]:
     size = len(roster.members)
     if _allows_dropouts(roster):
         found.append(
-            f"the threshold is {roster.threshold} of {size}, so a coordinator can send one model "
-            "twice, leave out a site the second time, and subtract the sums to get that site's "
-            f"update. Only a threshold of {size} prevents this, and it tolerates no dropout."
+            f"the threshold is {roster.threshold} of {size}, so a site can be missing from one of "
+            "two rounds that start from the same model, by accident or by the coordinator's choice. "
+            f"The two sums then reveal its update. A threshold of {size} prevents this only while "
+            "the members stay the same, and it tolerates no dropout."
         )
     share = largest_share(roster)
     if share.fraction > 0.5:

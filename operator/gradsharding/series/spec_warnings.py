@@ -15,6 +15,13 @@ _SILENCE_SKIPS_ROUNDS = ModelWarning(
     "none is left. Set spec.onSilentMembers to Wait, or to Fail to keep this behavior",
 )
 
+_SUMS_COMPARABLE = ModelWarning(
+    WarningCode.SUMS_COMPARABLE,
+    "this secure series has gone back, so two rounds start from the same model. If a site takes "
+    "part in only one of them, the difference of their results reveals its update. Tell the sites, "
+    "and have the same ones take part in both",
+)
+
 
 def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
     """Return the warnings about mistyped settings, misplaced fields and poor combinations."""
@@ -23,6 +30,8 @@ def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
         warnings += sampling_warnings(series.compression)
     if series.on_round_failure == SKIP and series.on_silent_members is None:
         warnings += (_SILENCE_SKIPS_ROUNDS,)
+    if series.secure is not None and series.restarts.latest is not None:
+        warnings += (_SUMS_COMPARABLE,)
     return warnings
 
 
