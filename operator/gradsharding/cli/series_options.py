@@ -72,6 +72,15 @@ Seed = Annotated[
 Rounds = Annotated[
     int, typer.Option(min=1, metavar="N", help="Number of rounds.", rich_help_panel=ROUNDS)
 ]
+KeepUpdates = Annotated[
+    int | None,
+    typer.Option(
+        min=1,
+        metavar="N",
+        help="Keep the sites' updates of only the last N rounds. Deletes no model. Default: all.",
+        rich_help_panel=ROUNDS,
+    ),
+]
 Method = Annotated[
     str,
     typer.Option(

@@ -116,6 +116,7 @@ class Job:
             "--sample": series.sample,
             "--seed": series.seed or None,
             "--keep-rounds": series.keep_rounds,
+            "--keep-updates": series.keep_updates,
             "--test": bool(series.evaluators) or None,
             **self._flower_options(),
         }

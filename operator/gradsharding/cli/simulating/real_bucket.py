@@ -42,6 +42,7 @@ def real_bucket_commands(
         evaluators=tuple(series.evaluators),
         sample=None if series.sampling is None else series.sampling.count,
         seed=None if series.sampling is None else series.sampling.seed,
+        keep_updates=None if series.retention is None else series.retention.updates,
         public_keys=("KEY",) * len(sites) if job.is_secure else None,
         model_name=PurePosixPath(series.initial_model or "").name,
         has_evaluation=series.evaluation is not None,
@@ -57,7 +58,7 @@ def real_bucket_commands(
     yield f"# Set up the series, with the latest values of {printable(folder.series)}:"
     yield _line(["gradsharding", "init", *_init_arguments(job, real, series)])
     yield "# In the new file, repeat any edits that these options lack, except discardedRounds."
-    if series.retention is not None:
+    if series.retention and series.retention.rounds:
         yield f"# Also set retention.rounds to {series.retention.rounds} there."
     steps = next_commands.SECURE_STEPS if job.is_secure else next_commands.MEMBER_STEPS
     commands = next_commands.series_commands(real, _FILE, None)

@@ -77,7 +77,7 @@ def _missed_patches(series: SeriesSpec, patch: int, model: int) -> dict[str, int
     if series.compression is None or series.sampling is None or series.sampling.count >= sites:
         return {}
     max_patches = MAX_ROUNDS
-    if series.retention is not None:  # a patch is deleted with its model
+    if series.retention and series.retention.rounds:  # a patch is deleted with its model
         max_patches = min(max_patches, series.retention.rounds)
     download = sampled_download(patch, model, series.sampling.count / sites, max_patches)
     return {"download": download, "patch": patch}

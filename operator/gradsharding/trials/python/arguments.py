@@ -42,6 +42,7 @@ _ARGUMENTS = {
     "--min-clients": "min_clients",
     "--deadline": "deadline",
     "--keep-rounds": "keep_rounds",
+    "--keep-updates": "keep_updates",
 }
 """The argument for each flag. The checks that ``init`` and both kinds of trial share name flags."""
 _FLAG = re.compile(rf"(?<!\S)({'|'.join(_ARGUMENTS)})(?![\w-])")
