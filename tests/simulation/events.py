@@ -12,6 +12,7 @@ from simulation.features import (
     random_best,
     scorer_names,
     trainer_names,
+    with_kept_updates,
 )
 from simulation.ledger import SUMMARY
 from simulation.world import MAIN, RIVAL
@@ -57,7 +58,8 @@ def change_best(world, random):
 
 
 def change_retention(world, random):
-    world.edit(retention=random.choice([None, {"rounds": 2}, {"rounds": 3}]))
+    retention = random.choice([None, {"rounds": 2}, {"rounds": 3}])
+    world.edit(retention=with_kept_updates(retention, random))
 
 
 def change_template(world, random):

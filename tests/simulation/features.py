@@ -1,5 +1,6 @@
 """Build the spec of a simulated series, and let a seed choose its features."""
 
+from copy import copy
 from functools import cache
 from string import ascii_lowercase
 
@@ -139,6 +140,14 @@ def random_best(random):
     return edited(goal, {"patience": random.choice([None, None, 1, 2, 3])})
 
 
+def with_kept_updates(retention, random):
+    """Sometimes add ``updates``. It draws from a copy, so that seeds keep their other choices."""
+    choices = copy(random)
+    if choices.random() < 0.5:
+        return retention
+    return (retention or {}) | {"updates": choices.choice([1, 1, 2])}
+
+
 def random_spec(random, overrides):
     def sometimes(probability, value):
         return value if random.random() < probability else None
@@ -164,4 +173,5 @@ def random_spec(random, overrides):
     fields["min_count"] = random.choice([1, 1, 2])
     for name, value in overrides.items():
         fields[name] = value(random) if callable(value) else value
+    fields["retention"] = with_kept_updates(fields["retention"], random)
     return series_spec(aggregation, **fields)

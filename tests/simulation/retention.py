@@ -1,5 +1,6 @@
 """Check what retention deletes, and what it leaves in the end. Uses no product code."""
 
+import math
 import re
 
 from simulation.best_model import is_behind, possible_rankings
@@ -43,8 +44,10 @@ class Retention:
         require("retention" in spec, f"{message} although it is off")
         number = self._expires_with(key)
         require(number is not None, f"{message}, which never expires")
-        is_old = _is_old(number, set(ledger.manifests) - runner.outset.dropped, spec)
+        is_old = _is_old(number, set(ledger.manifests) - runner.outset.dropped, spec, key)
         require(is_old, f"{message} of a recent round")
+        if UPDATE.fullmatch(key) and "updates" in spec["retention"]:
+            return  # no score depends on an update
         # Discarding changes the ranking, and the runner cannot know of it before its next step.
         if runner.outset.dropped != ledger.dropped:
             return
@@ -116,7 +119,7 @@ class Retention:
         spared = self._spared(rankings)
         for key, stored in ledger.objects.items():
             number = self._expires_with(key)
-            if number is None or not _is_old(number, ledger.counted, spec):
+            if number is None or not _is_old(number, ledger.counted, spec, key):
                 continue
             # A site may upload after the runner's last step.
             is_late = stored.last_modified.timestamp() >= world.pointer_written - 1
@@ -140,9 +143,12 @@ class Retention:
         return {number for number in numbers if f"{POINTER}.evaluations/{number}.json" in objects}
 
 
-def _is_old(number, counted, spec):
+def _is_old(number, counted, spec, key):
     newer = [other for other in counted if number < other <= spec["rounds"]]
-    return len(newer) >= spec["retention"]["rounds"]
+    kept = spec["retention"].get("rounds", math.inf)
+    if UPDATE.fullmatch(key):
+        kept = spec["retention"].get("updates", kept)
+    return len(newer) >= kept
 
 
 def _tolerated(rankings):

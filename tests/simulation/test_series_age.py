@@ -23,7 +23,15 @@ def requests_at(age, is_finished, features):
         return restart, old.requests_to_settle()
 
 
-@pytest.mark.parametrize(("is_finished", "features"), [(False, {"evaluation": {}}), (True, {})])
+@pytest.mark.parametrize(
+    ("is_finished", "features"),
+    [
+        (False, {"evaluation": {}}),
+        (True, {}),
+        (False, {"retention": {"rounds": 2, "updates": 1}}),
+        (True, {"retention": {"updates": 1}}),
+    ],
+)
 def test_edit_and_restart_cost_the_same_at_any_age(is_finished, features):
     young = requests_at(60, is_finished, features)
     old = requests_at(180, is_finished, features)

@@ -49,7 +49,7 @@ def write_history(bucket, series, rounds, loss=falling_loss, test_size=None):
             objects[key_of(number)] = _Rendered(render, number, size)
 
     numbers = range(1, rounds + 1)
-    is_pruned = series.retention is not None and test_size is None
+    is_pruned = bool(series.retention and series.retention.rounds) and test_size is None
     first_kept = max(1, rounds - series.retention.rounds + 1) if is_pruned else 1
     add(numbers, lambda number: series.output_key(number) + MANIFEST_SUFFIX, history.manifest)
     add(numbers, lambda number: series.output_key(number) + SERIES_SUFFIX, history.record)

@@ -35,10 +35,14 @@ _EVALUATION_RULES = 5
 
 
 class Summary(NamedTuple):
-    """The states of the ``ranking`` and of ``retention``. Either is None if it is unknown."""
+    """The states of the ``ranking`` and of pruning. Each is None if it is unknown.
+
+    ``retention`` is the progress of ``retention.rounds``, and ``updates`` of ``retention.updates``.
+    """
 
     ranking: Mapping[str, Any] | None = None
     retention: Mapping[str, Any] | None = None
+    updates: Mapping[str, Any] | None = None
 
 
 def summary_key(series: SeriesSpec) -> str:
@@ -67,7 +71,7 @@ def read_summary(series: SeriesSpec, output: Bucket) -> Summary:
         return Summary()
     has_same_rules = content.get("rules") == _rules_digest(series)
     ranking = content.get("ranking") if has_same_rules else None
-    return Summary(ranking, content.get("retention"))
+    return Summary(ranking, content.get("retention"), content.get("updates"))
 
 
 def write_summary(

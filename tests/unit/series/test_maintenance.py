@@ -14,7 +14,7 @@ from gradsharding.documents.shapes import DocumentError
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.series.history_limits import DEFAULT_LIMITS
 from gradsharding.series.housekeeping.maintenance import Maintenance
-from gradsharding.series.housekeeping.retention import is_pruned
+from gradsharding.series.housekeeping.retention import are_updates_pruned, is_pruned
 from gradsharding.series.prefix_owner import OWNER_SUFFIX
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.ranking.best import BestTracker, usual_mode
@@ -635,3 +635,48 @@ def test_second_runner_overtakes_at_every_request(store):
 
     for history, _ in interrupt_every_request(store, "before", overtake):
         assert history.keys() == history.whole(8, 9) | {"r6/model.safetensors"}
+
+
+def without_updates(history, *numbers):
+    """Return the files of these rounds that ``retention.updates`` never deletes."""
+    return {key for key in history.whole(*numbers) if "/updates/" not in key}
+
+
+def test_updates_expire_alone_and_skipped_rounds_do_not_count(store):
+    history = History(store, series_of(retention={"updates": 2}))
+    history.advance([None])
+    history.skip(2)
+    history.commit(3)
+    history.skip(4)
+    history.commit(5)
+    history.maintenance.after(history.progress())
+    recent = history.whole(3, 5) | {"r4/updates/a.safetensors"}
+    assert history.keys() == recent | without_updates(history, 1)
+    assert are_updates_pruned(history.bucket, "r1/model.safetensors")
+    assert not are_updates_pruned(history.bucket, "r3/model.safetensors")
+    assert not is_pruned(history.bucket, "r1/model.safetensors")
+
+
+def test_updates_expire_before_their_rounds(store):
+    history = History(store, series_of(retention={"rounds": 3, "updates": 1}))
+    history.advance([None] * 2)
+    assert history.keys() == history.whole(2) | without_updates(history, 1)
+    history.advance([None] * 3)
+    assert history.keys() == history.whole(5) | without_updates(history, 3, 4)
+
+
+def test_update_that_arrives_after_pruning_is_deleted(store):
+    history = History(store, series_of(retention={"updates": 1}))
+    history.advance([None] * 2)
+    history.put("r1/updates/late.safetensors")
+    history.advance([None])
+    assert history.keys() == history.whole(3) | without_updates(history, 1, 2)
+
+
+def test_updates_stay_while_the_newest_model_is_missing(store):
+    history = History(store, series_of(retention={"updates": 1}))
+    history.commit(1)
+    history.commit(2)
+    history.bucket.delete(["r2/model.safetensors"])
+    history.maintenance.after(history.progress())
+    assert history.whole(1) <= history.keys()

@@ -30,7 +30,7 @@ from gradsharding.rounds.results import ended_manifest
 from gradsharding.secure.model_digest import model_digest
 from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
 from gradsharding.series.history import round_spec
-from gradsharding.series.housekeeping.retention import KeptModels, Pruner
+from gradsharding.series.housekeeping.retention import KeptModels, Pruner, UpdatePruner
 from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.ranking.best import BestTracker
@@ -239,7 +239,8 @@ def test_member_added_during_a_round_gets_urls_from_the_next(world):
     assert len(world.read(invitation).urls.updates) == len(Phase) + 1  # and the notice
 
 
-def test_retention_deletes_the_messages_with_the_updates(world):
+@pytest.mark.parametrize("kind", [Pruner, UpdatePruner])
+def test_retention_deletes_the_messages_with_the_updates(world, kind):
     spec, bucket = series(), world.bucket
     opened(world, spec)
     for number in (1, 2):
@@ -252,7 +253,7 @@ def test_retention_deletes_the_messages_with_the_updates(world):
             f"{prefix}notes.json",
         ):
             bucket.put(key, b"{}")
-    pruner = Pruner(spec, bucket, bucket, PrefixOwners(spec, bucket), bucket)
+    pruner = kind(spec, bucket, bucket, PrefixOwners(spec, bucket), bucket)
     pruner.prune(1, KeptModels(), confirms_loss=lambda _number: True)
     left = [key for key in keys_under(bucket, "1/updates/") if "owner" not in key]
     assert left == ["1/updates/notes.json"]

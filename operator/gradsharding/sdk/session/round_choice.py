@@ -12,7 +12,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.series.history import stored_rounds
-from gradsharding.series.housekeeping.retention import is_pruned
+from gradsharding.series.housekeeping.retention import are_updates_pruned, is_pruned
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.restart_record import read_restarts, with_restarts
 
@@ -97,13 +97,19 @@ def explain_pruning(output: Bucket, key: str) -> Iterator[None]:
         yield
     except (RoundFailed, ObjectGone) as error:
         is_missing = not isinstance(error, RoundFailed) or error.reason in _MISSING_INPUT
-        deleted = _pruned_inputs(output, key) if is_missing else None
+        if not is_missing:
+            raise
+        deleted = _pruned_inputs(output, key)
+        settings = [] if deleted is None else ["spec.retention.rounds"]
+        if are_updates_pruned(output, key):
+            deleted = deleted or "its updates"
+            settings.append("spec.retention.updates")
         if deleted is None:
             raise
         raise RoundFailed(
             Reason.PRUNED,
             f"{output.name}/{key} cannot be recomputed because retention pruned {deleted}. "
-            "Choose a later round, or increase spec.retention.rounds to keep more rounds.",
+            f"Choose a later round, or increase {' and '.join(settings)} to keep more rounds.",
         ) from None
 
 

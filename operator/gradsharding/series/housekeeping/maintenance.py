@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series import RetentionSpec, SeriesSpec
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import (
     ModelWarning,
@@ -29,7 +29,12 @@ from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.absence import AbsenceTracker
 from gradsharding.series.housekeeping.last_best import LastBest
 from gradsharding.series.housekeeping.prune_queue import PruneQueue
-from gradsharding.series.housekeeping.retention import KeptModels, Pruner, RankingInDoubt
+from gradsharding.series.housekeeping.retention import (
+    KeptModels,
+    Pruner,
+    RankingInDoubt,
+    UpdatePruner,
+)
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.ranking.ranker import Ranker
@@ -81,6 +86,8 @@ class Maintenance:
         self._ranker = ranker or Ranker(series, output, home, limits)
         self._owners = PrefixOwners(series, updates)
         self._pruner = Pruner(series, updates, output, self._owners, home)
+        self._update_pruner = UpdatePruner(series, updates, output, self._owners, home)
+        self._retention = series.retention or RetentionSpec()
         self._last_best = LastBest(series, output)
         self._is_behind = False
         self._has_outage = False
@@ -103,12 +110,17 @@ class Maintenance:
         """The latest rounds, whose manifests have been read."""
         self._commit = ""
         """Identifies the manifest of the newest successful round."""
-        self._kept: deque[int] = deque(maxlen=series.retention.rounds if series.retention else 1)
+        self._kept: deque[int] = deque(
+            maxlen=self._retention.rounds or self._retention.updates or 1
+        )
         """The newest successful rounds."""
         self._planned_for: object = None
         """The position of the series and of its evaluations when work was queued."""
         self._queue = PruneQueue(
             series, self._pruner, self._ranker.confirms_loss, self._limits.prune_batch
+        )
+        self._update_queue = PruneQueue(
+            series, self._update_pruner, self._ranker.confirms_loss, self._limits.prune_batch
         )
         self._saved_at: tuple[int, bool] | None = None
         """The last successful round at the last summary, and whether the series had ended."""
@@ -160,7 +172,7 @@ class Maintenance:
             can_prune = is_read and not self._is_replaying and not problems
             if last is not None and can_prune:
                 self._prune(last, has_ended, offered)
-            has_unpruned = can_prune and self._queue.has_work
+            has_unpruned = can_prune and (self._queue.has_work or self._update_queue.has_work)
             # One more step follows a replay, to put its result into the pointer.
             is_ranking = was_replaying or self._is_replaying
             self.has_housekeeping = is_ranking or not is_read or has_unpruned
@@ -177,7 +189,8 @@ class Maintenance:
         else:
             self._is_behind = False
             self._has_outage = False
-            warnings = self._queue.warnings() or list(self._save_warnings)
+            failures = self._queue.warnings() or self._update_queue.warnings()
+            warnings = failures or list(self._save_warnings)
         warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
         return SeriesStanding(
             self._metrics,
@@ -194,6 +207,8 @@ class Maintenance:
             try:
                 if stored.retention is not None:
                     self._queue.restore(stored.retention)
+                if stored.updates is not None:
+                    self._update_queue.restore(stored.updates)
                 if stored.ranking is not None:
                     self._ranker.restore(stored.ranking)
             except (LookupError, TypeError, ValueError, StoreRefused) as error:
@@ -203,7 +218,7 @@ class Maintenance:
     def _save(self, last: int, has_ended: bool) -> None:
         if not is_long(self._series, last, self._limits) or last not in self._kept:
             return
-        summary = Summary(self._ranker.state(), self._queue.state())
+        summary = Summary(self._ranker.state(), self._queue.state(), self._update_queue.state())
         self._save_warnings = []
         try:
             write_summary(self._series, self._output, last, self._commit, summary)
@@ -256,6 +271,7 @@ class Maintenance:
             if self._planned_for != position:
                 self._plan(last, has_ended, offered)
                 self._planned_for = position
+            self._update_queue.prune()
             self._queue.prune()
         except RankingInDoubt as model:
             _log.info("series %s: ranking again before deleting %s", self._series.name, model)
@@ -265,14 +281,15 @@ class Maintenance:
     def _plan(self, last: int, has_ended: bool, offered: str | None) -> None:
         """Queue the work that follows from the manifests read so far."""
         best = self._ranker.tracker.best
-        first = self._series.first_round
         is_unranked = self._series.best is not None and best is None
         keys = self._ranker.models.union([offered] if offered else [])
         if self._series.retention is not None:
             self._last_best.save(self._ranker.tracker.kept)
             keys |= self._last_best.spared()
         self._queue.keep(KeptModels(keys, former=best is None, every=is_unranked))
-        if self._series.retention is None or len(self._kept) != self._kept.maxlen:
+        updates = self._retention.updates
+        fewest = updates or self._retention.rounds
+        if fewest is None or len(self._kept) < fewest:
             return
         if self._kept[-1] != last or self._output.stat(self._series.output_key(last)) is None:
             # The user may need the older models to recover.
@@ -282,6 +299,13 @@ class Maintenance:
                 last,
             )
             return
+        if updates is not None:
+            self._update_queue.expire(self._kept[-updates], has_ended)
+        if len(self._kept) == self._retention.rounds:
+            self._expire_rounds(has_ended)
+
+    def _expire_rounds(self, has_ended: bool) -> None:
+        first = self._series.first_round
         # A model that is not ranked yet may turn out to be the best.
         pending = self._ranker.first_pending
         end = self._kept[0] if pending is None else max(first, min(self._kept[0], pending))

@@ -32,6 +32,9 @@ _log = logging.getLogger(__name__)
 MARKER_SUFFIX = f"{ROUND_STORE_SUFFIX}pruned.json"
 """Appended to the output key. No round reads this folder as updates or as config files."""
 
+UPDATES_MARKER_SUFFIX = f"{ROUND_STORE_SUFFIX}updates-pruned.json"
+"""The marker of ``retention.updates``. To every release, the other one says that the state is gone."""
+
 _MAX_LISTED = 100_000
 
 
@@ -50,9 +53,15 @@ def is_commit_pruned(output: Bucket, key: str, committed: float | None) -> bool:
     return marker is not None and marker.get("committed") == committed
 
 
-def _read_marker(output: Bucket, key: str) -> Mapping[str, Any] | None:
+def are_updates_pruned(output: Bucket, key: str) -> bool:
+    """Return whether ``retention.updates`` has expired a round's updates. Raises StoreError."""
+    marker = _read_marker(output, key, UPDATES_MARKER_SUFFIX)
+    return marker is not None and _belongs(marker, committed_manifest(output, key))
+
+
+def _read_marker(output: Bucket, key: str, suffix: str = MARKER_SUFFIX) -> Mapping[str, Any] | None:
     try:
-        marker = json.loads(output.get(key + MARKER_SUFFIX) or b"")
+        marker = json.loads(output.get(key + suffix) or b"")
     except (ValueError, RecursionError):
         return None
     return marker if isinstance(marker, dict) else None
@@ -289,6 +298,30 @@ class Pruner:
             return True
         # Equal files have different ETags with SSE-KMS or after a multipart upload.
         return copy.size <= MAX_CONFIG_BYTES and self._output.get(key) == self._output.get(source)
+
+
+class UpdatePruner(Pruner):
+    """Prunes only the updates of a round, for ``retention.updates``."""
+
+    def has_updates(self, number: int) -> bool:
+        """Return whether updates arrived for a pruned round."""
+        return bool(self._expired_updates(number, None))
+
+    def prune(self, number: int, kept: KeptModels, confirms_loss: Callable[[int], bool]) -> bool:  # noqa: ARG002
+        """Delete the updates, and return False, because no model awaits a later deletion."""
+        spec = self._series.round(number, None)
+        manifest = committed_manifest(self._output, spec.output.key)
+        if manifest is not None:
+            self._check_owned(number, spec, manifest)
+        updates = self._expired_updates(number, manifest)
+        # With late updates, a later round deletes those that this one used.
+        if manifest is not None and (updates or self._lag):
+            marker = json.dumps({"version": 1, "committed": manifest.committed})
+            self._output.put(spec.output.key + UPDATES_MARKER_SUFFIX, marker.encode())
+        if updates:
+            _delete(self._updates, updates)
+            _log.info("series %s: pruned updates with round %d", self._series.name, number)
+        return False
 
 
 def _is_update(key: str) -> bool:
