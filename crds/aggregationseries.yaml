@@ -634,7 +634,7 @@ spec:
                   description: >-
                     onSilentMembers is the policy for a round that misses its quorum only because sites have sent nothing.
                     Wait keeps its updates and gives it a new deadline, as often as needed, but only three times once
-                    minCount sites have responded. Each round skipped since the last success doubles that limit.
+                    minCount sites have responded. Each round skipped since the last success doubles that limit, up to 96.
                     Fail leaves it to onRoundFailure.
                     A change also applies to the open round. Unset means Fail.
                   enum: [Fail, Wait]

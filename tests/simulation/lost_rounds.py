@@ -24,12 +24,13 @@ RECOVERY_SECONDS = 35
 """After an outage, a site may still have to end its backoff, and to train."""
 
 FIRST_RENEWALS = 3
+MOST_RENEWALS = 96
 
 
 def max_renewals(ledger, number):
     """Return the renewals of a round that enough sites have responded to."""
     skipped = max(0, number - 1 - ledger.before(number))
-    return FIRST_RENEWALS * 2**skipped
+    return min(FIRST_RENEWALS * 2**skipped, MOST_RENEWALS)
 
 
 def failure_in(ledger, key):

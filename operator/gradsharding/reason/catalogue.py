@@ -314,7 +314,8 @@ class Reason(StrEnum):
         blocked("The store rejects requests: bad credentials, a missing bucket or no permission, "
                 "or it is full or read-only.",
                 "See the store's error code in the message."),
-        failure("The store rejected fresh presigned URLs twice in a row.",
+        failure("The store rejected fresh presigned URLs twice in a row. A series waits instead "
+                "if it rejected a write, or expired or unknown keys.",
                 "Check permissions to GET updates and PUT the output, and check for clock skew."))
     UPLOAD_LOST = "UploadLost", failure(
         "The store discarded or failed to complete the multipart upload three times.",

@@ -196,7 +196,7 @@ def test_earlier_outage_does_not_use_up_the_limited_renewals(bucket, clock):
 
 
 @pytest.mark.parametrize(
-    ("annotation", "limit"), [("1", 6), ("2", 12), ("999999", 3072), ("-1", 3), ("many", 3)]
+    ("annotation", "limit"), [("1", 6), ("2", 12), ("999999", 96), ("-1", 3), ("many", 3)]
 )
 def test_each_skipped_round_doubles_the_limit(annotation, limit):
     document = spec().to_manifest()

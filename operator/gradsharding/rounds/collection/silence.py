@@ -24,7 +24,8 @@ from gradsharding.rounds.collection.membership import RoundMembers, describe_mem
 from gradsharding.secure.roster import MIN_MEMBERS
 
 _FIRST_LIMIT = 3
-_MAX_DOUBLINGS = 10
+_MAX_DOUBLINGS = 5
+"""Low, because rounds that were skipped for other failures count too."""
 
 
 @dataclass(frozen=True, slots=True)
