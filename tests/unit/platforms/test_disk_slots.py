@@ -11,13 +11,14 @@ from gradsharding.platforms.local.disk_slots import DiskSlots, free_bytes
 FOLDER = Path("scratch")
 
 
-@pytest.mark.parametrize(("free_later", "has_room"), [(70, True), (59, False)])
+@pytest.mark.parametrize(("free_later", "has_room"), [(120, True), (119, False), (59, False)])
 def test_second_function_needs_room_beside_what_others_have_written(free_later, has_room):
-    free = iter([130, free_later])
-    slots = DiskSlots(lambda _folder: next(free))
+    free = [130]
+    slots = DiskSlots(lambda _folder: free[0])
 
     async def run():
         async with slots.reserve(FOLDER, 60):
+            free[0] = free_later  # the first function may not have written anything yet
             return slots.has_room(FOLDER, 60)
 
     assert asyncio.run(run()) is has_room

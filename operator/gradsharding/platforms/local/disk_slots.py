@@ -26,16 +26,15 @@ class DiskSlots:
     def __init__(self, measure: Callable[[Path], float] = free_bytes) -> None:
         self._measure = measure
         self._reserved = 0
-        self._capacity = 0.0
-        """The free space before the running reducers began to write. Their files grow slowly."""
         self._released = asyncio.Event()
 
     def has_room(self, folder: Path, size: int) -> bool:
         """Return whether ``reserve`` would admit an invocation at once."""
         if not self._reserved:
             return True
-        # Others may have filled the disk meanwhile, such as a store on this machine.
-        return self._reserved + size <= self._capacity and size <= self._measure(folder)
+        # Others write to the disk too, such as a store, so it is unknown how much of the reserved
+        # space is in use. Counting written bytes twice only slows the round.
+        return self._reserved + size <= self._measure(folder)
 
     @asynccontextmanager
     async def reserve(self, folder: Path, size: int) -> AsyncIterator[None]:
@@ -43,8 +42,6 @@ class DiskSlots:
         while not self.has_room(folder, size):
             self._released.clear()
             await self._released.wait()
-        if not self._reserved:
-            self._capacity = self._measure(folder)
         self._reserved += size
         try:
             yield
