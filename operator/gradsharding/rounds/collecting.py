@@ -213,10 +213,21 @@ class Collection:
             self._write_probe.check(collected, expects_updates=not self._has_survivors)
         except StoreError as error:
             if collected is None or not self._can_do_without_updates(collected):
-                self.timer.note_outage(begun - self._write_probe.unnoticed_seconds)
+                # After a restart or a freeze, the deadline may be long past. The sites still need
+                # time after the repair. Only a secure round's last phases have their own limits.
+                noticed = begun if self._has_survivors else min(begun, self.timer.until)
+                self.timer.note_outage(noticed - self._write_probe.unnoticed_seconds)
                 raise
             self._write_probe.tolerate(error)
             self.timer.extend_within_limit(self._write_probe.unnoticed_seconds)
+
+    def _has_missed_probes(self, now: float) -> bool:
+        """Return whether this process finds the round overdue, without having tested the store."""
+        if not self._options.wait or not self._options.policy.awaits_store:
+            return False
+        if self._write_probe.has_schedule or self._has_survivors:
+            return False
+        return now >= self.timer.until
 
     def _has_all_updates(self, collected: Collected) -> bool:
         """Return whether no site needs to write. The updates may have used up their bucket's quota."""
@@ -263,6 +274,11 @@ class Collection:
         self._listed_members = members = self._current_members()
         if self.timer.was_absent:
             self.timer.take_over(begun, lambda: len(self._list_updates().accepted))
+        listed = None
+        if self._has_missed_probes(begun):
+            listed = ListedUpdates(self._list_updates(), begun)
+            self._write_probe.schedule_last(self.timer.until)
+            self._check_writes(listed)
         if self._exchange is not None and base is not None:
             deadline = self.timer.until if self._options.wait else begun
             renew = None
@@ -272,7 +288,8 @@ class Collection:
                 base.layout, members or (), begun, deadline, lambda: self.has_new_members, renew
             )
             return self._exchange_masks(self._exchange, poll, observation)
-        return self._close_or_wait(ListedUpdates(self._list_updates(), begun), observation)
+        listed = listed or ListedUpdates(self._list_updates(), begun)
+        return self._close_or_wait(listed, observation)
 
     def _close_or_wait(self, listed: ListedUpdates, observation: Observation) -> Step:
         context = self.context

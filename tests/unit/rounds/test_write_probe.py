@@ -217,6 +217,66 @@ def test_quorum_waits_while_the_output_has_no_room_either(bucket, error):
     assert round_.reconcile(Calls()).phase is RoundPhase.REDUCING
 
 
+def restart_an_hour_later(round_, clock):
+    context = round_.context
+    clock.now += 3600
+    started = round_.collection.started
+    options = RoundOptions(started=started, policy=SERIES, clock=clock, tuning=SMALL)
+    return Round(context.spec, "uid", context.updates, context.output, options)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_runner_that_finds_its_round_overdue_waits_for_a_full_store(bucket, restarts):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab")
+    all_parts = [Parts(updates), Parts(bucket)]
+    for parts in all_parts:
+        parts.error = FULL
+    if restarts:
+        round_ = restart_an_hour_later(round_, clock)
+    for _ in range(2):
+        clock.now += 3600
+        with pytest.raises(StoreNotWritable):
+            round_.reconcile(Calls())
+    for parts in all_parts:
+        parts.error = None
+    assert round_.reconcile(Calls()).until == clock.now + 60
+    upload(updates, "c.safetensors", tensors(0))
+    assert round_.reconcile(Calls()).phase is RoundPhase.REDUCING
+    assert len(round_.collection.collected.accepted) == 3
+
+
+@pytest.mark.parametrize(
+    ("is_complete", "error", "probes"), [(False, None, 1), (False, FULL, 1), (True, None, 0)]
+)
+def test_restart_closes_an_overdue_round_whose_output_has_room(bucket, is_complete, error, probes):
+    round_, clock, updates = round_with_own_bucket(bucket, "ab")
+    if is_complete:
+        upload(updates, "c.safetensors", tensors(0))
+    parts = Parts(updates)
+    parts.error = error
+    assert restart_an_hour_later(round_, clock).reconcile(Calls()).phase is RoundPhase.REDUCING
+    assert len(parts.sizes) == probes
+
+
+def test_restart_keeps_an_overdue_secure_round_open_while_the_store_is_full(bucket):
+    roster = make_roster("abcd")
+    sites = Sites(bucket, roster)
+    options = {"awaits_store": True, "keeps_deadline": True}
+    first = Coordinator(bucket, secure_spec(roster), **options)
+    first.run(sites, until=Phase.UPDATE)
+    sites.act("abc")
+    parts = Parts(bucket)
+    parts.error = FULL
+    first.clock.now += 10 * DEADLINE
+    started = first.round.collection.started
+    second = Coordinator(bucket, secure_spec(roster), first.clock, started=started, **options)
+    with pytest.raises(StoreNotWritable):
+        second.poll()
+    parts.error = None
+    assert second.run(sites).finished.succeeded
+    sites.assert_mean_of("abcd")
+
+
 def test_denied_probe_of_the_output_does_not_hold_the_quorum(bucket):
     round_, clock, updates = round_with_own_bucket(bucket, "ab")
     Parts(updates).error = FULL

@@ -71,6 +71,11 @@ class WriteProbe:
         return self._context.monotonic() >= self._due
 
     @property
+    def has_schedule(self) -> bool:
+        """False until this process has seen the round wait, or has called ``schedule_last``."""
+        return self._closing < inf
+
+    @property
     def unnoticed_seconds(self) -> float:
         """The time that the sites may have lost before a probe failed."""
         return max(self._interval, _RETRY_SECONDS)
@@ -87,6 +92,11 @@ class WriteProbe:
         self._needs_last_probe = self._passed_at < now + closes_in
         left = max(0.0, self._due - now)
         return replace(step, delay=min(step.delay, left), blocker=step.blocker or self._blocker)
+
+    def schedule_last(self, until: float) -> None:
+        """Make the last probe due for a wait that had ended before this process saw the round."""
+        self._closing = until - _LEAD_SECONDS
+        self._needs_last_probe = True
 
     def check(self, collected: Collected | None, *, expects_updates: bool) -> None:
         """Probe the store. Raises StoreNotWritable or StoreUnreachable."""
