@@ -178,7 +178,7 @@ def _error_json(error: BaseException) -> dict[str, object]:
         message = error.format_message()
     document: dict[str, object] = {"succeeded": False, "reason": str(reason), "message": message}
     # Of plan's UnplannedRound, whose module a site without the operator's packages cannot import.
-    for name in ("site", "waiting_hour", "recommended"):
+    for name in ("site", "waiting_hour", "recommended", "storage"):
         if value := getattr(error, name, None):
             document[name] = value
     return document

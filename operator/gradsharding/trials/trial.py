@@ -1,5 +1,6 @@
 """Run a trial from its folder to its final model: the store, the series, the runner and the sites."""
 
+import shutil
 import time
 import warnings
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.api.series import SeriesSpec
 from gradsharding.client.connection.store import Store
 from gradsharding.errors import ModelWarning
+from gradsharding.sdk.inspection.storage import stored_sizes
 from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.sdk.session.custom_method import method_slips
 from gradsharding.sdk.session.inviter import Inviter
@@ -23,6 +25,7 @@ from gradsharding.trials.checks import check_job
 from gradsharding.trials.creating import create_series
 from gradsharding.trials.custom_method import write_method
 from gradsharding.trials.deadlines import restart_deadlines
+from gradsharding.trials.disk_space import space_warning
 from gradsharding.trials.events import (
     Edited,
     OnEvent,
@@ -130,6 +133,10 @@ def _finish(
     follower = Follower(folder, store, watcher, on_event)
     for warning in _early_warnings(folder, runtime):
         follower.warn_early(warning)
+    if sizes := stored_sizes(series, series.round(series.first_round, None), bucket):
+        free = shutil.disk_usage(folder.path).free
+        if shortage := space_warning(series, sizes, _ended_rounds(first), free):
+            on_event(Warned(shortage))
     if job.series.exclude and job.test is not None:
         on_event(Warned(_TEST_LACKS_LOCAL_TENSORS))
     if job.series.exclude and job.uses_workers:

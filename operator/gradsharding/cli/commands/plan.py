@@ -20,8 +20,8 @@ EPILOG = """[bold]Examples[/bold]
 
   gradsharding plan series.yaml --estimate
 
-Reads only the headers of updates, and writes nothing to the store. \
-For a series, it also shows the disk space and traffic of each site, and the cost of an hour of waiting. \
+Reads the headers of updates, and writes nothing to the store. \
+For a series, it also shows what stays in the store, the disk space and traffic of each site, and the cost of an hour of waiting. \
 On Lambda, it recommends more memory or concurrency if the round would be much faster."""
 
 

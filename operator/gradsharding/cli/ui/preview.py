@@ -19,6 +19,7 @@ from gradsharding.sdk.inspection.plan_document import (
     ComparisonSection,
     PlanDocument,
     Recommendation,
+    StorageSection,
     UpdatesSection,
 )
 from gradsharding.sdk.inspection.preview import preview as preview
@@ -47,6 +48,7 @@ def rows(document: PlanDocument) -> Iterator[tuple[str, str]]:
         yield from _plan_rows(document)
     if "site" in document:
         yield from site_rows(document["site"])
+    yield from _storage_rows(document.get("storage"))
     yield from waiting_rows(document.get("waiting_hour"))
     yield from _recommended_rows(document.get("recommended"))
     yield from warning_rows(document)
@@ -56,6 +58,7 @@ def unplanned_rows(error: UnplannedRound) -> Iterator[tuple[str, str]]:
     """Yield the rows for what is known before the first update."""
     if error.site is not None:
         yield from site_rows(error.site)
+    yield from _storage_rows(error.storage)
     yield from waiting_rows(error.waiting_hour)
     yield from _recommended_rows(error.recommended)
     yield "plan", "add --estimate to plan the round before its updates arrive"
@@ -76,6 +79,26 @@ def site_rows(site: Mapping[str, int]) -> Iterator[tuple[str, str]]:
             f"{format_bytes(site['patch'])}, or else the model"
         )
     yield "site traffic", traffic
+
+
+def _storage_rows(storage: StorageSection | None) -> Iterator[tuple[str, str]]:
+    if storage is None:
+        return
+    update = format_bytes(storage["update_bytes"])
+    output = f"{format_bytes(storage['output_bytes'])} of output"
+    if "round_bytes" not in storage:
+        yield "storage", f"{update} per update, and {output} per round"
+        yield "", "for a total, set members or updates.maxCount"
+        return
+    updates = f"{format_count(storage['updates'], 'update')} of {update}"
+    yield "storage", f"{format_bytes(storage['round_bytes'])} per round: {updates}, {output}"
+    total = "about"
+    if "series_bytes" in storage:
+        rounds = format_count(storage["rounds"], "round")
+        total = f"{format_bytes(storage['series_bytes'])} left after {rounds}, about"
+    usd = storage["usd_per_month"]
+    price = f"${usd:,.2f}" if usd >= 0.01 else f"${usd:.6f}"
+    yield "", f"{total} {price} a month on AWS S3"
 
 
 def waiting_rows(cost: Mapping[str, float] | None) -> Iterator[tuple[str, str]]:

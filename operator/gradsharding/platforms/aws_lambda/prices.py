@@ -43,7 +43,8 @@ class Prices:
 
     The x86 and S3 prices reproduce the paper's bill for that date to within 0.3%. A GB is 1024 MB,
     and request prices are per request. ``put`` covers PUT, POST and LIST; DELETE is free.
-    ``egress`` is the price of 10^9 bytes sent from S3 to the internet.
+    ``egress`` is the price of 10^9 bytes sent from S3 to the internet, and ``storage`` that of
+    keeping a GiB in S3 Standard for a month.
     """
 
     date: str
@@ -54,6 +55,7 @@ class Prices:
     get: float
     put: float
     egress: float = 0.09
+    storage: float = 0.023
 
     def gb_second(self, arch: Arch) -> float:
         """Return the price of one GB-second."""
@@ -105,6 +107,11 @@ def function_usd(gb_seconds: float, calls: int, arch: Arch = "x86_64") -> float:
 def egress_usd(clients: int, download_bytes: int) -> float:
     """Return the charge in US dollars if each of ``clients`` downloads from outside AWS."""
     return clients * download_bytes / 1e9 * PRICES.egress
+
+
+def storage_usd(stored_bytes: int) -> float:
+    """Return the monthly charge in US dollars, at the first tier's price."""
+    return stored_bytes / 2**30 * PRICES.storage
 
 
 def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -65,6 +65,12 @@ def config_files(bucket: Bucket, spec: RoundSpec) -> list[str]:
     return _select(bucket, spec).names
 
 
+def config_bytes(bucket: Bucket, spec: RoundSpec) -> int:
+    """Return the size of the files that a round would copy, or 0 if there are none."""
+    sizes = _list_sizes(bucket, spec)
+    return sum(sizes[name] for name in _sort_files(sizes, spec).names)
+
+
 def copied_names(sizes: Mapping[str, int], spec: RoundSpec) -> list[str]:
     """Return what ``config_files`` would list if ``configFrom`` held files of these sizes."""
     return _sort_files(sizes, spec).names

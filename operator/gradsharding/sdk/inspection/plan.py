@@ -16,9 +16,11 @@ from gradsharding.rounds.state.warnings import warnings_in
 from gradsharding.sdk.inspection.plan_document import (
     EstimateRow,
     PlanDocument,
+    StorageSection,
 )
 from gradsharding.sdk.inspection.preview import preview
 from gradsharding.sdk.inspection.site_needs import UnplannedRound, describe_site
+from gradsharding.sdk.inspection.storage import RoundBytes, series_storage, stored_sizes
 from gradsharding.sdk.inspection.waiting_cost import waiting_cost
 from gradsharding.sdk.session.arguments import require_posix
 from gradsharding.sdk.session.resources import Resource, read_resource
@@ -109,7 +111,7 @@ def plan_round(
     round_number: int | None = None,
     estimate: bool = False,
 ) -> PlanResult:
-    """Validate the existing updates and plan the round. Reads only headers and writes nothing.
+    """Validate the existing updates and plan the round. Reads headers, and writes nothing.
 
     Args:
         resource: The path of an AggregationRound or AggregationSeries file, or the same document
@@ -176,7 +178,8 @@ def execute_plan(
                 if site is not None:
                     waiting_hour = _waiting_hour(resource, spec, output)
                     recommended = error.recommended if isinstance(error, UnplannedRound) else None
-                    raise UnplannedRound(error, site, waiting_hour, recommended) from None
+                    storage = _storage(resource, spec, output, None)
+                    raise UnplannedRound(error, site, waiting_hour, recommended, storage) from None
             raise
         if isinstance(resource, SeriesSpec):
             site = describe_site(resource, spec, output, document.get("output", {}).get("bytes"))
@@ -186,6 +189,8 @@ def execute_plan(
                     _price_downloads(document, site["download"])
             if waiting_hour := _waiting_hour(resource, spec, output):
                 document["waiting_hour"] = waiting_hour
+            if storage := _storage(resource, spec, output, document):
+                document["storage"] = storage
     if number is not None:
         document["round"] = number
     return document
@@ -210,6 +215,18 @@ def _result(document: PlanDocument) -> PlanResult:
         bytes_per_client=ClientBytes(**sizes) if sizes else None,
         absent=tuple(document["updates"].get("absent", ())),
     )
+
+
+def _storage(
+    series: SeriesSpec, spec: RoundSpec, output: Bucket, document: PlanDocument | None
+) -> StorageSection | None:
+    """Prefer the sizes of real updates, since trainers may save other dtypes than the model's."""
+    sizes = stored_sizes(series, spec, output)
+    if document and "storage" in document and (document["updates"]["accepted"] or not sizes):
+        planned = document["storage"]
+        model = sizes.model if sizes else document["output"]["bytes"]
+        sizes = RoundBytes(planned["update_bytes"], planned["output_bytes"], model)
+    return None if sizes is None else series_storage(series, sizes)
 
 
 def _price_downloads(document: PlanDocument, download_bytes: int) -> None:

@@ -142,6 +142,18 @@ class Recommendation(TypedDict):
     seconds_at_own_concurrency: NotRequired[float]
 
 
+class StorageSection(TypedDict):
+    """What stays in the store. The price is that of ``series_bytes``, or else of ``round_bytes``."""
+
+    update_bytes: int
+    output_bytes: int
+    updates: NotRequired[int]
+    round_bytes: NotRequired[int]
+    rounds: NotRequired[int]
+    series_bytes: NotRequired[int]
+    usd_per_month: NotRequired[float]
+
+
 class PlanDocument(TypedDict, total=False):
     """The whole object. It has no ``plan`` or sizes if the method needs more updates."""
 
@@ -169,6 +181,7 @@ class PlanDocument(TypedDict, total=False):
     higher_limits: list[EstimateRow]
     comparison: ComparisonSection
     recommended: Recommendation
+    storage: StorageSection
     site: dict[str, int]
     waiting_hour: dict[str, float]
     round: int

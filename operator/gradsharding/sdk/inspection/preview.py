@@ -19,7 +19,7 @@ from gradsharding.reason import Reason
 from gradsharding.rounds.collection.base_model import BaseInputs, read_base_inputs
 from gradsharding.rounds.collection.collect import Collector, closing_count
 from gradsharding.rounds.collection.collected import Collected
-from gradsharding.rounds.collection.config_files import config_files, config_warnings
+from gradsharding.rounds.collection.config_files import config_bytes, config_files, config_warnings
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.collection.propose import no_quorum, propose, quorum_failure
 from gradsharding.rounds.forecast import KnownInputs
@@ -36,6 +36,7 @@ from gradsharding.sdk.inspection.plan_document import (
     UpdatesSection,
 )
 from gradsharding.sdk.inspection.site_needs import UnplannedRound
+from gradsharding.sdk.inspection.storage import planned_sizes, round_storage
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.task import QUANTIZATIONS, OutputKind
@@ -122,6 +123,8 @@ def preview(
         document["expected_updates"] = count
     if unused := collector.wanted.unused(collected):
         document["updates"]["unused_weights"] = unused
+    sizes = planned_sizes(plan, config_bytes(output, spec) if config else 0)
+    document["storage"] = round_storage(sizes, count or collected.found or len(plan.participants))
     _add_tensors(document, plan)
     _add_work(document, spec, passes, advice)
     if warnings := warnings_of(plan, config_warnings(output, spec)):

@@ -13,6 +13,7 @@ from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding.sdk.inspection.plan_document import (
     Recommendation,
+    StorageSection,
 )
 from gradsharding.site_needs import SeriesKind, site_needs
 from gradsharding.store import Bucket
@@ -25,6 +26,7 @@ class UnplannedRound(RoundFailed):
         site: The result of ``describe_site``.
         waiting_hour: The fields of the series' ``WaitingCost``.
         recommended: The ``change`` of the round's ``SizeAdvice``.
+        storage: The result of ``series_storage``.
     """
 
     def __init__(
@@ -33,11 +35,13 @@ class UnplannedRound(RoundFailed):
         site: dict[str, int] | None = None,
         waiting_hour: dict[str, float] | None = None,
         recommended: Recommendation | None = None,
+        storage: StorageSection | None = None,
     ) -> None:
         super().__init__(failure.reason, failure.message)
         self.site = site
         self.waiting_hour = waiting_hour
         self.recommended = recommended
+        self.storage = storage
 
 
 def describe_site(
@@ -51,15 +55,21 @@ def describe_site(
     """
     model_bytes = output_bytes
     tensors = None
-    if (found := _read_model(spec, output)) is not None:
+    if (found := read_model(spec, output)) is not None:
         model_bytes, header = found
         tensors = [tensor[:3] for tensor in header.tensors]
     if model_bytes is None:
         return None
+    needs = site_needs(model_bytes, tensors, series_kind(series, spec), rounds=series.rounds)
+    return asdict(needs) | _missed_patches(series, needs.download, model_bytes)
+
+
+def series_kind(series: SeriesSpec, spec: RoundSpec) -> SeriesKind:
+    """Return the settings that decide what a site keeps and sends."""
     selection = TensorPatterns()
     if (patterns := spec.updates.tensors) is not None:
         selection = TensorPatterns(patterns.include, patterns.exclude)
-    kind = SeriesKind(
+    return SeriesKind(
         compression=series.compression,
         is_late=series.late_updates is not None,
         is_secure=series.secure is not None,
@@ -67,8 +77,6 @@ def describe_site(
         buffers=spec.aggregation.buffers,
         has_base=spec.aggregation.base is not None,
     )
-    needs = site_needs(model_bytes, tensors, kind, rounds=series.rounds)
-    return asdict(needs) | _missed_patches(series, needs.download, model_bytes)
 
 
 def _missed_patches(series: SeriesSpec, patch: int, model: int) -> dict[str, int]:
@@ -83,7 +91,7 @@ def _missed_patches(series: SeriesSpec, patch: int, model: int) -> dict[str, int
     return {"download": download, "patch": patch}
 
 
-def _read_model(spec: RoundSpec, output: Bucket) -> tuple[int, UpdateHeader] | None:
+def read_model(spec: RoundSpec, output: Bucket) -> tuple[int, UpdateHeader] | None:
     """Return the size and header of the round's model, if that is one valid file."""
     model = spec.aggregation.base or spec.updates.model
     if model is None or not model.key.endswith(".safetensors"):
