@@ -109,6 +109,15 @@ def test_init_samples_members(init_with):
     assert series.round(1, None).updates.min_count == 2
 
 
+def test_updates_are_kept_unless_the_option_limits_them(init):
+    init("first.safetensors")
+    assert read_series().retention is None
+    Path("series.yaml").unlink()
+    status, _, err = init("first.safetensors", "--keep-updates", "2")
+    assert status == 0, err
+    assert (read_series().retention.rounds, read_series().retention.updates) == (None, 2)
+
+
 def test_commented_settings_are_valid(init):
     init("first.safetensors")
     text = re.sub("# (best|retention):", r"\1:", Path("series.yaml").read_text())
@@ -423,3 +432,18 @@ def test_invalid_assignment_or_patience_uploads_nothing(init, bucket, prefix, op
     status, _, err = init("first.safetensors", *options.split())
     assert (status, stored(bucket, prefix)) == (2, {})
     assert named in err
+
+
+@pytest.mark.parametrize(
+    ("options", "total", "has_hint"),
+    [
+        (("--rounds", "10"), "11.5 MB", False),
+        (("--rounds", "10000"), "11.2 GB", True),
+        (("--rounds", "10000", "--keep-updates", "1"), "2.8 GB", False),
+    ],
+)
+def test_init_says_what_the_series_will_store(init, options, total, has_hint):
+    status, out, err = init("first.safetensors", *options)
+    assert status == 0, err
+    assert total in out + err
+    assert ("--keep-updates" in out + err) is has_hint

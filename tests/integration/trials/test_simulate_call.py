@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from gradsharding.client import load
+from gradsharding.errors import ResourceError
 from gradsharding.sdk import UsageError
 from gradsharding.trials import TrialFailed, simulate
 
@@ -79,6 +80,22 @@ def test_round_that_most_sites_sit_out_is_explained(tmp_path, caplog):
     assert [row["state"] for row in trial.history] == ["Skipped", "Succeeded"]
     assert "1 of 2 rounds failed" in caplog.text
     assert caplog.text.count("`min_clients`") == 1
+
+
+def test_trial_that_keeps_one_round_of_updates_resumes_to_the_same_scores(tmp_path):
+    expected = run(tmp_path / "all", rounds=3, workers=0).history
+    run(tmp_path / "pruned", rounds=2, workers=0, keep_updates=1)
+
+    trial = run(tmp_path / "pruned", rounds=3, workers=0, keep_updates=1)
+
+    assert [row["test_value"] for row in trial.history] == [row["test_value"] for row in expected]
+    assert [summary.files for summary in trial.report.rounds] == ["Kept"] * 3
+    assert "retention: {updates: 1}" in (tmp_path / "pruned/series.yaml").read_text()
+
+
+def test_trial_cannot_keep_more_updates_than_rounds(tmp_path):
+    with pytest.raises(ResourceError, match="keep_updates"):
+        run(tmp_path, keep_rounds=2, keep_updates=3)
 
 
 @pytest.mark.soak

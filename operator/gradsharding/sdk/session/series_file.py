@@ -126,13 +126,12 @@ def _changes(old: SeriesSpec, new: SeriesSpec) -> str:
         changes.append(f"onRoundFailure is now {new.on_round_failure}")
     if new.on_silent_members != old.on_silent_members:
         changes.append(f"onSilentMembers is now {new.on_silent_members or 'unset'}")
-    if new.retention != old.retention:
-        before = old.retention or RetentionSpec()
-        after = new.retention or RetentionSpec()
-        if after.rounds != before.rounds:
-            changes.append(f"retention.rounds is now {after.rounds or 'unset'}")
-        if after.updates != before.updates:
-            changes.append(f"retention.updates is now {after.updates or 'unset'}")
+    old_kept = old.retention or RetentionSpec()
+    new_kept = new.retention or RetentionSpec()
+    if new_kept.rounds != old_kept.rounds:
+        changes.append(f"retention.rounds is now {new_kept.rounds or 'unset'}")
+    if new_kept.updates != old_kept.updates:
+        changes.append(f"retention.updates is now {new_kept.updates or 'unset'}")
     if new.max_request_mib != old.max_request_mib:
         changes.append(f"maxRequestMiB is now {new.max_request_mib or 'unset'}")
     if new.template != old.template:

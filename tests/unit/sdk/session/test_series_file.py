@@ -134,9 +134,10 @@ def test_series_without_members_is_steered(tmp_path, name, value):
         series(best={"metric": "accuracy", "patience": 1}),
         series(best={"metric": "loss"}, members=members(["north"]), template={"updates": UPDATES}),
         series(retention={"rounds": 2}, onRoundFailure="Skip"),
+        series(best={"metric": "loss"}, retention={"updates": 1}),
         series(template={"aggregation": {"method": "FedAdam", "serverLearningRate": 0.5}}),
     ],
-    ids=["another metric", "first members", "policies", "hyperparameter"],
+    ids=["another metric", "first members", "policies", "kept updates", "hyperparameter"],
 )
 def test_edit_that_the_operator_accepts_applies(tmp_path, edited):
     editor = Editor(tmp_path / "series.yaml", series(best={"metric": "loss"}))
