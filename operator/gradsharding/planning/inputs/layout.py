@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -17,9 +17,10 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
-from gradsharding.formats.metadata.loaders import LOADER_KEYS
+from gradsharding.formats.metadata.loaders import LOADER_KEYS, loader_entries
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
 from gradsharding.formats.model_config import DIFFUSERS_ADAPTER, diffusers_meaning, encoded
+from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding_reducer.task import (
     DTYPES,
@@ -294,25 +295,38 @@ def passthrough(metadata: Mapping[str, str]) -> dict[str, str]:
 
 
 def merge_metadata(
-    headers: Iterable[UpdateHeader], inherited: Mapping[str, str] | None = None
+    headers: Sequence[UpdateHeader],
+    starting: Mapping[str, str] | None = None,
+    names: Container[str] = (),
 ) -> dict[str, str]:
-    """Merge the clients' ``passthrough`` metadata, keeping the keys that have no conflict.
+    """Merge the clients' ``passthrough`` metadata, for a model with these tensor ``names``.
 
-    A key that loaders need gets its most common value despite a conflict, since equal settings have
-    many spellings. A client that lacks an ``inherited`` entry of the starting model votes for it.
+    An entry is kept if it has no conflict and a majority has it. One site's own entry may describe
+    its data, as kohya's ``ss_tag_frequency`` does. Entries that loaders need require no majority,
+    nor do those that the ``starting`` model has already published.
+
+    One of ``LOADER_KEYS`` gets its most common value despite a conflict, since equal settings have
+    many spellings. A client that lacks a loader's entry of the starting model votes for it.
 
     If the result would exceed ``METADATA_BYTES``, those entries and then the most common keys take
     precedence, so that one client cannot crowd out what the others share. It is sorted by key.
     """
-    starting = dict(inherited or {})
+    published = starting or {}
+    inherited = loader_entries(published, names)
     votes: dict[str, Counter[str]] = {}
     for header in headers:
-        for key, value in (starting | passthrough(header.metadata)).items():
+        for key, value in (inherited | passthrough(header.metadata)).items():
             votes.setdefault(key, Counter())[value] += 1
-    kept = [key for key in votes if len(votes[key]) == 1 or key in LOADER_KEYS]
-    kept.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
-    elected = {key: _most_common(key, votes[key], starting.get(key)) for key in kept}
-    return dict(sorted(_within_limit(starting | elected).items()))
+    agreed = [key for key in votes if len(votes[key]) == 1 or key in LOADER_KEYS]
+    agreed.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
+    elected = {key: _most_common(key, votes[key], inherited.get(key)) for key in agreed}
+    needed = {*loader_entries(elected, names), *PYTORCH, OVERSIZED_CONFIG}
+    kept = {
+        key: value
+        for key, value in elected.items()
+        if 2 * votes[key].total() > len(headers) or key in needed or published.get(key) == value
+    }
+    return dict(sorted(_within_limit(inherited | kept).items()))
 
 
 def _most_common(key: str, votes: Counter[str], inherited: str | None) -> str:

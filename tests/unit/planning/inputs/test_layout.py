@@ -154,8 +154,8 @@ def test_reasons_stay_short():
     assert len(str(error.value)) < 250
 
 
-def merged(*clients):
-    return merge_metadata(header(metadata=metadata) for metadata in clients)
+def merged(*clients, starting=None):
+    return merge_metadata([header(metadata=metadata) for metadata in clients], starting, {"w"})
 
 
 def test_shared_metadata_is_kept():
@@ -166,8 +166,27 @@ def test_shared_metadata_is_kept():
     }
 
 
-def test_partially_present_metadata_is_kept():
-    assert merged({"format": "pt"}, {}, {"a": "1", "format": "pt"}) == {"a": "1", "format": "pt"}
+@pytest.mark.parametrize(
+    ("having", "lacking", "is_kept"),
+    [(1, 0, True), (2, 0, True), (1, 1, False), (1, 2, False), (2, 1, True), (2, 2, False)],
+)
+def test_entry_needs_a_majority(having, lacking, is_kept):
+    assert ("a" in merged(*[{"a": "1"}] * having, *[{}] * lacking)) is is_kept
+
+
+@pytest.mark.parametrize("entry", [{"format": "pt"}, {"ss_network_dim": "4"}, {"tied": "w"}])
+def test_entry_that_loaders_need_requires_no_majority(entry):
+    assert merged(entry, {}, {}) == entry
+
+
+def test_entry_of_the_starting_model_requires_no_majority():
+    starting = {"license": "MIT", "notes": "public"}
+    own = {"license": "MIT", "notes": "private"}
+    assert merged(own, {}, {}, starting=starting) == {"license": "MIT"}
+
+
+def test_majority_does_not_settle_a_conflict():
+    assert merged({"a": "1"}, {"a": "1"}, {"a": "2"}) == {}
     assert merged({}, {"format": "pt"}, {"format": "np"}, {"format": "pt"}) == {}
 
 

@@ -571,7 +571,7 @@ def test_metadata_of_accepted_updates_merges(bucket):
         )
     bucket.put("u/bad.safetensors", update(metadata={"format": "other", "num_examples": "4"}, x=W))
     accepted = Collector(bucket, "u/", "NumExamples").collect().accepted
-    assert merge_metadata(one.update.header for one in accepted) == {"format": "pt"}
+    assert merge_metadata([one.update.header for one in accepted]) == {"format": "pt"}
 
 
 def test_rejects_updates_without_data(bucket):

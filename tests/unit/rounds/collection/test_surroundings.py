@@ -1,16 +1,20 @@
 """A round keeps or compares what surrounds the weights, and warns about what it cannot know."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
 import safetensors.numpy
 from support.adapters import ADAPTER, LORA, diffusers_metadata, kohya_adapter, spectral_layers
 from support.role_models import BASE, NOISE, aggregate, changes
-from support.round_kit import OUTPUT, PREFIX, checkpoint
+from support.round_kit import OUTPUT, PREFIX, SMALL, checkpoint, spec
 
 from gradsharding.client.sources.model_folder import config_metadata
 from gradsharding.planning.inputs.layout import OVERSIZED_CONFIG
+from gradsharding.planning.plan import Plan
+from gradsharding.rounds.collection.collect import Collector
+from gradsharding.rounds.collection.propose import propose
 from gradsharding.rounds.state.warnings import warnings_in
 
 TWO = {"updates_minCount": 2, "updates_maxCount": 2}
@@ -54,6 +58,41 @@ def test_output_inherits_what_loaders_need(bucket, platform, fields):
     assert warned(bucket, platform, **fields) == {}
     assert output_metadata(bucket).items() >= needed.items()
     assert "epoch" not in output_metadata(bucket)
+
+
+CAPTIONS = {"ss_tag_frequency": '{"ward 3": {"a private caption": 1}}'}
+THREE = {"updates_minCount": 3, "updates_maxCount": 3}
+
+
+@pytest.mark.parametrize("fields", [{}, changes("FedAdam")])
+def test_one_sites_captions_are_not_published(bucket, platform, fields):
+    fill(bucket, LORA, CAPTIONS | {"ss_network_dim": "4"}, None, None)
+    aggregate(bucket, platform, **fields | THREE)
+    assert "ss_tag_frequency" not in output_metadata(bucket)
+    assert output_metadata(bucket)["ss_network_dim"] == "4"
+
+
+def test_folder_counts_as_one_update_in_the_majority(bucket, platform):
+    fill(bucket, LORA, {"license": "MIT"}, None)
+    weight_map = {}
+    for number, (name, values) in enumerate(LORA.items()):
+        weight_map[name] = f"model-0000{number + 1}-of-00002.safetensors"
+        own = CAPTIONS | {"license": "MIT"}
+        put(bucket, f"{PREFIX}folder/{weight_map[name]}", {name: values}, own)
+    index = json.dumps({"weight_map": weight_map}).encode()
+    bucket.put(f"{PREFIX}folder/model.safetensors.index.json", index)
+    aggregate(bucket, platform, **THREE)
+    assert "ss_tag_frequency" not in output_metadata(bucket)
+    assert output_metadata(bucket)["license"] == "MIT"
+
+
+def test_stored_plan_keeps_the_metadata_that_an_earlier_release_chose(bucket):
+    fill(bucket, LORA, CAPTIONS, None, None)
+    round_spec = spec(**THREE)
+    collected = Collector.of(bucket, round_spec, 100, bucket).collect(None, None)
+    earlier = replace(propose(round_spec, "uid", collected, SMALL), metadata=CAPTIONS)
+    resumed = Plan.from_json(earlier.to_json())
+    assert (resumed.metadata, resumed.digest) == (CAPTIONS, earlier.digest)
 
 
 def test_round_with_noise_publishes_no_sites_adapter_config(bucket, platform):
