@@ -59,9 +59,9 @@ def weaknesses(roster: Roster) -> list[str]:
     if _allows_dropouts(roster):
         found.append(
             f"the threshold is {roster.threshold} of {size}, so a site can be missing from one of "
-            "two rounds that start from the same model, by accident or by the coordinator's choice. "
-            f"The two sums then reveal its update. A threshold of {size} prevents this only while "
-            "the members stay the same, and it tolerates no dropout."
+            "two rounds that start from the same model, by accident or on purpose. "
+            f"The coordinator can then subtract the sums to get its update. A threshold of {size} "
+            "prevents this only while the members stay the same, and it tolerates no dropout."
         )
     share = largest_share(roster)
     if share.fraction > 0.5:

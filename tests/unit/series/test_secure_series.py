@@ -339,6 +339,16 @@ def test_model_digest_can_be_added_to_a_running_series(world):
     assert "ModelNotPinned" not in [warning.code for warning in session.maintain().warnings]
 
 
+@pytest.mark.parametrize("threshold", [3, 4])
+def test_going_back_warns_that_sums_can_be_compared(world, threshold):
+    secure = {"threshold": threshold}
+    session = opened(world, series(4, secure))
+    assert "SumsComparable" not in [warning.code for warning in session.maintain().warnings]
+    session.update(series(4, secure, discardedRounds=[1]))
+    world.open(session)
+    assert "SumsComparable" in [warning.code for warning in session.maintain().warnings]
+
+
 def test_changed_config_blocks_the_next_round_and_names_its_digest(world):
     session = opened(world, pinned())
     world.bucket.put("0/config.json", b"{ }")

@@ -56,6 +56,22 @@ def test_round_below_threshold_is_never_run_again(world, eager):
     assert training.created() == ["digits-1", "digits-2", "digits-2"]
 
 
+def test_going_back_warns_in_the_status_and_an_event(world, eager):
+    training = Training(world)
+    world.bucket.put("digits/0.safetensors", safetensors.numpy.save(tensors(0, 400)))
+    training.apply(
+        members=[{"name": name, "publicKey": identity_of(name).public_key} for name in NAMES],
+        secureAggregation={"id": SERIES_ID},
+        initialModel={"key": "digits/0.safetensors"},
+        template={"updates": UPDATES | {"deadlineSeconds": 600}},
+    )
+    world.operator()
+    until_awaited(training, list(NAMES), "(Keys)")
+    training.patch(discardedRounds=[1])
+    assert training.events("SumsComparable")[0][0] == "Warning"
+    world.cluster.wait(lambda: "SumsComparable" in str(training.get()["status"]), "the status")
+
+
 def test_wrong_model_digest_blocks_the_series_until_it_is_corrected(world, eager):
     training = Training(world)
     world.bucket.put("digits/0.safetensors", safetensors.numpy.save({"w": np.ones(3, "f4")}))
