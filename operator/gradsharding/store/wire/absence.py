@@ -121,10 +121,17 @@ class KnownBucket:
             self._objects.pop((key, None), None)
 
     def forget_folder(self, key: str) -> None:
-        """Forget a key and its siblings, so that deleting a whole folder causes only one delay."""
-        folder = dirname(key)
+        """Forget all that was seen in a key's top folder.
+
+        A user who deletes a whole series and starts over then waits once, and not in every round.
+        """
+        folder = _top_folder(key)
         with self._lock:
-            self._objects = {seen: None for seen in self._objects if dirname(seen[0]) != folder}
+            self._objects = {seen: None for seen in self._objects if _top_folder(seen[0]) != folder}
+
+
+def _top_folder(key: str) -> str:
+    return dirname(key).partition("/")[0]
 
 
 _buckets: WeakValueDictionary[tuple[str, str], KnownBucket] = WeakValueDictionary()

@@ -125,6 +125,17 @@ def test_deleted_folder_is_believed_after_one_delay(store):
     assert len(store.requests) == 1
 
 
+def test_series_that_starts_over_is_delayed_only_once(store):
+    bucket = store.coordinator()
+    bucket.get("series/latest.json")
+    bucket.get("series/2/model.safetensors")
+    store.lose(NO_KEY)
+    assert bucket.get("series/latest.json") is None
+    store.lose(NO_KEY)
+    assert bucket.get("series/2/model.safetensors") is None
+    assert len(store.requests) == 1
+
+
 def test_deletion_leaves_other_folders_in_doubt(store):
     bucket = store.coordinator()
     bucket.get("deleted/k")
