@@ -131,8 +131,9 @@ Buffers = Annotated[
     typer.Option(
         metavar="PATTERN",
         help="Tensors that hold statistics, such as '*.variance'. They bypass "
-        "compression, a server optimizer and your own method. Usual names such as running_var are "
-        "always included. With --flower, 'none' says that there are none. Repeatable.",
+        "compression, a server optimizer and your own method. Adds to the buffers that the model's "
+        "file lists, and to usual names such as running_var. 'none' leaves only those names. "
+        "Repeatable.",
         rich_help_panel=AGGREGATION,
     ),
 ]

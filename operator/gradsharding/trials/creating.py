@@ -43,6 +43,7 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
         profile=None,
         progress=progress,
         store=client_for(store),
+        buffers_mark=job.buffers_mark,
     )
     for warning in created.warnings:
         on_event(Warned(warning.message))

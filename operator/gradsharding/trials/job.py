@@ -33,6 +33,7 @@ class Job:
     Attributes:
         has_temporary_model: Whether the user gave arrays, and has never seen the path ``model``.
         tensor_names: The names of those arrays, in their order.
+        buffers_mark: The mark of their buffers, if they are a module's.
         series: The settings of a new series, without its keys and its store's address.
         sets_rounds: Whether ``series.rounds`` was given, and is not the default.
         overwrites: Whether to replace the trial in the folder, instead of resuming it.
@@ -53,6 +54,7 @@ class Job:
     overwrites: bool = False
     has_temporary_model: bool = False
     tensor_names: tuple[str, ...] | None = None
+    buffers_mark: str = ""
     is_secure: bool = False
     method_source: bytes = b""
     function: Train | str | None = None

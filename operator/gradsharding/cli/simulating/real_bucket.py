@@ -115,8 +115,8 @@ def _init_arguments(job: Job, real: SeriesTemplate, series: SeriesSpec) -> list[
         options["--flower"] = str(job.flower.folder)
         options["--method"] = real.method
         options["--sample"] = real.sample or len(real.members or ())
-        if real.buffers == ():
-            options["--buffers"] = "none"
+    if real.buffers == ():
+        options["--buffers"] = "none"
     return [*paths, target, *option_arguments(options)]
 
 
