@@ -1,6 +1,6 @@
 """Define a generated round: its inputs, NumPy's result, and its resource. No I/O.
 
-Element ``i`` of a model, counted through all its files, is element ``i % PERIOD`` of a random
+Element ``i`` of a model, counted through all its files, is element ``i % period`` of a random
 cycle. Each site, the base and each state vector has its own. So a range that is stale, misplaced
 or from the wrong object does not match, unless it is off by an exact multiple of the period.
 The arithmetic is that of ``docs/reference/arithmetic.md``, and the product's code is not used.
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 PERIOD = 1_000_003
 """A prime number of elements, so that no tensor, block or part is a multiple of it."""
+SHORT_PERIOD = 100_003
+"""A prime for many sites, because the store holds two periods of each in memory."""
 UPDATES = "updates/"
 OUTPUT = "model/"
 _BASE = "base.safetensors"
@@ -35,7 +37,7 @@ _ADAM = {"serverLearningRate": 0.01, "beta1": 0.9, "beta2": 0.99, "tau": 0.001}
 
 
 class Workload:
-    """A round of a BF16 checkpoint.
+    """A round of a BF16 or F32 checkpoint.
 
     FedAvg writes the same files as the updates have. FedAdam also reads a base and two state
     vectors, and writes each of the three as one file.
@@ -46,10 +48,15 @@ class Workload:
     """
 
     def __init__(
-        self, checkpoint: Checkpoint, sites: int, method: Literal["FedAvg", "FedAdam"] = "FedAvg"
+        self,
+        checkpoint: Checkpoint,
+        sites: int,
+        method: Literal["FedAvg", "FedAdam"] = "FedAvg",
+        period: int = PERIOD,
     ) -> None:
         self.checkpoint = checkpoint
         self.sites = sites
+        self.period = period
         self.inputs: dict[str, Content] = {}
         self.outputs: dict[str, ExpectedFile] = {}
         self._random = np.random.default_rng(0)
@@ -87,11 +94,11 @@ class Workload:
         starts = {file: file_start(header) for file, header in self.checkpoint.files.items()}
         ranges = {file: data for file, _, data in _files(self.checkpoint)}
         weights = [377 + 435 * site for site in range(self.sites)]
-        total = np.zeros(PERIOD)
+        total = np.zeros(self.period)
         for site, weight in enumerate(weights):
             values = self._weights()
             total += weight * values
-            cycle = _bf16_cycle(values)
+            cycle = self._cycle(values)
             folder = f"{UPDATES}site-{site:05}/"
             for file, start in starts.items():
                 self.inputs[folder + file] = Content(start, cycle, ranges[file])
@@ -100,7 +107,7 @@ class Workload:
 
     def _add_average(self, mean: NDArray[np.float64]) -> None:
         self._output = {"key": OUTPUT + INDEX, "split": "AsUpdates"}
-        cycle = _bf16_cycle(mean)
+        cycle = self._cycle(mean)
         for file, header, data in _files(self.checkpoint):
             self.outputs[OUTPUT + file] = ExpectedFile(header, cycle, data)
 
@@ -108,8 +115,8 @@ class Workload:
         self._output = {"key": f"{OUTPUT}model.safetensors", "statePrefix": _NEW_STATE}
         self._aggregation |= {"base": {"key": _BASE}, "state": {"prefix": _OLD_STATE}, **_ADAM}
         base = self._weights()
-        old_m = self._random.normal(0, 0.01, PERIOD).astype(np.float32).astype(np.float64)
-        old_v = self._random.uniform(0, 0.001, PERIOD).astype(np.float32).astype(np.float64)
+        old_m = _f32_rounded(self._random.normal(0, 0.01, self.period))
+        old_v = _f32_rounded(self._random.uniform(0, 0.001, self.period))
 
         change = mean - base
         m = _ADAM["beta1"] * old_m + (1.0 - _ADAM["beta1"]) * change
@@ -117,8 +124,8 @@ class Workload:
         model = base + _ADAM["serverLearningRate"] * m / (np.sqrt(v) + _ADAM["tau"])
 
         header, data = _one_file(self.checkpoint.layout)
-        self.inputs[_BASE] = Content(file_start(header), _bf16_cycle(base), data)
-        self.outputs[self.output_key] = ExpectedFile(header, _bf16_cycle(model), data)
+        self.inputs[_BASE] = Content(file_start(header), self._cycle(base), data)
+        self.outputs[self.output_key] = ExpectedFile(header, self._cycle(model), data)
 
         header, data = _one_file(replace(self.checkpoint.layout, dtype="F32"))
         start = file_start(header)
@@ -128,7 +135,13 @@ class Workload:
             self.outputs[_NEW_STATE + file] = ExpectedFile(header, _f32_cycle(new), data)
 
     def _weights(self) -> NDArray[np.float64]:
-        return bf16.rounded(self._random.normal(0, 0.02, PERIOD))
+        values = self._random.normal(0, 0.02, self.period)
+        is_bf16 = self.checkpoint.layout.dtype == "BF16"
+        return bf16.rounded(values) if is_bf16 else _f32_rounded(values)
+
+    def _cycle(self, values: NDArray[np.float64]) -> Cycle:
+        is_bf16 = self.checkpoint.layout.dtype == "BF16"
+        return _bf16_cycle(values) if is_bf16 else _f32_cycle(values)
 
 
 def _files(checkpoint: Checkpoint) -> Iterator[tuple[str, Header, range]]:
@@ -147,6 +160,10 @@ def _one_file(layout: Layout) -> tuple[Header, range]:
 
 def _bf16_cycle(values: NDArray[np.float64]) -> Cycle:
     return Cycle(bf16.bits(bf16.rounded(values)).tobytes())
+
+
+def _f32_rounded(values: NDArray[np.float64]) -> NDArray[np.float64]:
+    return values.astype(np.float32).astype(np.float64)
 
 
 def _f32_cycle(values: NDArray[np.float64]) -> Cycle:

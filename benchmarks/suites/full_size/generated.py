@@ -7,6 +7,9 @@ round's store: it generates the updates, and compares the output with NumPy's in
 So the run needs no disk, and says nothing about the speed of a real store. For that, see full_size.
 The round is timed from its creation, before any reducer runs, until its status reports success.
 
+With --resnet-sites N, the round has N updates of ResNet-18 in F32 instead. The store then needs
+0.8 MB of memory for each.
+
 Needs kubectl, Helm and an otherwise idle cluster with Knative. The store accepts any credentials,
 so give it an address that only the cluster reaches. The default cluster is the one from `make kind`,
 not the current context. The run creates and removes one namespace and Helm release. If the cluster
@@ -24,9 +27,9 @@ from typing import TYPE_CHECKING, Any
 from harness.arguments import parser_for, positive
 from harness.generating.server import serving
 from harness.generating.store import GeneratingStore
-from harness.generating.workload import PERIOD, Workload
-from harness.layouts import ELEMENT_BYTES
-from harness.real_models import LLAMA_70B_LAYERS, llama_70b
+from harness.generating.workload import SHORT_PERIOD, Workload
+from harness.layouts import ELEMENT_BYTES, resnet18
+from harness.real_models import LLAMA_70B_LAYERS, Checkpoint, llama_70b
 from suites.cluster import add_release_options, new_release, running
 from suites.full_size.measuring import FUNCTION, measure_round
 from suites.many_series.phases import say
@@ -62,7 +65,7 @@ class _Progress:
         if time.monotonic() > self._reported + _PROGRESS_SECONDS:
             self._reported = time.monotonic()
             compared = self._store.compared_bytes
-            say(f"compared {compared / 1e9:.1f} of {self._model_bytes / 1e9:.1f} GB")
+            say(f"compared {compared / 1e6:,.0f} of {self._model_bytes / 1e6:,.0f} MB")
 
 
 def checked_elements(workload: Workload, store: GeneratingStore, bucket: Bucket) -> int:
@@ -93,7 +96,7 @@ def measure(
     return {
         "checked_elements": checked_elements(workload, store, bucket),
         "compared_bytes": store.compared_bytes,
-        "period_elements": PERIOD,
+        "period_elements": workload.period,
         "model_bytes": layout.size,
         "tensors": len(layout.tensors),
         "files": len(workload.checkpoint.files),
@@ -113,17 +116,31 @@ def main() -> None:
         help="an IPv4 address of this machine that pods reach, on which the store listens",
     )
     add_release_options(parser)
-    parser.add_argument(
+    models = parser.add_mutually_exclusive_group()
+    models.add_argument(
         "--layers",
         type=positive,
         default=LLAMA_70B_LAYERS,
         metavar="N",
         help="the model's size: 4.2 GB plus this many layers of 1.7 GB (default: %(default)s)",
     )
+    models.add_argument(
+        "--resnet-sites",
+        type=positive,
+        metavar="N",
+        help="aggregate N updates of ResNet-18 instead; the published round has 1000",
+    )
     add_output_option(parser)
     options = parser.parse_args()
     release = new_release("generated", parser, options)
-    workload = Workload(llama_70b(options.layers), _SITES)
+    if options.resnet_sites:
+        workload = Workload(Checkpoint(resnet18()), options.resnet_sites, period=SHORT_PERIOD)
+        setting = {"resnet_sites": options.resnet_sites}
+        flag = f"--resnet-sites {options.resnet_sites}"
+    else:
+        workload = Workload(llama_70b(options.layers), _SITES)
+        setting = {"layers": options.layers}
+        flag = f"--layers {options.layers}"
     store = GeneratingStore(workload.inputs, workload.outputs)
     with ExitStack() as stack:
         try:
@@ -131,10 +148,10 @@ def main() -> None:
         except OSError as error:
             parser.error(f"cannot listen on --address {options.address}: {error.strerror}")
         stack.enter_context(running(release, options, endpoint, _KEYS))
-        run = record(measure(release, workload, store, endpoint), layers=options.layers)
+        run = record(measure(release, workload, store, endpoint), **setting)
         run["surroundings"] |= {
             # The other arguments name private hosts.
-            "command": f"python -m benchmarks generated_round --layers {options.layers}",
+            "command": f"python -m benchmarks generated_round {flag}",
             "kubernetes": release.kubernetes_version(),
         }
-        save("generated_round", run, options.output, options.layers == LLAMA_70B_LAYERS)
+        save("generated_round", run, options.output, setting == {"layers": LLAMA_70B_LAYERS})
