@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from gradsharding.api.sections import TensorsSpec
@@ -36,12 +37,15 @@ from gradsharding.formats import (
     quoted,
     suffixes,
 )
+from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.encoding import not_a_model
 from gradsharding.formats.metadata.pooling import POOLING_CONFIG, POOLING_GLOB
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.names import INDEX_NAME, incomplete_reason, is_index
+from gradsharding.formats.selection import NOTHING_SELECTED
 from gradsharding.planning.inputs.layout import Selection
 from gradsharding.planning.sizing.tuning import DEFAULT
+from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.candidates import CandidateReader, find_candidates
 from gradsharding.rounds.collection.collect import Collector, UpdateRules
 from gradsharding.rounds.collection.collected import Collected, Update
@@ -59,6 +63,7 @@ _COMPARED = "gradsharding-compared/"
 _KEY = re.compile(
     rf"(?:{UPDATES}([0-9]{{5}})/|{_BASE_FOLDER})(model\.safetensors(?:\.index\.json)?|model\.npy)?"
 )
+_EXCLUDE_FIELD = re.compile(r"(spec\.)?updates\.tensors\.exclude")
 _UPDATE_NAME = re.compile(r"'([0-9]{5})/model'")
 """A round's name for the update in a numbered folder."""
 
@@ -134,6 +139,8 @@ class Inputs:
             "spec.updates.content is Deltas: save it with as_delta",
             f"with a base the inputs are taken for deltas. If all are whole models, {STATE_WEIGHTS}",
         )
+        named = _EXCLUDE_FIELD.sub("--exclude (in Python, exclude)", named)
+        named = named.replace(NOTHING_SELECTED, "every tensor is excluded: use narrower patterns")
         return named.replace("spec.updates.content", "the content")
 
     def evident_content(self) -> str | None:
@@ -153,10 +160,27 @@ class Inputs:
             return self._collect(spec)
         except UpdateError:
             models = self._unmatched_models()
-            if not (omitted := dispensable_tensors(models) if models else ()):
+            selection = Selection.asked(spec) or Selection()
+            if not (omitted := dispensable_tensors(models, selection) if models else ()):
                 raise
-        tensors = TensorsSpec(exclude=tuple(map(glob.escape, sorted(omitted))))
+        tensors = TensorsSpec(exclude=(*selection.exclude, *map(glob.escape, sorted(omitted))))
         return self._collect(replace(spec, updates=replace(spec.updates, tensors=tensors)))
+
+    def unused_pattern_warnings(self, spec: RoundSpec) -> list[ModelWarning]:
+        """Warn about excluded patterns that match nothing. Raises StoreError."""
+        if spec.updates.tensors is None:
+            return []
+        names = {name for model in self._unmatched_models() for name in model.tensors()}
+        unused = [
+            pattern
+            for pattern in spec.updates.tensors.exclude
+            if not any(fnmatchcase(name, pattern) for name in names)
+        ]
+        message = (
+            f"the excluded {listed(unused)} matches no tensor. A pattern must match the whole "
+            "name, as in '*.bias'"
+        )
+        return [ModelWarning(WarningCode.SUSPICIOUS_SETTING, message)] if unused else []
 
     def model(self, update: Update) -> StoredModel:
         """Give access to the contents of an accepted input or base."""
@@ -236,9 +260,9 @@ class Inputs:
             self._warn(path, left_out)
         if ".safetensors" in weights.name and weights.suffix == ".json":
             self.bucket.add_file(folder + INDEX_NAME, weights)
-            listed = listed_files(weights)
+            pieces = listed_files(weights)
             for piece in weights.parent.iterdir():
-                if piece.name in listed:
+                if piece.name in pieces:
                     foreign.check_file(piece)
                     self.bucket.add_file(folder + piece.name, piece)
             return
@@ -271,9 +295,7 @@ class Inputs:
                 self.bucket.add_object(f"{folder}model.{key.rpartition('.')[2]}", bucket, info)
                 return
             key += "/"
-        found = {
-            listed.key.removeprefix(key): listed for listed in bucket.list(key, DEFAULT.max_listed)
-        }
+        found = {info.key.removeprefix(key): info for info in bucket.list(key, DEFAULT.max_listed)}
         if not found:
             raise UpdateError("no such object or folder")
         self.weights_names += [name for name in found if ".safetensors" in name]

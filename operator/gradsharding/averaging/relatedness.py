@@ -16,6 +16,7 @@ import numpy as np
 from gradsharding.abbreviation import and_more
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats import quoted
+from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.pooling import POOLING_CONFIG, pooling_of
 from gradsharding.formats.model_config import CONFIG_FILES
@@ -39,6 +40,7 @@ STATE_WEIGHTS = 'pass --content Weights (in Python, content="Weights")'
 _SAMPLED_TENSORS = 8
 _RANDOM_FACTOR = re.compile(r"(^|\.)(lora_[Aa]|lora[._]down|lora_embedding_B)(\.|$)")
 """The factor of a LoRA pair that starts from random values. The other starts from zero."""
+_COUNTER = re.compile(r"(^|[._/])(count(er)?s?|steps?|num|iterations?|tokens_per)(_[^./]*)?$")
 _CACHED_MODEL = re.compile(r"models--(?:[^/]*--)?([^/]+)/snapshots/[^/]+$")
 _MIN_DISTINCT_VALUES = 100
 """A delta does not resemble its base in this many different values by chance."""
@@ -65,6 +67,7 @@ def check_related(
     models = [model_of(update) for update in (updates if base is None else (base, *updates))]
     warnings = _check_tokenizers(models) + _adapter_base_warnings(models)
     warnings += settings_warnings((model.name, _pooling(model)) for model in models)
+    warnings += _index_warnings(models[-len(updates) :])
     unmarked = [update for update in updates if update.content is None]
     if base is None or content == WEIGHTS:
         # A delta has none of the random values that its adapter started from.
@@ -74,6 +77,33 @@ def check_related(
         _check_deltas([model_of(update) for update in unmarked], models[0])
         warnings.append(_unmarked_warning([update.key for update in unmarked]))
     return warnings
+
+
+def _index_warnings(models: Sequence[StoredModel]) -> list[ModelWarning]:
+    """Warn if integer arrays differ in their first block. The mean of two indices is a third."""
+    first, *others = models
+    packed = quantized(tensor[:3] for tensor in first.header.tensors)  # the fold compares these
+    arrays = [
+        tensor
+        for tensor in first.header.tensors
+        if tensor.dtype.startswith(("I", "U"))
+        and math.prod(tensor.shape) > 1
+        and tensor.name not in packed
+        and not _COUNTER.search(tensor.name)
+    ]
+    differing: set[str] = set()
+    for model in others if arrays else ():
+        own = model.tensors()
+        for tensor in arrays:
+            is_open = tensor.name in own and tensor.name not in differing
+            if is_open and next(model.blocks(own[tensor.name])) != next(first.blocks(tensor)):
+                differing.add(tensor.name)
+    message = (
+        f"the inputs differ in the integer arrays {listed(sorted(differing))}, which are combined "
+        "as numbers. If they hold indices or IDs, the result is wrong: save the weights from "
+        "which they were derived, as VB-LoRA does without save_only_topk_weights"
+    )
+    return [ModelWarning(WarningCode.UNRELATED_MODELS, message)] if differing else []
 
 
 def _pooling(model: StoredModel) -> Settings:

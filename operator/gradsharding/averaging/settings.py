@@ -27,6 +27,7 @@ def round_of(
     *,
     has_base: bool = False,
     function: CustomFunction | None = None,
+    exclude: Sequence[object] = (),
 ) -> RoundSpec:
     """Describe a round over ``count`` inputs with uniform weights. Raises ResourceError.
 
@@ -68,6 +69,8 @@ def round_of(
         "output": {"bucket": "output", "key": "model.safetensors", "configFrom": CONFIG_FROM},
         "function": {"shards": SHARDS},
     }
+    if exclude:
+        spec["updates"]["tensors"] = {"exclude": list(exclude)}
     if has_base:
         spec["updates"]["content"] = DELTAS
         spec["aggregation"]["base"] = {"key": "base.safetensors"}
@@ -81,6 +84,7 @@ def round_of(
         )
     except ResourceError as error:
         message = str(error).replace("spec.updates.minCount", "the number of inputs")
+        message = message.replace("spec.updates.tensors.", "")
         raise ResourceError(message.replace("spec.aggregation.", "")) from None
 
 

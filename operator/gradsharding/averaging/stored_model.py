@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     from gradsharding.averaging.bucket import InputBucket
     from gradsharding.formats import TensorEntry, UpdateHeader
+    from gradsharding.formats.selection import TensorPatterns
 
 _BLOCK_BYTES = 4 << 20
 _SAMPLED_ELEMENTS = 4096
@@ -90,20 +91,20 @@ class StoredModel:
         return self.bucket.read(self.keys[number], offset, length)
 
 
-def dispensable_tensors(models: Sequence[StoredModel]) -> set[str]:
+def dispensable_tensors(models: Sequence[StoredModel], selection: TensorPatterns) -> set[str]:
     """Name the tensors that some models lack, if each is untrained or an exact copy of another.
 
     Whether a checkpoint repeats its embedding as ``lm_head.weight`` depends on the code that saved
     it. Loaders restore the tie from the config, so the copy can be left out.
     """
-    shared = set(models[0].tensors())
+    shared = set(filter(selection.takes, models[0].tensors()))
     for model in models[1:]:
         shared &= model.tensors().keys()
     copies: set[str] = set()
     untrained: set[str] = set()
     for model in models:
         for tensor in model.header.tensors:
-            if tensor.name in shared:
+            if tensor.name in shared or not selection.takes(tensor.name):
                 continue
             if is_untrained(tensor.name, tensor.shape):
                 untrained.add(tensor.name)

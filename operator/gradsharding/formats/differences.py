@@ -76,6 +76,9 @@ def difference(
     unshared += [(name, found[name][1]) for name in unexpected]
     if unshared and all(is_untrained(name, shape) for name, shape in unshared):
         message += " (a round can omit constants and counters with updates.tensors.exclude)"
+    elif unshared and len(kinds) == 1 and not names and 4 * len(unshared) < len(wanted):
+        # A few tensors may be obsolete. Many, or further differences, suggest another model.
+        message += " (omit tensors that the model does not use with updates.tensors.exclude)"
     return message or None
 
 

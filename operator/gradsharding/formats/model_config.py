@@ -72,6 +72,7 @@ _ADAPTER = re.compile(
     r"|projection_prng_key|random_(loc_)?seed|coft|block_share|feedforward_modules"
     r"|trainable_token_indices|num_virtual_tokens|prefix_projection|apply_GS|topk"
 )
+_MLX_ADAPTER = re.compile("scale|alpha")
 _CHANGES_BASE = ("pissa", "olora", "corda", "loftq", "lora_ga", "astra")
 """LoRA initializations that also change the base weights, so the adapter needs that base."""
 
@@ -242,6 +243,10 @@ def _adapter_fields(config: Mapping[str, Any]) -> Fields:
         # PEFT writes this set in arbitrary order.
         is_set = name == "feedforward_modules" and isinstance(value, list)
         yield name, sorted(value, key=encoded) if is_set else value
+    mlx = config.get("lora_parameters")
+    if isinstance(mlx, dict) and config.get("fine_tune_type") != "full":
+        for name, value in _stated(mlx, _MLX_ADAPTER):
+            yield f"lora_parameters.{name}", value
     if config.get("peft_type") == "LORA":
         for name, default in _LORA_DEFAULTS.items():
             yield name, default if config.get(name) is None else config[name]

@@ -20,6 +20,9 @@ _STEMS = ("model", "diffusion_pytorch_model", "adapter_model", "pytorch_model", 
 LOADED_STEMS = ("adapter_model", "diffusion_pytorch_model", "model")
 """The names under which PEFT, diffusers and transformers load weights."""
 
+MLX_ADAPTER = "adapters.safetensors"
+"""The name under which mlx-lm loads an adapter. Its checkpoints have a number before it."""
+
 INDEX_NAMES = tuple(f"{stem}.safetensors.index.json" for stem in _STEMS)
 """The index names that make a folder an update, in order of preference. ``is_index`` also accepts
 their variants, such as ``model.safetensors.index.fp16.json``. A folder is one update, however many

@@ -10,7 +10,12 @@ from gradsharding.reason import WarningCode
 
 LIST_POSITIONS = ", or list the statistics' positions in aggregation.buffers ([] if there are none)"
 
-_POSITION = re.compile(r"(arr(ay)?_|layer_)?[0-9]+")
+_POSITION = re.compile(r"(.*[./])?(arr(ay)?_|layer_)?[0-9]+")
+"""A position among all arrays, or among those of one layer, as in ``1.3``."""
+
+
+def _numeric_order(name: str) -> list[tuple[int, str]]:
+    return [(len(part), part) for part in re.split("[./]", name)]
 
 
 def unnamed_warning(shapes: Mapping[str, Sequence[int]]) -> ModelWarning | None:
@@ -20,7 +25,7 @@ def unnamed_warning(shapes: Mapping[str, Sequence[int]]) -> ModelWarning | None:
     """
     if not all(map(_POSITION.fullmatch, shapes)):
         return None
-    for first, second in pairwise(sorted(shapes, key=lambda name: (len(name), name))):
+    for first, second in pairwise(sorted(shapes, key=_numeric_order)):
         if len(shapes[first]) == 1 and shapes[first] == shapes[second]:
             return ModelWarning(
                 WarningCode.BUFFERS_UNMATCHED,

@@ -3,7 +3,7 @@
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -68,6 +68,7 @@ class AverageRequest:
     content: str | None = None
     assumes_deltas: bool = True
     """Whether inputs of unknown content are added to the base, as released calls expect."""
+    exclude: Sequence[object] = ()
 
 
 def average(
@@ -79,6 +80,7 @@ def average(
     content: str | None = None,
     method: Reference | Callable[..., object] = "FedAvg",
     parameters: Mapping[str, int | float | str] | None = None,
+    exclude: Iterable[str] = (),
     overwrite: bool = False,
     endpoint: str | None = None,
     region: str | None = None,
@@ -105,6 +107,7 @@ def average(
             `FILE.py:FUNCTION`. It runs in this process. Such a function or a server optimizer
             needs `base`, and takes one step from zero state.
         parameters: The method's parameters, such as `{"beta": 0.1}`.
+        exclude: Glob patterns of the tensors that the output omits, even if `base` has them.
         overwrite: Replace an existing output. A folder with unrelated files is never replaced.
         endpoint: The store's URL for `s3://` inputs. Defaults to the AWS configuration.
         region: The store's region. Defaults to the AWS configuration.
@@ -131,6 +134,7 @@ def average(
         base=None if base is None else _path_text("base", base),
         content=content,
         assumes_deltas=not callable(method),
+        exclude=_listed("exclude", exclude),
     )
     destination = LocalDestination(
         _path_text("output", output), overwrite=overwrite, flag="overwrite=True"
@@ -171,7 +175,14 @@ def execute_average(
             method = Custom.name
             parameters = {}
         has_base = base is not None
-        spec = round_of(len(names), method, parameters, has_base=has_base, function=function)
+        spec = round_of(
+            len(names),
+            method,
+            parameters,
+            has_base=has_base,
+            function=function,
+            exclude=request.exclude,
+        )
         integers = integer_weights(request.weights, len(names), method)
     except ResourceError as error:
         raise UsageError(f"{error}.".replace("?.", "?")) from None

@@ -4,6 +4,7 @@ from gradsharding.api.members import sampling_warnings
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.api.trainer_settings import settings_warnings
 from gradsharding.errors import ModelWarning
+from gradsharding.formats.header import listed
 from gradsharding.reason import WarningCode
 
 _STEERING_FIELDS = ("suspend", "discardedRounds")
@@ -26,6 +27,7 @@ _SUMS_COMPARABLE = ModelWarning(
 def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
     """Return the warnings about mistyped settings, misplaced fields and poor combinations."""
     warnings = settings_warnings(series.trainer_settings) + _misplaced_fields(series)
+    warnings += _unweighted_members(series)
     if series.sampling is not None and series.sampling.count < len(series.trainer_names):
         warnings += sampling_warnings(series.compression)
     if series.on_round_failure == SKIP and series.on_silent_members is None:
@@ -33,6 +35,24 @@ def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
     if series.secure is not None and series.restarts.latest is not None:
         warnings += (_SUMS_COMPARABLE,)
     return warnings
+
+
+def _unweighted_members(series: SeriesSpec) -> tuple[ModelWarning, ...]:
+    """Find the members that would train, only for Explicit weighting to reject their updates."""
+    weights = (series.template.get("aggregation") or {}).get("weights")
+    if not weights:
+        return ()
+    named = {name.partition("/")[0] for name in weights}  # an entry may name a member's file
+    lacking = [name for name in series.trainer_names if name not in named]
+    if not lacking:
+        return ()
+    message = (
+        f"spec.template.aggregation.weights has no entry for {listed(lacking)}, so every round "
+        "rejects their updates: add one for each member that trains"
+    )
+    if unknown := sorted(named.difference(series.trainer_names)):
+        message += f", or correct {listed(unknown)}"
+    return (ModelWarning(WarningCode.SUSPICIOUS_SETTING, message),)
 
 
 def _misplaced_fields(series: SeriesSpec) -> tuple[ModelWarning, ...]:

@@ -77,3 +77,23 @@ def test_warning_follows_the_edits():
             world.open(session)
             codes = [warning.code for warning in session.maintain().warnings]
             assert ("SuspiciousSetting" in codes) == warns
+
+
+def weight_warnings(weights):
+    members = [{"name": "north"}, {"name": "south"}, {"name": "judge", "role": "Evaluator"}]
+    document = resource(members=members, evaluation={})
+    document["spec"]["template"]["aggregation"] |= {"weighting": "Explicit", "weights": weights}
+    return spec_warnings(parse_series(document))
+
+
+def test_member_without_an_explicit_weight_is_reported():
+    [warning] = weight_warnings({"nort": 3, "south": 1})
+    assert warning.code == "SuspiciousSetting"
+    assert "'north'" in warning.message
+    assert "'nort'" in warning.message
+    assert "'south'" not in warning.message
+
+
+@pytest.mark.parametrize("more", [{"north": 3}, {"north/model": 3}, {"north": 3, "former": 1}])
+def test_weights_for_all_trainers_are_accepted(more):
+    assert weight_warnings({"south": 1} | more) == ()

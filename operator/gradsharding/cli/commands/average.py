@@ -83,6 +83,13 @@ def average(
         list[str] | None,
         typer.Option(metavar="NAME=VALUE", help="Parameter of the method. May be repeated."),
     ] = None,
+    exclude: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATTERN",
+            help="Tensors that the output omits, such as '*.mask'. May be repeated.",
+        ),
+    ] = None,
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Replace an existing output.")
     ] = False,
@@ -105,6 +112,7 @@ def average(
             parse_assignments("--parameter", parameter),
             base,
             content,
+            exclude=exclude or (),
         )
         open_bucket = bucket_opener(StoreOptions(profile, endpoint, region))
         # A custom method may print, and stdout is for the result.

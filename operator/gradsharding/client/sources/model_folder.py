@@ -25,7 +25,7 @@ from gradsharding.formats.model_config import (
     config_mark,
     meaning_of,
 )
-from gradsharding.formats.names import INDEX_NAME, INDEX_NAMES
+from gradsharding.formats.names import INDEX_NAME, INDEX_NAMES, MLX_ADAPTER
 from gradsharding.reason import WarningCode
 
 _LIBRARY_FILES = (
@@ -43,6 +43,7 @@ _TRAINING_STATE = re.compile(
 """Files of Trainer and Accelerate that hold no weights."""
 _HIDDEN = re.compile(r"\..*", re.DOTALL)
 _CHECKPOINT = re.compile(r"checkpoint-([0-9]+)")
+_MLX_CHECKPOINT = re.compile(rf"[0-9]+_{re.escape(MLX_ADAPTER)}")
 _NUMBERED = re.compile(r"(.*)-[0-9]+-of-([0-9]+)(\..*)")
 _SAFETENSORS_INDEX = re.compile(r"\.safetensors\.index(\.[\w-]+)?\.json$")
 _MODULE_FOLDER = re.compile(r"[0-9]{1,2}_[A-Z]")
@@ -171,11 +172,12 @@ def _choose(folder: Path, names: Sequence[str]) -> str | None:
         for name in INDEX_NAMES
         if name in names and (not single or listed_files(folder / name).keys() & set(names))
     ]
+    superseded = set(filter(_MLX_CHECKPOINT.fullmatch, names)) if MLX_ADAPTER in names else set()
     for candidates in (
         indexes[:1],
         single,
         [name for name in names if _SAFETENSORS_INDEX.search(name)],
-        [name for name in files if name.endswith(".safetensors")],
+        [name for name in files if name.endswith(".safetensors") and name not in superseded],
         [name for _, name in _LIBRARY_FILES if name in names],
         [name for name in names if name.endswith(PICKLE_INDEX)],
         [name for name in files if name.lower().endswith(CONVERTED_SUFFIXES)],

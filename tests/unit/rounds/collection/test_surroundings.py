@@ -184,6 +184,9 @@ DILOCO = changes("FedAvgM", serverLearningRate=0.7, serverMomentum=0.9, nesterov
     [
         ("{}", BATCH_NORM, DILOCO, True),
         ("arr_{}", BATCH_NORM, changes(**NOISE), True),
+        ("1.{}", BATCH_NORM, DILOCO, True),
+        ("norm/vars/{}", BATCH_NORM, DILOCO, True),
+        ("1.{}", [(4, 4), (4,)] * 6, DILOCO, False),
         ("{}", BATCH_NORM, changes(), False),
         ("{}", BATCH_NORM, changes("FedAvgM"), False),
         ("{}", BATCH_NORM, changes("FedAdam", buffers=[]), False),
