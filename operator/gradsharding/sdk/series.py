@@ -121,6 +121,8 @@ def execute_series(
     noise_secret: str | None = None,
     file: SeriesFile | None = None,
     serve_sites: ServeSites | None = None,
+    *,
+    keeps_manifests: bool = True,
 ) -> SeriesResult:
     """Run a series for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
     started = time.monotonic()
@@ -177,6 +179,7 @@ def execute_series(
         file=file,
         serve_sites=serve,
         awaits_store=runtime.awaits_store,
+        keeps_manifests=keeps_manifests,
     )
 
     async def check_platform() -> None:

@@ -77,7 +77,8 @@ class SeriesRun:
     ``notify`` receives status messages, and ``on_round`` the result of each attempt. ``file``
     supplies edits of the spec. ``serve_sites`` is awaited before each attempt collects its updates,
     when the series waits for its sites outside a round, and at the end. Without ``awaits_store``,
-    an outage of some minutes ends the run.
+    an outage of some minutes ends the run. Without ``keeps_manifests``, the final results omit
+    each round's manifest and participants, which take gigabytes in a large series.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class SeriesRun:
         serve_sites: Callable[[Pointer], Awaitable[None]] | None = None,
         *,
         awaits_store: bool = False,
+        keeps_manifests: bool = True,
     ) -> None:
         self.round_number = session.series.first_round
         """The number of the round that is running, or else of the latest one."""
@@ -103,6 +105,7 @@ class SeriesRun:
         self._session = session
         self._run_round = run_round
         self._awaits_store = awaits_store
+        self._keeps_manifests = keeps_manifests
         self._file = file
         self._serve_sites = serve_sites
         self._served: Pointer | None = None
@@ -143,7 +146,7 @@ class SeriesRun:
         await asyncio.to_thread(session.read_pointer)
         if check_platform is not None:
             await self._require_platform(check_platform)
-        with closing(ResultLog()) as results:
+        with closing(ResultLog(self._keeps_manifests)) as results:
             try:
                 await self._loop(results)
             finally:

@@ -71,6 +71,7 @@ class Runner:
                     lambda work: runner.run(self._until_stopped(work)),
                     file=self._file,
                     serve_sites=sites,
+                    keeps_manifests=False,
                 )
             if not result.succeeded:
                 self.error = self.log.failure(f"the series failed: {result.message.rstrip('.')}")

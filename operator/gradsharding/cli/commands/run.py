@@ -97,6 +97,7 @@ def run(
                 series_callbacks(),
                 lambda work: interrupts.run(work, _RESUME),
                 file=file,
+                keeps_manifests=False,
             )
             show_series(file.series, outcome, as_json)
             return DONE if outcome.succeeded else FAILED

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from tempfile import SpooledTemporaryFile
 from typing import TYPE_CHECKING, Any
 
@@ -192,13 +192,16 @@ def round_result(
 class ResultLog:
     """The results of one run. Beyond a small buffer, they are kept in an unnamed temporary file."""
 
-    def __init__(self) -> None:
+    def __init__(self, keeps_manifests: bool = True) -> None:
+        self._keeps_manifests = keeps_manifests
         self._file = SpooledTemporaryFile(_MEMORY_BYTES)  # noqa: SIM115 - see close()
         self._successes = 0
         self._seconds = 0.0
 
     def add(self, result: RoundResult) -> None:
         """Append the result of an attempt."""
+        if not self._keeps_manifests:
+            result = replace(result, manifest={}, participants=())
         self._file.write(_encode(result))
         if result.succeeded:
             self._successes += 1
