@@ -79,7 +79,7 @@ def run(shares: list[Examples], test: Examples, split: str, seed: int, **options
     """Run a trial with a site for each share. ``options`` go to ``simulate``."""
     torch.manual_seed(seed)
     return simulate(
-        new_model().state_dict(),
+        new_model(),
         train=partial(train, shares=shares),
         test=partial(score, examples=test),
         sites=len(shares),
