@@ -49,8 +49,8 @@ def output_header(round_: CommittedRound, info: ObjectInfo) -> UpdateHeader:
         raise RoundFailed(
             Reason.FOREIGN_OUTPUT, f"{output.name}/{info.key} was not written by a round: {error}"
         ) from None
-    recorded = header.metadata.get(PLAN_TAG), header.metadata.get("gradsharding.num_examples")
-    if recorded != (_tag(round_), str(sum(round_.weights))):
+    weight = header.metadata.get("gradsharding.num_examples", "").removeprefix("0")  # for torchao
+    if (header.metadata.get(PLAN_TAG), weight) != (_tag(round_), str(sum(round_.weights))):
         raise RoundFailed(
             Reason.FOREIGN_OUTPUT,
             f"{output.name}/{info.key} does not match the plan and total weight in its manifest",

@@ -82,6 +82,7 @@ def test_warning_follows_the_edits():
 def weight_warnings(weights):
     members = [{"name": "north"}, {"name": "south"}, {"name": "judge", "role": "Evaluator"}]
     document = resource(members=members, evaluation={})
+    del document["spec"]["template"]["updates"]["maxCount"]
     document["spec"]["template"]["aggregation"] |= {"weighting": "Explicit", "weights": weights}
     return spec_warnings(parse_series(document))
 

@@ -10,6 +10,9 @@ from gradsharding.formats.model_config import DIFFUSERS_ADAPTER
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
 
+TORCHAO_NAMES = "tensor_names"
+"""Metadata key with which torchao lists the tensors. Each has an entry that describes its type."""
+
 _KOHYA_ARGUMENTS = "ss_network_args"
 _COMPARED_ARGUMENTS = ("algo", "rs_lora", "conv_alpha", "block_alphas", "conv_block_alphas")
 """Other arguments, such as dropout, affect only training or show in the tensors' shapes."""

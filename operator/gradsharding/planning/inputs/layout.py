@@ -5,11 +5,13 @@ Offsets are in bytes. *Canonical* offsets are relative to the start of the outpu
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import islice
 from typing import Any, NamedTuple
 
 from gradsharding.api.spec import RoundSpec
@@ -17,7 +19,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
-from gradsharding.formats.metadata.loaders import LOADER_KEYS, loader_entries
+from gradsharding.formats.metadata.loaders import LOADER_KEYS, TORCHAO_NAMES, loader_entries
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
 from gradsharding.formats.model_config import DIFFUSERS_ADAPTER, diffusers_meaning, encoded
 from gradsharding.formats.safetensors import PYTORCH
@@ -47,6 +49,13 @@ RESERVED_PREFIX = "gradsharding."
 
 OVERSIZED_CONFIG = RESERVED_PREFIX + "oversized_config"
 """Takes the place of an adapter config that ``passthrough`` drops, so that the round can warn."""
+
+DROPPED = RESERVED_PREFIX + "dropped."
+"""Precedes the key of an entry that did not fit. The value is a digest, on which updates can agree."""
+
+_MAX_DROPPED = 8
+_MAX_REPEATED = 512
+_LEAST_ENTRY_BYTES = 32
 
 
 class Tensor(NamedTuple):
@@ -288,6 +297,7 @@ def passthrough(metadata: Mapping[str, str]) -> dict[str, str]:
         key for key in metadata if not key.startswith(RESERVED_PREFIX) and key != NUM_EXAMPLES
     ]
     allowed.sort(key=lambda key: (key not in LOADER_KEYS, key))
+    allowed += [key for key in metadata if key.startswith(DROPPED)]
     kept = _within_limit({key: metadata[key] for key in allowed})
     if OVERSIZED_CONFIG in metadata or DIFFUSERS_ADAPTER in metadata.keys() - kept.keys():
         kept[OVERSIZED_CONFIG] = ""
@@ -339,15 +349,29 @@ def _most_common(key: str, votes: Counter[str], inherited: str | None) -> str:
 
 
 def _within_limit(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Keep the entries, in the given order, that fit within ``METADATA_BYTES`` as JSON."""
+    """Keep the entries, in the given order, that fit within ``METADATA_BYTES`` as JSON.
+
+    The first few others leave a ``DROPPED`` mark. torchao repeats a few short values for hundreds
+    of tensors, so those count, and are held in memory, only once.
+    """
     kept: dict[str, str] = {}
+    dropped: dict[str, str] = {}
+    repeatable: dict[str, str] = {}
     room = METADATA_BYTES
     for key, value in metadata.items():
-        length = len(canonical_json({key: value}))
-        if length <= room:
-            kept[key] = value
+        length = len(canonical_json({key: "" if value in repeatable else value}))
+        if value in repeatable:
+            length = max(length, _LEAST_ENTRY_BYTES)  # which bounds the header of the output
+        if key.startswith(DROPPED):
+            dropped[key[:200]] = value[:64]
+        elif length <= room:
+            kept[key] = repeatable.get(value, value)
             room -= length
-    return kept
+            if TORCHAO_NAMES in metadata and len(value) <= _MAX_REPEATED and value.isascii():
+                repeatable.setdefault(value, value)
+        elif key != DIFFUSERS_ADAPTER:  # which has a mark of its own
+            dropped[f"{DROPPED}{key}"[:200]] = hashlib.sha256(canonical_json(value)).hexdigest()
+    return kept | dict(islice(dropped.items(), _MAX_DROPPED))
 
 
 class Selection(TensorPatterns):

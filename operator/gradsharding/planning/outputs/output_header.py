@@ -18,8 +18,10 @@ def output_metadata(tag: str, num_examples: int) -> dict[str, str]:
 def output_header(
     layout: TensorLayout, metadata: Mapping[str, str], tag: str, num_examples: int
 ) -> bytes:
-    """Serialize the header of an output with this layout."""
-    return safetensors.write(layout.tensors, {**metadata, **output_metadata(tag, num_examples)})
+    """Serialize the header of an output with this layout. The plan may give the weight a prefix."""
+    own = output_metadata(tag, num_examples)
+    own[OUTPUT_NUM_EXAMPLES] = metadata.get(OUTPUT_NUM_EXAMPLES, "") + own[OUTPUT_NUM_EXAMPLES]
+    return safetensors.write(layout.tensors, {**metadata, **own})
 
 
 def padded(header: bytes, length: int) -> bytes:

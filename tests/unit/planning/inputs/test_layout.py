@@ -11,6 +11,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader
 from gradsharding.formats.differences import difference
 from gradsharding.planning.inputs.layout import (
+    DROPPED,
     METADATA_BYTES,
     Tensor,
     TensorLayout,
@@ -207,7 +208,12 @@ def test_reserved_metadata_is_dropped():
 
 def test_metadata_size_is_limited():
     big = {"b": "x" * (METADATA_BYTES - 200), "a": "first", "c": "y" * 300, "d": "last"}
-    assert merged(big, big).keys() == {"a", "b", "d"}
-    assert merged({"a": "\0" * (METADATA_BYTES // 6), "z": ""}) == {
-        "z": ""
-    }  # six bytes each as JSON
+    assert merged(big, big).keys() == {"a", "b", "d", f"{DROPPED}c"}
+    escaped = {"a": "\0" * (METADATA_BYTES // 6), "z": ""}  # six bytes each as JSON
+    assert merged(escaped).keys() == {"z", f"{DROPPED}a"}
+
+
+def test_repeated_values_and_marks_are_limited_too():
+    repeated = {f"{i}": "x" * 512 for i in range(10_000)} | {"tensor_names": "[]"}
+    marks = {f"{DROPPED}{i}{'k' * 500}": "v" * 500 for i in range(1000)}
+    assert len(canonical_json(merged(repeated | marks))) < 18 * METADATA_BYTES

@@ -11,11 +11,13 @@ from support.role_models import BASE, NOISE, aggregate, changes
 from support.round_kit import OUTPUT, PREFIX, SMALL, checkpoint, spec
 
 from gradsharding.client.sources.model_folder import config_metadata
+from gradsharding.formats.metadata.num_examples import read_num_examples
 from gradsharding.planning.inputs.layout import OVERSIZED_CONFIG
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.propose import propose
 from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding.verification.verify import verify
 
 TWO = {"updates_minCount": 2, "updates_maxCount": 2}
 AFTER_MODEL = TWO | {"updates_model": {"key": BASE}}
@@ -228,3 +230,41 @@ def test_config_that_rounds_the_output_is_reported(bucket, platform, stated, fie
     bucket.put("start/config.json", json.dumps({"dtype": stated}).encode())
     found = warned(bucket, platform, output_configFrom="start/", **fields)
     assert list(found) == ["ConfigMismatch"] * is_warned
+
+
+def torchao_metadata(layers):
+    names = [f"model.layers.{i}.mlp.proj_{j}.weight" for i in range(layers) for j in range(9)]
+    description = json.dumps({"_type": "Int8Tensor", "_data": {"block_size": [1] * 60}})
+    return dict.fromkeys(names, description) | {"tensor_names": json.dumps(names)}
+
+
+@pytest.mark.parametrize("layers", [1, 32, 80])
+def test_torchao_metadata_stays_loadable(bucket, platform, layers):
+    metadata = torchao_metadata(layers)
+    fill(bucket, LORA, metadata, metadata)
+    assert warned(bucket, platform) == {}
+    written = output_metadata(bucket)
+    assert written.items() >= metadata.items()
+    # transformers takes any JSON under a dotted key for the description of a tensor.
+    for key in written.keys() - metadata.keys():
+        with pytest.raises(json.JSONDecodeError):
+            json.loads(written[key])
+    assert read_num_examples(written, {}) == 2
+    assert verify(bucket, bucket, OUTPUT).difference is None
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_warned"),
+    [
+        (torchao_metadata(200), torchao_metadata(200), True),
+        ({"notes": "a" * 70_000}, {"notes": "a" * 70_000}, True),
+        ({"notes": "a" * 70_000, "own": "a" * 70_000}, {"notes": "a" * 70_000}, True),
+        ({"notes": "a" * 70_000}, {"notes": "b" * 70_000}, False),
+        ({"notes": "a" * 70_000}, {}, False),
+    ],
+)
+def test_only_agreed_entries_are_reported_as_dropped(bucket, platform, first, second, is_warned):
+    fill(bucket, LORA, first, second)
+    assert ("ConfigLeftOut" in warned(bucket, platform)) == is_warned
+    reserved = {key for key in output_metadata(bucket) if key.startswith("gradsharding.")}
+    assert reserved == {"gradsharding.plan", "gradsharding.num_examples"}
