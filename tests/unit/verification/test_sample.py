@@ -116,9 +116,11 @@ def test_tiny_share_checks_one_part(bucket, finish):
 def test_trained_tensors_are_sampled_beside_a_large_copied_base(bucket, finish):
     base = {"frozen": weights(8, 10 * PARTS), "w": weights(9)}
     finish(base, aggregation=CLIPPED, updates_tensors={"exclude": ["frozen"]})
-    parts = parts_read(bucket, sample=2.5)
-    assert len(parts) == 11
-    assert sum(part >= 10 * PARTS for part in parts) == 1
+    # A sample of all parts together has exactly one trained part by chance, for 2 seeds in 5.
+    for seed in range(12):
+        parts = parts_read(bucket, sample=2.5, random=Random(seed))
+        assert len(parts) == 11
+        assert sum(part >= 10 * PARTS for part in parts) == 1, seed
 
 
 def test_output_says_how_much_was_checked(command, finish):
