@@ -19,6 +19,7 @@ from math import inf
 
 from gradsharding.errors import GradsShardingError, ResourceError, StoreError, StoreNotWritable
 from gradsharding.execution.dispatcher import Dispatcher
+from gradsharding.execution.fit_check import FitCheck
 from gradsharding.execution.functions import function_spec, seen_by_functions, with_disk
 from gradsharding.execution.retries import Limits, Pauses
 from gradsharding.execution.store_retries import STORE_TRIES, Sleep, retry_until_reachable
@@ -90,6 +91,7 @@ class RoundDriver:
         self.unreadable_header: str | None = None
         """The input that the last reconciliation could not read, even if its caller had left."""
         self._forecast: Forecast | None = None
+        self._fit_check = FitCheck()
         self._waker: Waker | None = None
         if isinstance(platform, Wakes):
             function = partial(_function_of, round_.context, platform, ca_pem)
@@ -142,9 +144,11 @@ class RoundDriver:
             raise
         self.unreadable_header = None
         self._forecast = None
-        if self._waker is not None:
-            with suppress(GradsShardingError):  # a reconciliation reports it if it matters
-                self._forecast = self.round.collection.forecast(step)
+        with suppress(GradsShardingError):  # a reconciliation reports it if it matters
+            self._forecast = self.round.collection.forecast(step)
+        self._fit_check.follow(self._forecast)
+        if step.phase is RoundPhase.COLLECTING:
+            return replace(step, warnings=self._fit_check.warnings)
         return step
 
     def _steer_waker(self, step: Step) -> None:

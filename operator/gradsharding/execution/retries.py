@@ -181,7 +181,7 @@ def after(
                 state = replace(state, store_cause=end)
             failure = None
             if tries >= limits.backoff_limit:
-                failure = terminal_failure(end, limits, state.store_cause)
+                failure = terminal_failure(end, limits, state.store_cause, sizing.assumes_kernels)
             return replace(state, tries=tries, waits=0, not_before=pause(tries), failure=failure)
 
 
@@ -209,13 +209,16 @@ def _denial(refusal: Refusal | None, describe_input: Callable[[int], str]) -> Ro
 
 
 def terminal_failure(
-    end: Exception | None, limits: Limits, store_cause: StoreFailed | None = None
+    end: Exception | None,
+    limits: Limits,
+    store_cause: StoreFailed | None = None,
+    assumes_kernels: bool = False,
 ) -> RoundFailed:
     """Build the failure for a shard that has used ``backoff_limit`` attempts.
 
     If the store has cost it any of them, as ``store_cause`` says, a series grants it new ones.
     """
-    failure = _out_of_attempts(end, limits)
+    failure = _out_of_attempts(end, limits, assumes_kernels)
     if store_cause is None:
         return failure
     return StoreTrouble(
@@ -223,7 +226,7 @@ def terminal_failure(
     )
 
 
-def _out_of_attempts(end: Exception | None, limits: Limits) -> RoundFailed:
+def _out_of_attempts(end: Exception | None, limits: Limits, assumes_kernels: bool) -> RoundFailed:
     limit = limits.backoff_limit
     tries = f"{limit} attempt{'s' * (limit != 1)} without progress"
     if isinstance(end, TimedOut) and end.remedy:
@@ -234,6 +237,11 @@ def _out_of_attempts(end: Exception | None, limits: Limits) -> RoundFailed:
             f"a shard finished no part within {limits.timeout_seconds} s ({tries}): "
             "increase spec.function.timeoutSeconds"
         )
+        if assumes_kernels:  # a function that times out cannot report which ones it has
+            message += (
+                ", or use fewer updates. This many fit the timeout only with native kernels: check "
+                "that reducers run on Linux with AVX2 or arm64, without GRADSHARDING_KERNELS=numpy"
+            )
         return RoundFailed(Reason.FUNCTION_TIMED_OUT, message)
     if isinstance(end, DiskFailed):
         return RoundFailed(Reason.DISK_UNUSABLE, f"a shard failed after {tries}: {end.detail}")

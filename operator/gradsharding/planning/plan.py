@@ -360,6 +360,7 @@ class Plan(StoredPlan):
             encodings=self.encodings,
             patch=self._patch_parts(),
             masked=self.masked,
+            omits_unread_files=self.sizing.omits_unread_files,
             streams=len(self.secure.streams) if self.secure else 0,
             largest_file=max(file_sizes, default=None),
         )

@@ -111,6 +111,10 @@ class StoredPlan:
             sizing["is_streamed"] = True
         if self.sizing.has_parts_in_files:
             sizing["has_parts_in_files"] = True
+        if self.sizing.omits_unread_files:
+            sizing["omits_unread_files"] = True
+        if self.sizing.assumes_kernels:
+            sizing["assumes_kernels"] = True
         document = {
             "version": PLAN_VERSION,
             "round": self.round,

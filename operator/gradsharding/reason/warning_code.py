@@ -49,6 +49,7 @@ class WarningCode(StrEnum):
     CLOCK_SKEW = "ClockSkew"
     SAT_OUT = "SatOut"
     TOO_FEW_MEMBERS = "TooFewMembers"
+    ROUND_MAY_NOT_FIT = "RoundMayNotFit"
     MODEL_NOT_PINNED = "ModelNotPinned"
     MEMBERS_NOT_SHIELDED = "MembersNotShielded"
     INVITATION_EXPIRED = "InvitationExpired"

@@ -38,6 +38,11 @@ class Display(RoundObserver):
     def _report(self, step: Step) -> None:
         if step.finished is not None:
             return
+        for warning in step.warnings:
+            line = f"warning: {warning.code}: {warning.message}"
+            if line not in self._reported:
+                self._reported.add(line)
+                self._view.note(line)
         snapshot = snapshot_of(step, self._in_flight, self._in_series)
         for row in snapshot.left_out:
             if row.key not in self._reported:

@@ -455,7 +455,7 @@ class RoundReconciler:
             suspended=intent is Intent.SUSPEND,
             blocker=blocker,
             finished=step.finished,
-            warnings=warnings_of(step.plan) if step.plan else (),
+            warnings=warnings_of(step.plan) if step.plan else step.warnings,
             rejection=step.rejection or _rejection(step),
             awaited=step.awaited,
             rejections=step.rejections or (),

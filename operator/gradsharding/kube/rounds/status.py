@@ -9,7 +9,7 @@ from typing import Any
 from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import AnyReason, Group, Reason
+from gradsharding.reason import AnyReason, Group, Reason, WarningCode
 from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.report import report
 from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
@@ -102,6 +102,7 @@ def project(
         status["shards"] = {**status["shards"], "active": observed.active, "retried": retried}
     if observed.revision is not None:
         status["plan"] = {"revision": observed.revision, "sha256": observed.digest}
+    _drop_prediction(status)
     set_warnings(
         status, warnings_in(observed.finished.document) if observed.finished else observed.warnings
     )
@@ -149,6 +150,13 @@ def _set_collection(updates: Json, observed: RoundObservation) -> None:
         updates.pop(name, None)
         if is_collecting and value:
             updates[name] = value
+
+
+def _drop_prediction(status: Json) -> None:
+    """Remove the warning that holds only for as long as the round repeats it."""
+    known = status.pop("warnings", ())
+    if kept := [row for row in known if row["code"] != WarningCode.ROUND_MAY_NOT_FIT]:
+        status["warnings"] = kept
 
 
 def set_warnings(status: Json, warnings: Iterable[ModelWarning]) -> None:

@@ -125,6 +125,7 @@ _TRANSIENT_WITH_EVENT = (
     WarningCode.MEMBER_UNUSED,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
+    WarningCode.ROUND_MAY_NOT_FIT,
     WarningCode.MODEL_NOT_PINNED,
     WarningCode.SUMS_COMPARABLE,
     WarningCode.INVITATION_EXPIRED,

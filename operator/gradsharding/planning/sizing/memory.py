@@ -134,6 +134,10 @@ class Sizing:
     each invocation, and no plan stores it."""
     has_parts_in_files: bool = False
     """Whether a function collects its parts in a temporary file, because they exceed its memory."""
+    omits_unread_files: bool = False
+    """Whether the round fits only because a task lists no file outside its shard."""
+    assumes_kernels: bool = False
+    """Whether a part fits the timeout only if native kernels decode the updates."""
 
 
 def usable(memory_mib: int) -> int:

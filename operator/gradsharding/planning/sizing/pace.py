@@ -14,6 +14,9 @@ CPU_SECONDS = 3e-9
 """CPU seconds to read a byte over TLS and fold it: the highest value measured, with numpy folds
 and a small share of a slow CPU. The planner cannot know whether a reducer has native kernels."""
 
+KERNEL_SECONDS = 1.2e-9
+"""CPU seconds in which native kernels decode and fold a value: ``XEON``'s highest, for Int1."""
+
 
 def sure_rate(memory_mib: int, platform: Capabilities) -> float:
     """Return the bytes per second that a function reliably reads and folds."""
@@ -27,6 +30,7 @@ class Pace:
     ``calculated`` is their computation time, expressed as additional objects read with a whole CPU.
     ``transferred`` is their stored size as a multiple of the range, if some are encoded.
     ``on_disk`` is what they keep in temporary files, also as a multiple of the range.
+    ``decode_seconds`` is their CPU time per decoded byte, if they are assumed to have native kernels.
     """
 
     platform: Capabilities
@@ -34,6 +38,7 @@ class Pace:
     calculated: int
     transferred: float | None = None
     on_disk: float = 0.0
+    decode_seconds: float | None = None
 
     def least_timeout(self, memory_mib: int, length: int) -> int:
         """Return the shortest timeout of which a part of this length takes less than half."""
@@ -63,6 +68,10 @@ class Pace:
         if self.transferred is not None:
             # Fewer bytes save network time, but decoding is assumed to use the CPU time saved.
             cpu = BYTES_PER_SECOND * CPU_SECONDS / self.platform.share(memory_mib)
-            reading = max(self.transferred, cpu * max(self.objects, self.transferred))
+            folded = max(self.objects, self.transferred)
+            if self.decode_seconds is not None:
+                decoding = self.objects * self.decode_seconds / CPU_SECONDS
+                folded = min(folded, self.transferred + decoding)
+            reading = max(self.transferred, cpu * folded)
         reading += self.on_disk * BYTES_PER_SECOND / sure_rate(memory_mib, self.platform)
         return ceil(reading + self.calculated / self.platform.share(memory_mib))

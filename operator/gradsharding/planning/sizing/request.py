@@ -22,6 +22,7 @@ class SizingRequest(memory.Footprint):
         largest_file: The data size of the largest file, if the output is split into files.
         allows_files: Whether parts that exceed the memory may go to temporary files.
         has_parts_in_files: Whether they do. ``refusal.within_limits`` decides that.
+        decode_seconds: The CPU time per decoded byte, if native kernels are assumed.
     """
 
     size: int
@@ -35,6 +36,7 @@ class SizingRequest(memory.Footprint):
     largest_file: int | None = None
     allows_files: bool = False
     has_parts_in_files: bool = False
+    decode_seconds: float | None = None
 
     @cached_property
     def least_part(self) -> int:
@@ -66,7 +68,8 @@ class SizingRequest(memory.Footprint):
         transferred = None if self.density is None else sources * self.density + method.beside
         calculated = ceil(method.calculation(sources))
         on_disk = self.bodies if self.has_parts_in_files else 0.0
-        return Pace(self.platform, sources + method.beside, calculated, transferred, on_disk)
+        objects = sources + method.beside
+        return Pace(self.platform, objects, calculated, transferred, on_disk, self.decode_seconds)
 
     def bytes_within(self, seconds: float) -> int:
         """Return the longest part or block that a function processes in less than ``seconds``."""

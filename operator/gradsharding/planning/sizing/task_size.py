@@ -9,6 +9,7 @@ In a secure round it also has every stream, and a row per tensor that counts as 
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, zip_longest
@@ -28,6 +29,7 @@ from gradsharding.planning.inputs.encodings import (
 from gradsharding.planning.outputs.base_model import narrowing, widening
 from gradsharding.planning.outputs.patch import PatchParts
 from gradsharding.planning.sizing import memory, refusal
+from gradsharding.planning.sizing.pace import KERNEL_SECONDS
 from gradsharding.planning.sizing.request import SizingRequest
 from gradsharding.planning.sizing.scatter import Scatter
 from gradsharding.planning.sizing.sizes import choose
@@ -133,6 +135,10 @@ class Tasks:
     streams: int = 0
     largest_file: int | None = None
     """The data size of the largest file, if the output is split into files."""
+    omits_unread_files: bool = False
+    """Whether a load counts only the files that its shard reads, which are all that a task lists."""
+    assumes_kernels: bool = False
+    """Whether native kernels are assumed to decode the updates."""
 
     def at_most(self, shards: int, tuning: Tuning = DEFAULT) -> Load:
         """Bound the load of any task, for any part size. More shards never increase it."""
@@ -199,7 +205,36 @@ class Tasks:
         tuning: Tuning = DEFAULT,
         platform: Capabilities = DEFAULT_PLATFORM,
     ) -> memory.Sizing:
-        """Choose the sizing for ``shards`` functions. Raises RoundFailed with a suggested fix."""
+        """Choose the sizing for ``shards`` functions. Raises RoundFailed with a suggested fix.
+
+        A cautious assumption is dropped only if it would refuse the round. Dropping it always
+        would change the plans of existing rounds.
+        """
+        limits = (memory_mib, shards, timeout_seconds, tuning, platform)
+        if tuning.is_cautious or self._less_cautious is None:
+            return self._sizing(*limits)
+        with suppress(RoundFailed):
+            return self._sizing(*limits)
+        return self._less_cautious.sizing(*limits)
+
+    @cached_property
+    def _less_cautious(self) -> "Tasks | None":
+        """These tasks without the next cautious assumption. Kernels come last: some lack them."""
+        has_folders = len(self.keys) > len(self.extents)
+        if has_folders and not self.omits_unread_files:
+            return replace(self, omits_unread_files=True)
+        if self.encodings.tables and not self.masked and not self.assumes_kernels:
+            return replace(self, assumes_kernels=True)
+        return None
+
+    def _sizing(
+        self,
+        memory_mib: int,
+        shards: int,
+        timeout_seconds: int,
+        tuning: Tuning,
+        platform: Capabilities,
+    ) -> memory.Sizing:
         load = self.at_most(shards, tuning)
         patched_part = None if self.patch is None else self.patch.longest[0]
         request = SizingRequest(
@@ -214,14 +249,19 @@ class Tasks:
             patched_part=patched_part,
             largest_file=self.largest_file,
             allows_files=tuning.allows_files,
+            decode_seconds=KERNEL_SECONDS / self.element_width if self.assumes_kernels else None,
         )
         if load.json_bytes > MAX_TASK_BYTES:
             raise self._too_large(load, request, tuning)
         if load.json_bytes * platform.task_expansion > platform.task_bytes:
-            self._check_packed(platform)
+            self._check_packed(platform, self._listed(load.extents))
         if tuning.sizing is not None:
-            return replace(tuning.sizing, part_bytes=patched_part or tuning.sizing.part_bytes)
-        return choose(request)
+            sizing = replace(tuning.sizing, part_bytes=patched_part or tuning.sizing.part_bytes)
+        else:
+            sizing = choose(request)
+        return replace(
+            sizing, omits_unread_files=self.omits_unread_files, assumes_kernels=self.assumes_kernels
+        )
 
     def footprint(self, task_bytes: int) -> memory.Footprint:
         """Describe the memory use of a function whose unpacked task has ``task_bytes``."""
@@ -332,10 +372,11 @@ class Tasks:
         """Number of objects read in addition to the updates: the base and any previous state."""
         return len(self.extents) - self.sources
 
-    def _check_packed(self, platform: Capabilities) -> None:
+    def _check_packed(self, platform: Capabilities, listed: int) -> None:
         """Raise RoundFailed if the URLs alone exceed the platform's limit after compression."""
         keys = zlib.compress("".join(map(quote, self.keys)).encode())
-        size = (len(keys) + len(self.keys) * PACKED_URL_BYTES) * platform.task_expansion
+        key_bytes = len(keys) * listed // len(self.keys)
+        size = (key_bytes + listed * PACKED_URL_BYTES) * platform.task_expansion
         if size > platform.task_bytes:
             raise refusal.NoRemedy(
                 Reason.TASK_TOO_LARGE,
@@ -373,18 +414,30 @@ class Tasks:
             )
             if self._fragmented:
                 remedy += ", or have all clients save their tensors in the same order"
+        parts = load.urls - self._listed(load.extents)
         spans = f", {load.spans} encoded spans" if load.spans else ""
         return kind(
             Reason.TASK_TOO_LARGE,
             f"a task would be {load.json_bytes / memory.MIB:.1f} MiB, over the limit of "
             f"{MAX_TASK_BYTES >> 20} MiB ({self.sources} updates with {load.extents} extents{spans}, "
-            f"{load.urls - len(self.keys)} parts and {load.runs} dtype runs); {remedy}",
+            f"{parts} parts and {load.runs} dtype runs); {remedy}",
         )
 
     def _load(self, parts: int, extents: int, runs: int, spans: int) -> Load:
         read, written = self._key_bytes
-        urls = len(self.keys) + parts * len(self.output_keys)
+        listed = self._listed(extents)
+        if listed < len(self.keys):
+            read = min(read, listed * self._longest_key_bytes)
+        urls = listed + parts * len(self.output_keys)
         return Load(urls, read + parts * written, extents, runs, spans, self.streams)
+
+    def _listed(self, extents: int) -> int:
+        """Bound the input files of a task with this many extents. Each has at least one."""
+        return min(len(self.keys), extents) if self.omits_unread_files else len(self.keys)
+
+    @cached_property
+    def _longest_key_bytes(self) -> int:
+        return max(map(_excess_key_bytes, self.keys))
 
     @cached_property
     def _key_bytes(self) -> tuple[int, int]:

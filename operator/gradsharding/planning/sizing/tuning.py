@@ -36,5 +36,8 @@ class Tuning:
     allows_files: bool = True
     """Whether parts that exceed a function's memory may go to temporary files."""
 
+    is_cautious: bool = False
+    """Whether to refuse a round that fits only without its unread files, or with native kernels."""
+
 
 DEFAULT = Tuning()

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
 from typing import Any
 
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import ModelWarning, RoundFailed
 from gradsharding.planning.outputs.parts import PlannedPart
 from gradsharding.planning.plan import Plan
 from gradsharding.planning.sizing.memory import Sizing
@@ -129,6 +129,8 @@ class Step:
     """During collection, the names of the members that have not delivered a usable update."""
     rejections: tuple[RejectedUpdate, ...] | None = field(default=None, kw_only=True)
     """During collection, the members' rejected updates. None if the updates were not listed."""
+    warnings: tuple[ModelWarning, ...] = field(default=(), kw_only=True)
+    """During collection, why the expected updates would not fit the functions."""
     plan: Plan | None = None
     digest: str = ""
     missing: Mapping[int, tuple[PlannedPart, ...]] = field(default_factory=dict)
