@@ -1,0 +1,94 @@
+"""``init`` copies the mark of a model's buffers into a series that has not begun."""
+
+import json
+import uuid
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gradsharding import sdk
+from gradsharding.formats.metadata.buffers import BUFFERS
+from gradsharding.formats.safetensors import write_packed
+from gradsharding.sdk.session.resources import read_series
+
+SIZES = {"bn.running_var": 4, "fc.weight": 4096, "norm._var": 4, "table": 4096}
+MARK = ["*._var", "table"]
+FILE = Path("series.yaml")
+
+
+def model(mark=None):
+    metadata = {"num_examples": "1"} | ({} if mark is None else {BUFFERS: json.dumps(mark)})
+    header = write_packed([(name, "F32", [size]) for name, size in SIZES.items()], metadata)
+    return header + np.ones(sum(SIZES.values()), "f4").tobytes()
+
+
+@pytest.fixture
+def store(seaweedfs, monkeypatch, tmp_path):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", seaweedfs.access_key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", seaweedfs.secret_key)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", seaweedfs.endpoint)
+    monkeypatch.chdir(tmp_path)
+    bucket = seaweedfs.create_bucket(f"marks-{uuid.uuid4().hex[:12]}")
+    yield bucket
+    seaweedfs.remove_bucket(bucket.name)
+
+
+@pytest.fixture
+def init(store, command):
+    """Return a function that runs ``init``, and returns the series' buffers and the warnings."""
+
+    def run(mark, *options):
+        Path("first.safetensors").write_bytes(model(mark))
+        target = f"s3://{store.name}/s/"
+        status, out, err = command(
+            "init", "first.safetensors", target, "--clients", "1", "--json", *options
+        )
+        assert status == 0, err
+        return read_series(FILE).round(1, None).aggregation.buffers, json.loads(out)["warnings"]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("mark", "options", "expected"),
+    [
+        (None, [], None),
+        (MARK, [], ("*._var", "*.running_var", "table")),
+        (MARK, ["--exclude", "norm.*"], ("*.running_var", "table")),
+        (MARK, ["--buffers", "fc.*"], ("fc.*", "*.running_var", "*._var", "table")),
+        (MARK, ["--buffers", "none"], ("*.running_var",)),
+        ([], ["--exclude", "bn.*"], ()),
+    ],
+)
+def test_mark_becomes_the_setting_and_is_not_stored(init, store, mark, options, expected):
+    for _ in range(2):
+        assert init(mark, *options) == (expected, [])
+    assert store.get("s/0/model.safetensors") == model()
+
+
+def test_large_buffer_stays_compressed(init):
+    buffers, (warning,) = init(MARK, "--compression", "Int8")
+    assert buffers == ("*._var", "*.running_var")
+    assert warning["code"] == "BuffersUnmatched"
+    assert "'table'" in warning["message"]
+
+
+def test_custom_method_gets_the_buffers(init):
+    Path("mean.py").write_text("def mean(deltas, shares):\n    return shares @ deltas\n")
+    assert init(MARK, "--method", "mean.py") == (None, [])
+
+
+@pytest.mark.parametrize("first_mark", [None, MARK], ids=["earlier release", "marked"])
+def test_series_keeps_its_roles_when_init_is_repeated(init, store, first_mark):
+    options = ("--method", "FedAdam", "--rounds", "1")
+    began_with = init(first_mark, *options)
+    assert init(MARK, *options) == began_with
+    store.put("s/1/updates/a.safetensors", model(MARK))
+    sdk.run_series(FILE)
+    text = FILE.read_text()
+
+    FILE.unlink()
+    init(MARK, *options)
+
+    assert FILE.read_text() == text
