@@ -21,13 +21,15 @@ from gradsharding.documents.invitation import (
     parse_access,
 )
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
+from gradsharding.members.concurrency import Concurrency
 from gradsharding.parallel import parallel_map
 from gradsharding.store import Bucket, ObjectInfo
 
 T = TypeVar("T")
 R = TypeVar("R")
 
-_PARALLEL = 16
+_CONCURRENCY = Concurrency()
+_MAX_OUTAGES = 16
 _MAX_LISTED = 100_000
 MAX_LIFETIME = 7 * 24 * 3600
 _DAMAGED = ResourceError("the access document is damaged: invite the member again")
@@ -105,7 +107,7 @@ class Documents:
         self.etags = {info.key: info.etag for info in listed}
         infos = [info for info in listed if self._pattern.fullmatch(info.key)]
         changed = [info for info in infos if self._known.get(info.key, ("",))[0] != info.etag]
-        concurrently(self._read, changed)
+        concurrently(self._read, changed, self._bucket)
         found = [(_member_of(info.key), self._known[info.key][1]) for info in infos]
         entries = [invitation for _, invitation in found if isinstance(invitation, Entry)]
         by_member: dict[str, list[Entry]] = {}
@@ -182,12 +184,17 @@ def _member_of(key: str) -> str:
     return key.split("/")[-2]
 
 
-def concurrently(work: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Map in threads. One failure does not hold up the other members, but an outage ends the map."""
+def concurrently(
+    work: Callable[[T], R], items: Iterable[T], bucket: Bucket | None = None
+) -> list[R]:
+    """Map in threads. One failure does not hold up the other members, but an outage ends the map.
+
+    A map that names the ``bucket`` of the series' documents may get more threads.
+    """
     outages: list[StoreUnreachable] = []
 
     def attempt(item: T) -> R | Exception:
-        if len(outages) >= _PARALLEL:  # each further request would only wait out its retries
+        if len(outages) >= _MAX_OUTAGES:  # each further request would only wait out its retries
             return StoreUnreachable(str(outages[0]))
         try:
             return work(item)
@@ -196,8 +203,11 @@ def concurrently(work: Callable[[T], R], items: Iterable[T]) -> list[R]:
                 outages.append(error)
             return error
 
+    pending = list(items)
+    with _CONCURRENCY.share(len(pending), bucket) as threads:
+        outcomes = parallel_map(attempt, pending, threads, name="access")
     results: list[R] = []
-    for outcome in parallel_map(attempt, items, _PARALLEL, name="access"):
+    for outcome in outcomes:
         if isinstance(outcome, Exception):
             raise outcome
         results.append(outcome)

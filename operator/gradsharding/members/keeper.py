@@ -346,7 +346,8 @@ class AccessKeeper:
                     due.append(entries[-1].record.due)
                 else:
                     active.append(entries)
-            due += [due_at for due_at in concurrently(serve, active) if due_at is not None]
+            renewals = concurrently(serve, active, self._home)
+            due += [due_at for due_at in renewals if due_at is not None]
             if len(due) < len(served):
                 continue
             self._sign_deliveries(listed, listed_at)

@@ -101,6 +101,8 @@ class Receipts:
         self._deadlines: dict[str, _DeadlineCheck] = {}
         self._ended: dict[str, str] = {}
         """Each member's last upload that is known to have ended, whatever a listing says."""
+        self._started: dict[str, str] = {}
+        """The last upload that this process started for each member."""
         self._has_warned = False
         self.watch = UpdateWatch(updates, monotonic)
         self.rejections: RoundRejections | None = None
@@ -190,6 +192,7 @@ class Receipts:
         try:
             yield
         except StoreRefused as error:
+            self._started.clear()  # start no further upload that could not be listed and aborted
             if grant.needs_parts:
                 raise
             if grant.prefers_one_put:
@@ -212,10 +215,15 @@ class Receipts:
         key: str,
         rejected: Receipt | None,
     ) -> None:
-        found = self._inspect(entry, pointer, number, key, rejected)
+        if rejected is None and self._is_untouched(entry, number):
+            found = _Finding(None, False, False, ())
+        else:
+            found = self._inspect(entry, pointer, number, key, rejected)
         upload = entry.uploads.get(number)
         if upload is None or not (found.is_final or found.is_open):
+            self._started.pop(entry.member, None)  # a lost response would leave a stray
             upload = self._updates.create_upload(key)
+            self._started[entry.member] = upload
             if found.is_final:  # a new document needs the ID of an upload that has ended
                 self._updates.abort_upload(key, upload)
             else:
@@ -231,6 +239,15 @@ class Receipts:
         offer.unused += [(key, stray) for stray in found.strays]
         if found.receipt is not None:
             offer.receipts.append(found.receipt)
+
+    def _is_untouched(self, entry: Entry, number: int) -> bool:
+        """Return whether a round is new to a member, and this process has left it no stray upload.
+
+        A listing could then find only another process's strays, which the round's end aborts.
+        """
+        if entry.record.round is None or entry.record.round >= number:
+            return False
+        return self._started.get(entry.member) in entry.uploads.values()
 
     def _rejected(self, entry: Entry, pointer: Pointer, grant: Grant) -> dict[int, Receipt]:
         """Return a receipt for each of the member's updates that is rejected, by round."""
