@@ -1,6 +1,5 @@
 """Copy the results of a trial out of its store, and remove those that a continuation outdates."""
 
-import json
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -12,7 +11,7 @@ from gradsharding.client import Downloaded, download
 from gradsharding.client.connection.store import Store
 from gradsharding.errors import ModelWarning, ObjectGone
 from gradsharding.model_files.filesystem import remove_path, replacing
-from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.sdk.inspection.report import SeriesReport, report_json
 from gradsharding.trials.events import (
     Finished,
     OnEvent,
@@ -60,7 +59,9 @@ def write_results(
     has_best = _download_best(folder, store, report, best_path, final.config, on_event)
     on_event(Finished(series, report))
     # Last, so that a script can take this file as the sign of complete results.
-    _write_text(folder.report_json, json.dumps(report.to_dict()))
+    with replacing(folder.report_json) as file:
+        file.writelines(piece.encode() for piece in report_json(report))
+        file.write(b"\n")
     return Results(report, final_path, best_path if has_best else None)
 
 

@@ -196,12 +196,13 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
         overview,
         round_table,
     )
-    from gradsharding.cli.ui.terminal import console, print_json, print_table
+    from gradsharding.cli.ui.terminal import console, print_json_pieces, print_table
+    from gradsharding.sdk.inspection.report import report_json
 
     if html is not None:
         write_page(html, series_page(history))
     if as_json:
-        print_json(history.to_dict())
+        print_json_pieces(report_json(history))
         return
     is_terminal = console(stderr=False).is_terminal
     limit = TERMINAL_ROUNDS if is_terminal else None

@@ -96,8 +96,15 @@ def show_traceback(error: BaseException) -> None:
 
 def print_json(document: Mapping[str, Any]) -> None:
     """Print one line of ASCII-only JSON to stdout and flush it."""
+    print_json_pieces([json.dumps(document)])
+
+
+def print_json_pieces(pieces: Iterable[str]) -> None:
+    """Like ``print_json``, for a document that is encoded piece by piece."""
     try:
-        sys.stdout.write(json.dumps(document) + "\n")
+        for piece in pieces:
+            sys.stdout.write(piece)
+        sys.stdout.write("\n")
         sys.stdout.flush()
     except OSError as error:
         # Windows reports a pipe that its reader has closed as EINVAL.

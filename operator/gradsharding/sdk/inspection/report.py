@@ -1,8 +1,10 @@
 """Read the history of a series from the store."""
 
-from collections.abc import Callable, Mapping
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
+from sys import intern
 from typing import Any, Literal
 
 from gradsharding.abbreviation import abbreviate
@@ -196,24 +198,54 @@ class SeriesReport:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding report --json` prints for a series."""
-        document = asdict(self)
-        for summary in document["rounds"]:
-            del summary["reason"]  # the message has it
-        ancestry = document["ancestry"]
-        return document | {
-            "rounds": [
-                summary | {"members": list(summary["members"])} for summary in document["rounds"]
-            ],
-            "best": None if self.best is None else self.best.to_json(),
-            "warnings": list(self.warnings),
-            "members": list(self.members),
-            "evaluators": list(self.evaluators),
-            "evaluations": [
-                evaluation | {name: list(evaluation[name]) for name in ("members", "missing")}
-                for evaluation in document["evaluations"]
-            ],
-            "ancestry": ancestry | {name: list(ancestry[name]) for name in ("rounds", "discarded")},
-        }
+        return _document(self, list)
+
+
+def report_json(report: SeriesReport) -> Iterator[str]:
+    """Yield the JSON of ``to_dict`` in pieces, with only one round converted at a time."""
+    return _json_pieces(_document(report, iter))
+
+
+def _document(report: SeriesReport, collect: Callable[[Iterable[Any]], object]) -> dict[str, Any]:
+    """Convert a report. ``collect`` makes each of the arrays that grow with the series."""
+    ancestry = replace(report.ancestry, rounds=(), discarded=())
+    document = asdict(replace(report, rounds=(), evaluations=(), ancestry=ancestry))
+    document["ancestry"]["rounds"] = collect(map(asdict, report.ancestry.rounds))
+    document["ancestry"]["discarded"] = collect(map(asdict, report.ancestry.discarded))
+    return document | {
+        "rounds": collect(map(_round_document, report.rounds)),
+        "best": None if report.best is None else report.best.to_json(),
+        "warnings": list(report.warnings),
+        "members": list(report.members),
+        "evaluators": list(report.evaluators),
+        "evaluations": collect(
+            asdict(scores) | {"members": list(scores.members), "missing": list(scores.missing)}
+            for scores in report.evaluations
+        ),
+    }
+
+
+def _round_document(summary: RoundSummary) -> dict[str, Any]:
+    document = asdict(summary)
+    del document["reason"]  # the message has it
+    return document | {"members": list(summary.members)}
+
+
+def _json_pieces(value: object) -> Iterator[str]:
+    """Encode like ``json.dumps``, with an array for each iterator. Keys must be strings."""
+    if isinstance(value, dict):
+        yield "{"
+        for index, (key, item) in enumerate(value.items()):
+            yield f"{', ' if index else ''}{json.dumps(key)}: "
+            yield from _json_pieces(item)
+        yield "}"
+    elif isinstance(value, Iterator):
+        yield "["
+        for index, item in enumerate(value):
+            yield f"{', ' if index else ''}{json.dumps(item)}"
+        yield "]"
+    else:
+        yield json.dumps(value)
 
 
 _THREADS = 8
@@ -537,14 +569,16 @@ class SeriesReader:
             started = min(
                 (attempt.started for attempt in attempts if attempt.started > 0), default=None
             )
+            clients = client_outcomes(manifest, self._series.updates_location(number)[1])
+            # Each manifest has its own copies of the names, which would take most of the memory.
             summary = replace(
                 summary,
                 metrics=manifest.metric_means,
                 coverage=manifest.partial_coverage,
-                members=tuple(manifest.members),
+                members=tuple(map(intern, manifest.members)),
                 member_coverage=member_coverage(manifest),
                 started_from=manifest.base.key if manifest.base else self._model,
-                clients=client_outcomes(manifest, self._series.updates_location(number)[1]),
+                clients={intern(name): outcome for name, outcome in clients.items()},
                 ended=ended,
                 seconds=_elapsed(previous.ended if previous else None, ended),
                 aggregation_seconds=_elapsed(started, ended),

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
+from sys import intern
 
 from gradsharding.documents.manifest import Manifest
 from gradsharding.formats.names import client_of
@@ -67,7 +68,7 @@ def round_shares(manifest: Manifest, prefix: str) -> dict[str, MemberShare]:
             name = key.removeprefix(prefix)  # a client's second update, as in ``client_outcomes``
         weight = row.get("weight", 0)
         discount = row.get("discount", 1.0)
-        shares[name] = MemberShare(
+        shares[intern(name)] = MemberShare(
             examples=row.get("own_weight", weight),
             weight=weight,
             share=weight / total * discount if has_shares else None,
