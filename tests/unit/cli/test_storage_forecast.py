@@ -9,7 +9,7 @@ from support.round_kit import upload
 from support.series_kit import series
 
 from gradsharding.api.series import parse_series
-from gradsharding.sdk.inspection.storage import RoundBytes, series_storage
+from gradsharding.sdk.inspection.storage import RoundBytes, series_storage, stored_sizes
 from gradsharding.trials.disk_space import space_warning
 
 MODEL = {"w": np.zeros(250_000, "f4")}
@@ -47,6 +47,17 @@ def test_single_round_has_no_total_of_a_series(bucket, command, round_file):
     storage = json.loads(command("plan", round_file(), "--json")[1])["storage"]
     assert storage["round_bytes"] == pytest.approx(4_000_000, rel=0.01)
     assert "series_bytes" not in storage
+
+
+@pytest.mark.parametrize(("name", "size"), [("config.json", 2), ("notes.txt", 0)])
+def test_config_folder_counts_but_never_stops_the_forecast(bucket, name, size):
+    resource = series()
+    resource["spec"]["template"]["output"]["configFrom"] = "config/"
+    spec = parse_series(resource)
+    bucket.put("digits/0.safetensors", safetensors.numpy.save(MODEL))
+    bucket.put(f"config/{name}", b"{}")
+    sizes = stored_sizes(spec, spec.round(spec.first_round, None), bucket)
+    assert sizes.model == 1_000_000 + size
 
 
 def test_late_updates_stay_longer():

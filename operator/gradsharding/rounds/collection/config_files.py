@@ -68,7 +68,10 @@ def config_files(bucket: Bucket, spec: RoundSpec) -> list[str]:
 def config_bytes(bucket: Bucket, spec: RoundSpec) -> int:
     """Return the size of the files that a round would copy, or 0 if there are none."""
     sizes = _list_sizes(bucket, spec)
-    return sum(sizes[name] for name in _sort_files(sizes, spec).names)
+    try:
+        return sum(sizes[name] for name in copied_names(sizes, spec))
+    except RoundFailed:  # the round reports a folder without a config
+        return 0
 
 
 def copied_names(sizes: Mapping[str, int], spec: RoundSpec) -> list[str]:

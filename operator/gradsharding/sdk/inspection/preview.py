@@ -36,7 +36,7 @@ from gradsharding.sdk.inspection.plan_document import (
     UpdatesSection,
 )
 from gradsharding.sdk.inspection.site_needs import UnplannedRound
-from gradsharding.sdk.inspection.storage import planned_sizes, round_storage
+from gradsharding.sdk.inspection.storage import planned_storage
 from gradsharding.store import Bucket
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.task import QUANTIZATIONS, OutputKind
@@ -123,8 +123,8 @@ def preview(
         document["expected_updates"] = count
     if unused := collector.wanted.unused(collected):
         document["updates"]["unused_weights"] = unused
-    sizes = planned_sizes(plan, config_bytes(output, spec) if config else 0)
-    document["storage"] = round_storage(sizes, count or collected.found or len(plan.participants))
+    stored_updates = count or collected.found or len(plan.participants)
+    document["storage"] = planned_storage(plan, stored_updates, config_bytes(output, spec))
     _add_tensors(document, plan)
     _add_work(document, spec, passes, advice)
     if warnings := warnings_of(plan, config_warnings(output, spec)):

@@ -30,13 +30,6 @@ class RoundBytes(NamedTuple):
     model: int
 
 
-def planned_sizes(plan: Plan, config: int) -> RoundBytes:
-    """Return the sizes of a planned round, which copies ``config`` bytes of config files."""
-    traffic = planned_bytes(plan)
-    written = sum(sum(output.sizes) for output in plan.outputs)
-    return RoundBytes(traffic.upload, written + config, traffic.model + config)
-
-
 def assumed_sizes(series: SeriesSpec, tensors: Sequence[TensorEntry], config: int) -> RoundBytes:
     """Return the sizes of a round whose sites keep the dtypes of a model with these tensors."""
     spec = series.round(series.first_round, None)
@@ -63,12 +56,17 @@ def stored_sizes(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> RoundBy
     return assumed_sizes(series, header.tensors, config_bytes(output, spec))
 
 
-def round_storage(sizes: RoundBytes, updates: int) -> StorageSection:
-    """Describe what a round with this many updates stores."""
-    total = updates * sizes.update + sizes.output
+def planned_storage(plan: Plan, updates: int, config: int) -> StorageSection:
+    """Describe what a planned round stores, with this many updates and bytes of config files."""
+    written = sum(sum(output.sizes) for output in plan.outputs)
+    return _round_storage(updates, planned_bytes(plan).upload, written + config)
+
+
+def _round_storage(updates: int, update_bytes: int, output_bytes: int) -> StorageSection:
+    total = updates * update_bytes + output_bytes
     return {
-        "update_bytes": sizes.update,
-        "output_bytes": sizes.output,
+        "update_bytes": update_bytes,
+        "output_bytes": output_bytes,
         "updates": updates,
         "round_bytes": total,
         "usd_per_month": round(storage_usd(total), 8),
@@ -94,7 +92,7 @@ def series_storage(
     total = min(rounds, with_updates) * sites * sizes.update + with_output * sizes.output
     if series.initial_model is not None:
         total += sizes.model
-    storage = round_storage(sizes, sites)
+    storage = _round_storage(sites, sizes.update, sizes.output)
     storage["rounds"] = rounds
     storage["series_bytes"] = total
     storage["usd_per_month"] = round(storage_usd(total), 8)
