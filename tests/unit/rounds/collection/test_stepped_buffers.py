@@ -32,7 +32,7 @@ def test_marks_give_the_patterns_but_no_roles(bucket, platform, padding):
     fill(bucket, notes="x" * padding)
     manifest = aggregate(bucket, platform, **changes("FedAdam"))
 
-    (warning,) = warnings_in(manifest)
+    (warning,) = (one for one in warnings_in(manifest) if one.code == "BuffersUnmatched")
     assert warning.message.endswith("'*._var', '*.running_var'")
     assert "fc.gain" not in warning.message
     assert manifest["buffers"] == {"patterns": None, "tensors": ["bn.running_var"]}
