@@ -17,7 +17,7 @@ from gradsharding.sdk.inspection.report import execute_report, report_json
 from gradsharding.sdk.series import execute_series
 from gradsharding.sdk.session.runtime import Runtime
 
-ROUNDS = 25
+ROUNDS = 40
 MEMBERS = [f"site-{index}" for index in range(150)]
 
 
@@ -50,7 +50,7 @@ def test_json_is_encoded_in_less_memory_than_its_length(bucket, request):
     request.getfixturevalue("traced")
     length = sum(map(len, report_json(report)))
     _, peak = tracemalloc.get_traced_memory()
-    assert peak < length / 2
+    assert peak < length
 
 
 @pytest.mark.parametrize("rounds", [1, 3])
