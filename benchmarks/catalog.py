@@ -19,13 +19,23 @@ SUITES = {
     ),
     "generated_round": Suite(
         "suites.full_size.generated",
-        "Can such pods aggregate a 70B model, on a store that generates its bytes?",
+        "Can such pods aggregate a 70B model or 1,000 sites, on a store that generates its bytes?",
         "Up to an hour, or minutes with --layers 1; needs an idle cluster, but no disk",
     ),
     "paper": Suite(
         "suites.paper.main",
         "How do time and cost compare with the paper's algorithm and with trees?",
         "5 to 60 minutes a model, resumable; needs MinIO; up to 21 GB of disk, 16 GiB of memory",
+    ),
+    "one_shard": Suite(
+        "suites.paper.one_shard",
+        "What does the paper's algorithm take with one shard, for the two small models?",
+        "5 minutes; needs MinIO",
+    ),
+    "site_requests": Suite(
+        "suites.paper.site_requests",
+        "How many billed requests do a site's transfers take, by default and as whole objects?",
+        "A minute; needs MinIO, but no idle cores",
     ),
     "side_by_side": Suite(
         "suites.comparison.main",

@@ -152,6 +152,7 @@ def main() -> None:
         run["surroundings"] |= {
             # The other arguments name private hosts.
             "command": f"python -m benchmarks generated_round {flag}",
+            "kernels": run["results"]["kernels"],  # The pods', since this process folds nothing.
             "kubernetes": release.kubernetes_version(),
         }
         save("generated_round", run, options.output, setting == {"layers": LLAMA_70B_LAYERS})

@@ -7,7 +7,6 @@ The large models need up to 16 GiB of memory and 21 GB in the temporary director
 
 from __future__ import annotations
 
-import shutil
 import signal
 import tempfile
 from pathlib import Path
@@ -31,7 +30,7 @@ from harness.results import DIRECTORY, TABLE_RESULTS, read_json, write_json
 from reporting.pages import write_pages
 from suites.comparison.runner import limits
 from suites.paper.measure import Bench
-from suites.paper.store import running
+from suites.paper.store import add_minio_option, find_minio, running
 from suites.paper.sweep import Sweep
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     add = parser.add_argument
     numbers = {"nargs": "+", "type": positive, "default": ()}
     add("model", choices=MODELS)
-    add("--minio", default="minio", metavar="PATH", help="the MinIO server (default: on PATH)")
+    add_minio_option(parser)
     add("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="default: all")
     add("--functions", **numbers, metavar="M", help="most functions of a sharded system")
     add("--memory", **numbers, metavar="MIB", help="default: the least and the recommended")
@@ -68,9 +67,7 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure the missing rounds."""
     options = parse(arguments)
-    program = shutil.which(options.minio)
-    if program is None:
-        raise SystemExit(f"Cannot run {options.minio}. Pass the MinIO server with --minio PATH.")
+    program = find_minio(options.minio)
     require_kernels()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     file = DIRECTORY / "begun" / f"paper-{options.model}.json"

@@ -17,6 +17,7 @@ from harness.backend import BUCKET
 from harness.measured_store import MeasuredStore, Traffic, free_ports, write_certificate
 
 if TYPE_CHECKING:
+    from argparse import ArgumentParser
     from collections.abc import Iterator
     from pathlib import Path
 
@@ -62,6 +63,21 @@ def parse_requests(metrics: str) -> Traffic:
         elif not name.startswith(("Delete", "Abort")):
             puts += int(float(count))
     return Traffic(gets, puts, 0, 0)
+
+
+def add_minio_option(parser: ArgumentParser) -> None:
+    """Add ``--minio``, whose value is passed to ``find_minio``."""
+    parser.add_argument(
+        "--minio", default="minio", metavar="PATH", help="the MinIO server (default: on PATH)"
+    )
+
+
+def find_minio(name: str) -> str:
+    """Return the path of the MinIO server. Exits if it cannot be run."""
+    program = shutil.which(name)
+    if program is None:
+        raise SystemExit(f"Cannot run {name}. Pass the MinIO server with --minio PATH.")
+    return program
 
 
 @contextlib.contextmanager

@@ -13,8 +13,8 @@ from harness.generating.store import (
     GeneratingStore,
     S3Error,
 )
-from harness.generating.workload import PERIOD, UPDATES
-from harness.layouts import decoder
+from harness.generating.workload import PERIOD, SHORT_PERIOD, UPDATES
+from harness.layouts import decoder, small
 from harness.real_models import Checkpoint, file_start
 from harness.results import MICRO_RESULTS, read_json
 from suites.full_size.generated import checked_elements
@@ -85,6 +85,14 @@ def test_every_element_of_a_real_round_matches(workload, served, monkeypatch):
     run(workload, bucket, monkeypatch)
     assert checked_elements(workload, store, bucket) == LAYOUT.elements
     assert store.compared_bytes == LAYOUT.size
+
+
+def test_every_element_of_many_f32_updates_matches(monkeypatch):
+    layout = small()
+    workload = Workload(Checkpoint(layout), sites=40, period=SHORT_PERIOD)
+    with generating_bucket(workload) as (store, bucket):
+        run(workload, bucket, monkeypatch)
+        assert checked_elements(workload, store, bucket) == layout.elements
 
 
 def test_model_and_state_of_a_real_adam_round_match(monkeypatch):

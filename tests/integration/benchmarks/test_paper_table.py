@@ -12,7 +12,8 @@ from harness.backend import CallCost
 from harness.functions import Functions
 from harness.native import Native
 from harness.results import read_json, write_json
-from suites.paper import main
+from suites.micro.recording import record
+from suites.paper import main, one_shard, site_requests
 from suites.paper.measure import Bench, Measurement, critical_path
 from suites.paper.sample import SampledPlatform
 from suites.paper.store import parse_requests, running
@@ -99,6 +100,30 @@ def test_run_that_lacks_a_published_system_is_not_published(sweep, tmp_path, mon
     assert read_json(main.TABLE_RESULTS) == published
 
 
+def test_one_shard_is_timed_beside_the_cheapest_settings(render_run):
+    ours = Cell("ours", 4, 256)
+    paper = Cell("paper", 2, 512)
+    model = analyzed("resnet18", (ours, 5, 1), (paper, 9, 1), (Cell("paper", 8, 128), 3, 2))
+    cells = one_shard.cells_of(model)
+    assert cells == [ours, paper, Cell("paper", 1, 224), Cell("paper", 1, 512)]
+    rounds = [saved_round("resnet18", cell, 12.5, 3) for cell in cells]
+    text = render_run("one_shard", record({"resnet18": rounds}))
+    assert "224 | 12.5 | 3.00 |" in text
+
+
+def test_bound_for_one_shard_bills_only_the_reads():
+    gb_seconds = 20 * MODELS["vgg16"].layout.size / 75e6 * 1633 / 1024
+    requests_usd = 21 * 0.005 + 40 * 0.0004
+    expected = 1000 * gb_seconds * 0.0000166667 + 0.0002 + requests_usd
+    assert table_rows.least_one_shard_usd("vgg16") == pytest.approx(expected)
+
+
+def test_counted_requests_replace_only_the_clients_cost():
+    row = analyzed("vgg16", (Cell("ours", 4, 256), 40, 3)).cheapest("ours")
+    counted = table_rows.with_counted_requests(row, {"gets": 5, "puts": 2})
+    assert counted.total_usd == pytest.approx(row.usd + 20 * (2 * 0.005 + 5 * 0.0004))
+
+
 @pytest.mark.parametrize("cell", [Cell("paper", 4, 512), Cell("lifl", 1, 512)])
 def test_clients_of_a_baseline_write_and_read_each_object_once(cell):
     usd = table_rows.clients_usd("vgg16", cell)
@@ -140,12 +165,25 @@ def test_requests_are_counted_by_price_class():
 
 
 @pytest.fixture
-def bench(tmp_path, monkeypatch):
+def store(tmp_path, monkeypatch):
     minio = shutil.which("minio")
     if minio is None:
         pytest.skip("needs the MinIO server on PATH")
     monkeypatch.setenv("SSL_CERT_FILE", "")  # Restored after the store has set it.
-    with Native() as native, Functions() as functions, running(minio, tmp_path) as store:
+    with running(minio, tmp_path) as started:
+        yield started
+
+
+def test_site_moves_a_whole_object_in_one_request_each_way(store, tmp_path):
+    counts = site_requests.count(store, layouts.uniform(20), tmp_path)
+    small_reads = 4  # The page states this number.
+    assert counts["whole"] == {"gets": 1 + small_reads, "puts": 1}
+    assert counts["default"] == {"gets": 3 + small_reads, "puts": 2 + 3}
+
+
+@pytest.fixture
+def bench(store):
+    with Native() as native, Functions() as functions:
         yield Bench(store, native, functions, RepeatedUpdates(layouts.uniform(12), 5))
 
 
