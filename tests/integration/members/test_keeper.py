@@ -220,7 +220,7 @@ def test_urls_use_the_public_endpoint(world):
     assert {urlsplit(url).netloc for url in found} == {"public.test"}
 
 
-@pytest.mark.parametrize(("size", "per_member"), [(100, 1), (2 << 30, 5)])
+@pytest.mark.parametrize(("size", "per_member"), [(100, 1), (2 << 30, 4)])
 def test_requests_per_member_and_round_are_bounded(world, size, per_member):
     names = [f"site-{n}" for n in range(20)]
     keeper, model = world.keeper(names), replace(large(1).model, bytes=size)
