@@ -13,7 +13,6 @@ from support.sweeps import soak
 from torch import nn
 from torch.nn.utils import prune
 from training.live_series import PATIENCE, in_thread
-from training.trainers import header_of, make_trainer, tiny_gpt2
 
 from gradsharding import sdk
 from gradsharding.cli import main
@@ -140,13 +139,13 @@ def test_trial_of_a_module_matches_the_plain_loop(tmp_path, caplog, kind, method
 @pytest.mark.soak
 def test_trial_of_a_state_dict_asks_once_and_keeps_its_roles_for_a_module(tmp_path, caplog):
     folder = tmp_path / "trial"
-    trial(folder, network("normalized").state_dict(), "normalized", "FedAvgM", 1)
-    found = trial(folder, network("normalized"), "normalized", "FedAvgM", 2)
+    trial(folder, network("pruned").state_dict(), "pruned", "FedAvgM", 1)
+    found = trial(folder, network("pruned"), "pruned", "FedAvgM", 2)
 
     assert read_series(folder / "series.yaml").round(1, None).aggregation.buffers is None
-    assert found["0._var"].min() < 0
+    assert found["0.weight_mask"].min() < 0
     (question,) = [message for message in caplog.messages if "buffers" in message]
-    assert "'0._var'" in question
+    assert "'0.weight_mask'" in question
 
 
 @pytest.fixture
@@ -212,6 +211,8 @@ def test_secure_series_matches_the_plain_loop(bucket):
 
 
 def test_federate_marks_buffers_and_only_the_first_round_warns(start_series, tmp_path):
+    from training.trainers import header_of, make_trainer, tiny_gpt2  # imports transformers
+
     def with_buffer():
         model = tiny_gpt2()
         model.register_buffer("load", torch.ones(4))
