@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
     from harness.generating.store import GeneratingStore
 
+_PAGE_KEYS = 1000
+"""The most keys that S3 lists in one response."""
+
 
 @contextmanager
 def serving(store: GeneratingStore, address: str = "127.0.0.1") -> Iterator[str]:
@@ -98,6 +101,12 @@ class _Handler(BaseHTTPRequestHandler):
         store = self.server.store
         prefix = query.get("prefix", "")
         if self.command == "GET" and "list-type" in query:
+            after = query.get("continuation-token", "")
+            remaining = sorted(row for row in store.objects(prefix) if row[0] > after)
+            page = remaining[:_PAGE_KEYS]
+            truncation = ""
+            if len(remaining) > len(page):
+                truncation = _tags(IsTruncated="true", NextContinuationToken=page[-1][0])
             entries = (
                 _tags(
                     Key=quote(key),
@@ -105,9 +114,9 @@ class _Handler(BaseHTTPRequestHandler):
                     ETag=f'"{stored.etag}"',
                     LastModified=datetime.fromtimestamp(stored.modified, UTC).isoformat(),
                 )
-                for key, stored in store.objects(prefix)
+                for key, stored in page
             )
-            self._send_xml("ListBucketResult", _each("Contents", entries))
+            self._send_xml("ListBucketResult", truncation + _each("Contents", entries))
         elif self.command == "GET" and "uploads" in query:
             entries = (_tags(Key=key, UploadId=upload) for key, upload in store.uploads(prefix))
             self._send_xml("ListMultipartUploadsResult", _each("Upload", entries))

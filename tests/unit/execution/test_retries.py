@@ -59,6 +59,14 @@ def test_failures_count_up_to_the_limit(error):
     assert "3 attempts" in str(state.failure)
 
 
+@pytest.mark.parametrize("assumes_kernels", [False, True])
+def test_timeout_names_the_kernels_if_the_plan_needs_them(assumes_kernels):
+    sizing = Sizing(16 << 20, 8 << 20, 4, assumes_kernels=assumes_kernels)
+    state = after(ShardState(tries=2), TimedOut(), sizing, LIMITS, now=100.0, jitter=0.5)
+    assert state.failure.reason == "FunctionTimedOut"
+    assert ("GRADSHARDING_KERNELS" in state.failure.message) == assumes_kernels
+
+
 @pytest.mark.parametrize("error", [Throttled(), Unreachable("connection refused")])
 def test_busy_platforms_are_waited_for_without_counting(error):
     state = ShardState()

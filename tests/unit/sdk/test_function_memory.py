@@ -7,7 +7,7 @@ import pytest
 from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.errors import ResourceError
-from gradsharding.sdk.function_memory import choose_function_size
+from gradsharding.sdk.function_memory import choose_function_size, size_if_refused
 
 TEMPLATE = SeriesTemplate(
     bucket="models",
@@ -50,3 +50,44 @@ def test_model_that_no_function_can_hold_is_rejected():
     tensors = [("frozen", "F32", (1 << 35,)), ("head", "F32", (1 << 20,))]
     with pytest.raises(ResourceError, match="--compression"):
         chosen(tensors, exclude=("frozen",))
+
+
+def if_refused(elements, **changes):
+    template = replace(TEMPLATE, **{"compression": None} | changes)
+    tensors = [("w", "BF16", (elements,)), ("steps", "I64", ())]
+    return size_if_refused(load_series(template.render(), "draft"), tensors)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"method": "FedAdam"},
+        {"method": "FedMedian"},
+        {"compression": "Int8"},
+        {"exclude": ("steps",)},
+        {"exclude": ("steps",), "method": "FedAdam"},
+    ],
+)
+@pytest.mark.parametrize("elements", [1, 70 * 10**9])
+def test_defaults_that_fit_are_kept(elements, changes):
+    assert if_refused(elements, clients=20, **changes) is None
+
+
+@pytest.mark.parametrize(("sites", "size"), [(500, None), (1000, (256, 600))])
+def test_70b_gets_a_timeout_for_its_members(sites, size):
+    members = tuple(f"site-{number}" for number in range(sites))
+    assert if_refused(70 * 10**9, clients=None, members=members) == size
+
+
+def test_only_the_sample_must_fit():
+    members = tuple(f"site-{number}" for number in range(1000))
+    assert if_refused(70 * 10**9, clients=None, members=members, sample=100) is None
+
+
+def test_defaults_are_kept_if_nothing_fits():
+    assert if_refused(70 * 10**9, clients=5000) is None
+
+
+def test_int1_counts_on_kernels_if_no_timeout_fits_without():
+    assert chosen([("w", "F32", (1 << 28,))], clients=2000).timeout_seconds == 600

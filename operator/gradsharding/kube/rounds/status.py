@@ -154,9 +154,8 @@ def _set_collection(updates: Json, observed: RoundObservation) -> None:
 
 def _drop_prediction(status: Json) -> None:
     """Remove the warning that holds only for as long as the round repeats it."""
-    known = status.pop("warnings", ())
-    if kept := [row for row in known if row["code"] != WarningCode.ROUND_MAY_NOT_FIT]:
-        status["warnings"] = kept
+    if known := status.get("warnings"):  # a write keeps omitted fields, so the list must stay
+        status["warnings"] = [row for row in known if row["code"] != WarningCode.ROUND_MAY_NOT_FIT]
 
 
 def set_warnings(status: Json, warnings: Iterable[ModelWarning]) -> None:

@@ -1,9 +1,13 @@
 """Run capped reducers on both ends of the largest models, on a store that generates their bytes."""
 
 import asyncio
+import json
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
+from support import thousand_sites
 from support.generating_store import Workload, generating_bucket
 from support.real_models import kimi_k2, llama_70b, llama_405b
 from support.sweeps import soak
@@ -67,6 +71,32 @@ def test_largest_parts_in_memory_fit_the_cap():
     assert not plan.sizing.has_parts_in_files
     assert (first.outcome, last.outcome, store.faults) == (Outcome.PARTIAL, Outcome.DONE, [])
     assert first.peak_rss_bytes <= 1.05 * memory.usable(MEMORY_MIB)
+
+
+@pytest.mark.soak
+def test_thousand_sites_with_a_session_token(tmp_path, monkeypatch):
+    # The usual period would take 4 GB for this many sites.
+    monkeypatch.setattr("harness.generating.workload.PERIOD", 50_021)
+    workload = Workload(llama_70b(), 1000)
+    file = tmp_path / "round.json"
+    with generating_bucket(workload) as (store, bucket):
+        function = {"memoryMiB": MEMORY_MIB, "timeoutSeconds": TIMEOUT_SECONDS}
+        resource = workload.resource({"endpoint": bucket.origin}, bucket.name, **function)
+        file.write_text(json.dumps(resource))
+        command = [sys.executable, "-P", thousand_sites.__file__, str(file)]
+        report = json.loads(subprocess.check_output(command))
+    print(report)
+
+    assert report["participants"] == 1000
+    assert (report["outcomes"], store.faults) == ([Outcome.PARTIAL, Outcome.DONE], [])
+    (first_key, first_upload), (last_key, last_upload) = report["uploads"]
+    first = store.parts(first_key, first_upload)[1].compared
+    assert workload.outputs[first_key].fault_at(first, 0) is None
+    *_, last = (part.compared for part in store.parts(last_key, last_upload).values())
+    expected = workload.outputs[last_key]
+    assert expected.fault_at(last, len(expected.data) - last.data_bytes) is None
+    assert report["reducer_mib"] < MEMORY_MIB
+    assert report["coordinator_mib"] < 256
 
 
 def new_round(workload, bucket):
