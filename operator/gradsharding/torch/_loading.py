@@ -2,11 +2,13 @@
 
 ``plan_load`` matches the names and raises every error about the file. ``copy_into`` changes one
 tensor, and takes the values from any function that returns a part of it.
+``write_back`` ends a load.
 """
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -20,7 +22,7 @@ from gradsharding.model_files.locating import LocalModel, locate
 from gradsharding.model_files.matching import matching_tensors, warn_if_partial
 from gradsharding.model_files.reading import Part, stored_tensors, whole
 from gradsharding.reason import WarningCode
-from gradsharding.torch._blocks import own_blocks, split_part
+from gradsharding.torch._blocks import is_sharded, own_blocks, split_part
 from gradsharding.torch._frozen import note_adapter
 from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
@@ -139,8 +141,6 @@ def plan_load(
             "create the same model as the series has"
         )
     _warn_about_ties(path, found, targets)
-    for name in _computed(path, model, state, found, added):
-        del found[name]
     if naming.is_adapter:
         _warn_about_config(path, located, state)
         note_adapter(state, located.metadata)
@@ -173,6 +173,55 @@ def copy_into(target: torch.Tensor, read: Reader, *, is_added: bool) -> None:
                 own.add_(values.to(own.device, own.dtype))
             else:
                 own.copy_(values)
+
+
+def write_back(
+    model: torch.nn.Module, written: Mapping[str, torch.Tensor], path: str | Path
+) -> list[str]:
+    """Load those of the ``written`` tensors that were only copies. Call this on every rank.
+
+    ``state_dict`` may compute a tensor on each call, such as a part of a fused matrix or the scale
+    of a quantized module. Only ``load_state_dict`` knows where its values belong.
+
+    Returns:
+        The names that the model did not take, about which it warns.
+    """
+    stored = {identity(tensor) for tensor in (*model.parameters(), *model.buffers())}
+    suspects = [name for name, tensor in written.items() if identity(tensor) not in stored]
+    if not suspects:
+        return []
+    before = state_of(model)
+    copies = {
+        name: written[name]
+        for name in suspects
+        if identity(written[name]) != identity(before.tensors[name])
+        and not written[name].equal(before.tensors[name])
+    }
+    if not copies:
+        return []
+    entries = model.state_dict()  # all of them, because a hook may need a tensor's neighbors
+    entries.update({before.spellings[name][0]: tensor for name, tensor in copies.items()})
+    with suppress(RuntimeError, KeyError):  # the comparison below finds what was not loaded
+        model.load_state_dict(entries, strict=False)
+    after = state_of(model).tensors
+    ignored = [
+        name
+        for name, tensor in copies.items()
+        if after[name].equal(before.tensors[name]) or not _is_close(after[name], tensor)
+    ]
+    if ignored:
+        warn(
+            WarningCode.PARTIAL_LOAD,
+            f"{listed(ignored)} of {path} cannot be loaded: the model's state_dict holds only "
+            "copies, and its load_state_dict does not restore them. Add a hook that does.",
+        )
+    return ignored
+
+
+def _is_close(tensor: torch.Tensor, other: torch.Tensor) -> bool:
+    """Allow for a model that stores a narrower dtype than its state dict has."""
+    ours, theirs = (each.full_tensor() if is_sharded(each) else each for each in (tensor, other))
+    return bool(ours.allclose(theirs, rtol=1e-2, atol=1e-6, equal_nan=True))
 
 
 def _own_pieces(target: torch.Tensor, read: Reader) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -219,41 +268,6 @@ def _are_equal(source: Source, other: Source) -> bool:
         if not values.equal(read_other(part).to(values.dtype)):
             return False
     return True
-
-
-def _computed(
-    path: Path,
-    model: torch.nn.Module,
-    state: State,
-    found: Mapping[str, Source],
-    added: frozenset[str],
-) -> list[str]:
-    """Warn about and return the changed tensors that ``state_dict`` computes on each call.
-
-    Writing to such a tensor, like the scale of a quantized module, would not change the model.
-    """
-    stored = {identity(tensor) for tensor in (*model.parameters(), *model.buffers())}
-    suspects = [name for name in found if identity(state.tensors[name]) not in stored]
-    again = state_of(model).tensors if suspects else {}
-    names = []
-    for name in suspects:
-        is_computed = identity(again[name]) != identity(state.tensors[name])
-        if is_computed and _changes(Copy(state.tensors[name], found[name], name in added)):
-            names.append(name)
-    if names:
-        warn(
-            WarningCode.PARTIAL_LOAD,
-            f"{listed(names)} of {path} cannot be loaded in place, because the model's "
-            "state_dict holds only copies. Load them with model.load_state_dict.",
-        )
-    return names
-
-
-def _changes(copy: Copy) -> bool:
-    pieces = _own_pieces(copy.target, reader_of(copy.source))
-    if copy.is_added:
-        return any(values.any() for _, values in pieces)
-    return not all(own.equal(values.to(own)) for own, values in pieces)
 
 
 def _warn_about_config(path: Path, located: LocalModel, state: State) -> None:

@@ -344,8 +344,8 @@ def case_quantized_modules_name_what_is_left_out(folder):
         file = save_update(model, folder / "u.safetensors", num_examples=1)
     load_aggregate(model, file)
     model["linear"].scale = 2.0
-    with warned("PartialLoad", "'linear.scale'"):
-        assert load_aggregate(model, file) == ["linear.zero_point"]
+    assert load_aggregate(model, file) == ["linear.scale", "linear.zero_point"]
+    assert model["linear"].scale == 1.0
 
 
 def case_untied_file_warns_in_tied_model(folder):

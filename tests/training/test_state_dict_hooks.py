@@ -1,0 +1,61 @@
+"""A model whose state dict holds copies is loaded through ``load_state_dict``."""
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from gradsharding.errors import ModelWarning
+from gradsharding.torch import load_aggregate
+from gradsharding.training import Site
+
+
+def split(_module, state, prefix, _metadata):
+    query, key = state.pop(f"{prefix}weight").chunk(2, dim=1)
+    state[f"{prefix}query"] = query.contiguous()
+    state[f"{prefix}key"] = key.contiguous()
+
+
+def fuse(_module, state, prefix, *_):
+    parts = [state.pop(f"{prefix}query"), state.pop(f"{prefix}key")]
+    state[f"{prefix}weight"] = torch.cat(parts, dim=1)
+
+
+def fused_model(value, *, can_load=True):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 2))
+    for parameter in model.parameters():
+        torch.nn.init.constant_(parameter, value)
+    model[0].register_state_dict_post_hook(split)
+    if can_load:
+        model[0].register_load_state_dict_pre_hook(fuse)
+    return model
+
+
+@pytest.mark.parametrize(("as_delta", "expected"), [(False, 3), (True, 4)])
+def test_split_matrix_is_loaded(tmp_path, as_delta, expected):
+    path = tmp_path / "model.safetensors"
+    save_file(fused_model(3).state_dict(), path)
+    model = fused_model(1)
+    names = load_aggregate(torch.nn.DataParallel(model), path, as_delta=as_delta)
+    assert names == ["0.bias", "0.key", "0.query"]
+    assert (model[0].weight == expected).all()
+    assert (model[0].bias == expected).all()
+
+
+def test_matrix_that_no_hook_restores_is_reported(tmp_path):
+    path = tmp_path / "model.safetensors"
+    save_file(fused_model(3).state_dict(), path)
+    with pytest.warns(ModelWarning, match="'0.key'"):
+        assert load_aggregate(fused_model(1, can_load=False), path) == ["0.bias"]
+
+
+def test_site_trains_a_split_matrix_from_the_global_model(start_series):
+    series = start_series(fused_model(3), ["north"], 2)
+    model = fused_model(0)
+    starts = []
+    with Site(model, **series.arguments("north")) as site:
+        for _ in site.rounds():
+            starts.append(model[0].weight.unique().tolist())
+            with torch.no_grad():
+                model[0].weight.add_(1)
+            site.submit(num_examples=1)
+    assert starts == [[3], [4]]
