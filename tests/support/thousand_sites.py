@@ -25,6 +25,11 @@ ONE_PART_SECONDS = 1.0
 """A reducer always attempts its first part, and then stops if this budget is spent."""
 
 
+def peak_mib():
+    status = Path("/proc/self/status").read_text()
+    return int(status.split("VmHWM:")[1].split()[0]) >> 10
+
+
 async def coordinate(resource):
     spec = parse_round(resource)
     keys = static("any", "keys", TOKEN)
@@ -50,14 +55,13 @@ async def coordinate(resource):
         await platform.release()
 
     ends = [plan.model_file(part.number).key for part in (plan.parts[0], plan.parts[-1])]
-    status = Path("/proc/self/status").read_text()
     return {
         "participants": len(plan.participants),
         "uploads": [(key, plan.uploads[key]) for key in ends],
         "outcomes": [result.outcome for result in results],
         "task_bytes": max(map(len, bodies)),
         "reducer_mib": max(result.peak_rss_bytes for result in results) >> 20,
-        "coordinator_mib": int(status.split("VmHWM:")[1].split()[0]) >> 10,
+        "coordinator_mib": peak_mib(),
     }
 
 
