@@ -177,6 +177,7 @@ def next_plan(
         uploads_lost=plan.uploads_lost + (not drop and measured is None),
         distances=distances,
     )
+    tuning = replace(tuning, signature_bytes=plan.sizing.signature_bytes or tuning.signature_bytes)
     return _sized(chosen(following), spec, tuning)
 
 

@@ -113,6 +113,7 @@ class StoredPlan:
             sizing["has_parts_in_files"] = True
         if self.sizing.omits_unread_files:
             sizing["omits_unread_files"] = True
+            sizing["signature_bytes"] = self.sizing.signature_bytes
         if self.sizing.assumes_kernels:
             sizing["assumes_kernels"] = True
         document = {

@@ -10,8 +10,9 @@ from support.round_kit import OUTPUT
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.task_builder import TaskBuilder
 from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import UpdateObject
+from gradsharding.planning.inputs.participant import ExcludedUpdate, UpdateObject
 from gradsharding.planning.plan import Plan
+from gradsharding.planning.planner import next_plan
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.reason import Reason
@@ -77,6 +78,16 @@ def test_70b_in_30_files_fits_128_mib(method, patch):
     task = signed_task(plan, 1)
     assert 1000 <= sum(len(source.objects) for source in task.sources) <= bound.urls
     assert len(task.to_json()) <= bound.json_bytes
+
+
+def test_revision_without_a_dropped_update_still_counts_the_token():
+    layout, updates = folders_of_70b(1000)
+    spec, [first] = planned(layout, updates, tuning=WITH_TOKEN, **FUNCTION)
+    dropped = ExcludedUpdate(updates[0].key, None, "was removed during the round")
+    second = next_plan(Plan.from_json(first.to_json()), spec, [dropped])
+    bound = second.tasks.at_most(len(second.shards), WITH_TOKEN)
+    peak = second.tasks.footprint(bound.memory_bytes).predict_peak(second.sizing)
+    assert peak <= memory.usable(128)
 
 
 def test_round_that_fits_with_every_file_keeps_its_plan():

@@ -136,6 +136,8 @@ class Sizing:
     """Whether a function collects its parts in a temporary file, because they exceed its memory."""
     omits_unread_files: bool = False
     """Whether the round fits only because a task lists no file outside its shard."""
+    signature_bytes: int = 0
+    """The ``Tuning.signature_bytes`` of such a round, which its later revisions must count too."""
     assumes_kernels: bool = False
     """Whether a part fits the timeout only if native kernels decode the updates."""
 

@@ -259,9 +259,11 @@ class Tasks:
             sizing = replace(tuning.sizing, part_bytes=patched_part or tuning.sizing.part_bytes)
         else:
             sizing = choose(request)
-        return replace(
-            sizing, omits_unread_files=self.omits_unread_files, assumes_kernels=self.assumes_kernels
-        )
+        if self.omits_unread_files:
+            sizing = replace(
+                sizing, omits_unread_files=True, signature_bytes=tuning.signature_bytes
+            )
+        return replace(sizing, assumes_kernels=self.assumes_kernels)
 
     def footprint(self, task_bytes: int) -> memory.Footprint:
         """Describe the memory use of a function whose unpacked task has ``task_bytes``."""
