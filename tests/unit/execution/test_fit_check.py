@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,10 +13,11 @@ from support.round_kit import NO_PAUSES, make_round, spec, upload
 
 from gradsharding.cli.ui.display import Display, Lines
 from gradsharding.execution.driver import RoundDriver
+from gradsharding.execution.fit_check import FitCheck
 from gradsharding.kube.rounds.status import RoundObservation, project
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.reason import WarningCode
-from gradsharding.rounds.forecast import KnownInputs
+from gradsharding.rounds.forecast import Forecast
 from gradsharding.rounds.state.step import Calls, RoundPhase
 
 MODEL = "models/0.safetensors"
@@ -65,18 +67,18 @@ def test_small_first_update_withdraws_the_warning(bucket, waiting_step):
     assert not step.warnings
 
 
-def test_round_is_predicted_once_and_survives_an_error(bucket, waiting_step, monkeypatch):
+def test_round_is_predicted_once_and_survives_an_error():
     calls = []
 
-    def plan(_inputs, updates):
+    def plan(updates):
         calls.append(updates)
         raise ValueError
 
-    monkeypatch.setattr(KnownInputs, "plan", plan)
-    driver = driver_for(bucket, 2000)
+    inputs = SimpleNamespace(has_update=False, plan=plan)
+    check = FitCheck()
     for _ in range(3):
-        step = waiting_step(driver)
-        assert (step.warnings, step.finished) == ((), None)
+        check.follow(Forecast(inputs, expected=2000, present=0))
+        assert check.warnings == ()
     assert calls == [2000]
 
 
