@@ -191,6 +191,29 @@ def test_adapter_keeps_its_name_and_private_files_stay_local(init, bucket, prefi
     assert "'patients.json'" in warning["message"]
 
 
+MLX = {"adapters.safetensors": save(TENSORS), "adapter_config.json": b'{"num_layers": 1}'}
+
+
+def test_mlx_adapter_keeps_its_name(init, bucket, prefix):
+    assert init(write_folder(MLX))[0] == 0
+    assert stored(bucket, f"{prefix}0/").keys() == MLX.keys()
+    assert read_series().round(1, None).output.key == f"{prefix}1/adapters.safetensors"
+    assert init("first.safetensors", "-o", "other.yaml")[0] == 4
+
+
+def test_mlx_adapter_keeps_the_name_that_an_earlier_release_stored(init, bucket, prefix):
+    weights = MLX["adapters.safetensors"]
+    earlier = write_folder(
+        {"model.safetensors": weights, "adapter_config.json": MLX["adapter_config.json"]}
+    )
+    assert init(earlier)[0] == 0
+    before = stored(bucket, prefix)
+    (earlier / "model.safetensors").rename(earlier / "adapters.safetensors")
+    assert init(earlier)[0] == 0
+    assert stored(bucket, prefix) == before
+    assert read_series().round(1, None).output.key == f"{prefix}1/model.safetensors"
+
+
 def test_repeating_init_sends_only_missing_files(init, bucket, prefix):
     model = sharded_folder()
     init(model)
