@@ -57,3 +57,9 @@ def test_real_tie_is_saved_once_without_a_warning(tmp_path, keep_vars):
     model = torch.nn.Sequential(torch.nn.Embedding(2, 2), torch.nn.Linear(2, 2, bias=False))
     model[1].weight = model[0].weight
     assert saved_names(dict(model.state_dict(keep_vars=keep_vars)), tmp_path) == {"0.weight"}
+
+
+def test_shared_lstm_is_saved_once_without_a_warning(tmp_path):
+    lstm = torch.nn.LSTM(2, 2)
+    siamese = torch.nn.ModuleDict({"left": lstm, "right": lstm})
+    assert len(saved_names(siamese.state_dict(), tmp_path)) == 4

@@ -48,6 +48,17 @@ def test_matrix_that_no_hook_restores_is_reported(tmp_path):
         assert load_aggregate(fused_model(1, can_load=False), path) == ["0.bias"]
 
 
+def test_change_that_the_model_rounds_away_counts_as_loaded(tmp_path):
+    def widen(_module, state, _prefix, _metadata):
+        state["weight"] = state["weight"].float()
+
+    model = torch.nn.Linear(2, 2, bias=False, dtype=torch.bfloat16)
+    torch.nn.init.ones_(model.weight)
+    model.register_state_dict_post_hook(widen)
+    save_file({"weight": torch.full((2, 2), 1.001)}, tmp_path / "model.safetensors")
+    assert load_aggregate(model, tmp_path / "model.safetensors") == ["weight"]
+
+
 def test_site_trains_a_split_matrix_from_the_global_model(start_series):
     series = start_series(fused_model(3), ["north"], 2)
     model = fused_model(0)

@@ -38,7 +38,7 @@ from gradsharding.torch.state import State, state_of
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
 
     import torch
@@ -204,10 +204,11 @@ def write_back(
     with suppress(RuntimeError, KeyError):  # the comparison below finds what was not loaded
         model.load_state_dict(entries, strict=False)
     after = state_of(model).tensors
+    dtypes = {tensor.dtype for tensor in model.parameters() if tensor.is_floating_point()}
     ignored = [
         name
         for name, tensor in copies.items()
-        if after[name].equal(before.tensors[name]) or not _is_close(after[name], tensor)
+        if not _is_loaded(tensor, before.tensors[name], after[name], dtypes)
     ]
     if ignored:
         warn(
@@ -218,9 +219,13 @@ def write_back(
     return ignored
 
 
-def _is_close(tensor: torch.Tensor, other: torch.Tensor) -> bool:
-    """Allow for a model that stores a narrower dtype than its state dict has."""
-    ours, theirs = (each.full_tensor() if is_sharded(each) else each for each in (tensor, other))
+def _is_loaded(
+    wanted: torch.Tensor, before: torch.Tensor, after: torch.Tensor, dtypes: Iterable[torch.dtype]
+) -> bool:
+    """Allow for a model whose parameters have narrower ``dtypes`` than its state dict."""
+    if after.equal(before):  # a small change may have been rounded away
+        return any(after.equal(wanted.to(dtype).to(wanted.dtype)) for dtype in dtypes)
+    ours, theirs = (each.full_tensor() if is_sharded(each) else each for each in (after, wanted))
     return bool(ours.allclose(theirs, rtol=1e-2, atol=1e-6, equal_nan=True))
 
 
