@@ -63,6 +63,15 @@ def test_keys_that_become_text_are_named(tmp_path, caplog):
     assert "settings['epochs'][0], settings['groups'][0][None] " in caplog.text
 
 
+def test_mapping_with_attribute_access_is_no_module(tmp_path):
+    class Attributes(dict):
+        __getattr__ = dict.__getitem__
+
+    (tmp_path / "notes.txt").touch()
+    with pytest.raises(UsageError, match="neither"):  # the folder is checked after the model
+        simulate(Attributes(w=np.zeros(2)), train=max, sites=1, directory=tmp_path)
+
+
 def test_settings_of_a_numpy_sweep_become_json():
     values = json_values("settings", {"lr": np.float32(0.5), "betas": (0.9, 1.0)})
     assert repr(values) == "{'lr': 0.5, 'betas': [0.9, 1]}"
