@@ -136,6 +136,11 @@ def test_integer_arrays_are_compared_unless_they_count(name, values, is_warned):
     assert all(name in warning.message for warning in warnings)
 
 
+def test_excluded_indices_are_not_compared():
+    inputs = [file(str(n), layers(1) | {"indices": np.array([n, 1], "u1")}) for n in range(2)]
+    assert sdk.average(inputs, OUTPUT, exclude=["indices"]).warnings == ()
+
+
 def multimodal_config(text, vision):
     return {
         "note": 'braces } in "text" {',
