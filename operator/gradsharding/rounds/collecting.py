@@ -215,7 +215,9 @@ class Collection:
             if collected is None or not self._can_do_without_updates(collected):
                 # After a restart or a freeze, the deadline may be long past. The sites still need
                 # time after the repair. Only a secure round's last phases have their own limits.
-                noticed = begun if self._has_survivors else min(begun, self.timer.until)
+                # The timer does not yet know of a resumption, and a suspension is no outage.
+                overdue_since = max(self.timer.until, self.started)
+                noticed = begun if self._has_survivors else min(begun, overdue_since)
                 self.timer.note_outage(noticed - self._write_probe.unnoticed_seconds)
                 raise
             self._write_probe.tolerate(error)

@@ -15,7 +15,7 @@ from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.options import RoundOptions
 from gradsharding.rounds.reconcile import Round
 from gradsharding.rounds.rules.write_probe import WriteProbe
-from gradsharding.rounds.state.step import Calls, RoundPhase
+from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
 from gradsharding.rounds.wait_policy import SERIES
 from gradsharding.secure.phases import Phase
 from gradsharding.store.wire.error_mapping import WriteFailed
@@ -256,6 +256,19 @@ def test_restart_closes_an_overdue_round_whose_output_has_room(bucket, is_comple
     parts.error = error
     assert restart_an_hour_later(round_, clock).reconcile(Calls()).phase is RoundPhase.REDUCING
     assert len(parts.sizes) == probes
+
+
+def test_suspension_does_not_count_as_an_outage(bucket):
+    round_, clock = waiting_round(bucket)
+    round_.reconcile(Calls(), Intent.SUSPEND)
+    clock.now += 86_400
+    round_.collection.started = clock.now
+    parts = Parts(bucket)
+    parts.error = FULL
+    with pytest.raises(StoreNotWritable):
+        round_.reconcile(Calls())
+    parts.error = None
+    assert round_.reconcile(Calls()).until <= clock.now + 120
 
 
 def test_restart_keeps_an_overdue_secure_round_open_while_the_store_is_full(bucket):
