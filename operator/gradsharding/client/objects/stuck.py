@@ -54,10 +54,11 @@ class QuorumRetries:
             self._first_failure = time.monotonic()
         has_waited = time.monotonic() - self._first_failure >= _PATIENCE_SECONDS
         # Without a second failure, an outage may merely have ended just before the check.
-        is_stuck = self._failures > 1 and (has_waited or not stored_parts)
+        has_failed_again = self._failures > 1
+        is_stuck = has_failed_again and (has_waited or not stored_parts)
         if not is_stuck and self._writer.back_off(self._failures):
             return
-        if can_write or not stored_parts:
+        if not stored_parts or (can_write and has_failed_again):
             raise StoreRefused(str(error), STUCK) from None
         raise NoWriteQuorum(
             f"{error} The stored parts are kept. If other writes work, this upload is stuck: a "

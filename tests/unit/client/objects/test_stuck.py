@@ -117,6 +117,15 @@ def test_outage_that_ends_as_the_site_gives_up_costs_no_stored_part(minio):
     assert sent.bytes_sent == sent.bytes - 5 * MIB
 
 
+def test_single_failure_costs_no_stored_part_without_retries(minio):
+    store = Store(minio.endpoint, "clients", "access", "secret", retry_policy=RetryPolicy(tries=1))
+    minio.failures_left = 1
+    with pytest.raises(NoWriteQuorum):
+        send(store)
+    sent = send(store)
+    assert sent.bytes_sent == sent.bytes - 5 * MIB
+
+
 def test_upload_without_parts_is_bypassed_without_evidence(minio):
     minio.routes_health = False
     minio.begins = lambda request: request.operation == "UploadPart"
