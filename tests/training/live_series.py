@@ -122,6 +122,10 @@ class LiveSeries:
         if self._runner.exception(PATIENCE) is not None:
             self.messages.append(repr(self._runner.exception()))
         print(*self.messages, sep="\n")
+        # A cancelled runner's last step continues, and would wait for the bucket to reappear.
+        for thread in threading.enumerate():
+            if thread.name == "pass" and thread.is_alive():
+                thread.join(PATIENCE)
         # Sites that a failed test left waiting end when they are revoked.
         for name in self.members:
             self.revoke(name)
