@@ -42,6 +42,8 @@ def start(tmp_path):
             series = SteppedSeries(store.bucket("federation"), tmp_path, updates=updates)
             spec = series.resource["spec"]
             spec["template"]["aggregation"] = {"method": "FedAdam"}
+            # Otherwise the first round would ask whether "frozen" and "head" are buffers.
+            spec["template"]["aggregation"]["buffers"] = ["norm.running_var"]
             spec["template"]["output"]["statePrefix"] = "{round}/state/"
             spec["compression"] = compression
             series.spec = parse_series(series.resource)

@@ -1,5 +1,6 @@
 """The header cache returns the same header or error as parsing each header would."""
 
+import hashlib
 import json
 
 import pytest
@@ -9,7 +10,7 @@ from support.update_files import with_header
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import npy, safetensors
-from gradsharding.planning.inputs.layout import Selection
+from gradsharding.planning.inputs.layout import DROPPED, Selection
 from gradsharding.reason.rejection_code import NO_ROOM
 from gradsharding.rounds.collection import header_worker
 from gradsharding.rounds.collection.header_worker import parse_in_subprocess
@@ -290,7 +291,8 @@ def test_subprocess_drops_metadata_that_is_not_passed_on(worker):
         parse_in_subprocess,
         json.dumps({"__metadata__": metadata, **json.loads("{" + TENSOR + "}")}),
     )
-    assert found.metadata == {"num_examples": "7", "format": "pt"}
+    mark = hashlib.sha256(json.dumps(metadata["big"]).encode()).hexdigest()
+    assert found.metadata == {"num_examples": "7", "format": "pt", f"{DROPPED}big": mark}
 
 
 PRIVATE = ',"head.{}":{{"dtype":"F32","shape":[1],"data_offsets":[8,12]}}'
