@@ -1,4 +1,4 @@
-"""What the dispatcher knows about the shards of one plan. A new plan starts with a new object."""
+"""The dispatcher's state for the shards of one plan. A new plan starts with a new object."""
 
 import asyncio
 from dataclasses import dataclass, field

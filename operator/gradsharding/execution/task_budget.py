@@ -41,7 +41,7 @@ def budget_before_expiry(timeout_seconds: int, lifetime: timedelta, seconds_left
 
 
 class _SignedTask(NamedTuple):
-    """Where a task began, and the Unix times of its signing and of its credentials' end."""
+    """A task's starting point, and the Unix times of its signing and of its credentials' end."""
 
     plan: str
     first_part: int

@@ -1,4 +1,4 @@
-"""What a runner tells a round, besides its spec."""
+"""The options that a runner passes to a round, besides its spec."""
 
 import time
 from collections.abc import Callable, Collection

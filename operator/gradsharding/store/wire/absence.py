@@ -90,7 +90,7 @@ class Doubt:
 
 
 class KnownBucket:
-    """What this process has seen of one bucket. Thread-safe.
+    """The objects that this process has seen in one bucket. Thread-safe.
 
     Attributes:
         doubt: The reports that the bucket itself is missing.
