@@ -34,6 +34,15 @@ def test_only_the_seed_may_differ(setting):
     assert grouped(first, other_rate, other_seed) == ["ac", "b"]
 
 
+@pytest.mark.parametrize(
+    ("names", "pattern"),
+    [(("adam-10", "adam-11", "adam-2"), "adam-*"), (("run2", "run"), "run*"), (("a", "b"), "a, b")],
+)
+def test_group_is_named_by_the_common_start(names, pattern):
+    (group,) = group_by_seed([run(name, seed) for seed, name in enumerate(names)])
+    assert group.name == pattern
+
+
 def test_repeated_seed_keeps_runs_apart():
     assert grouped(run("a", 0), run("b", 1), run("c", 0)) == ["a", "b", "c"]
 

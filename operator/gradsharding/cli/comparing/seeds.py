@@ -1,6 +1,5 @@
 """Group the runs that differ only in their seed, and find their mean and range."""
 
-import os
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
@@ -41,7 +40,9 @@ class Group:
         names = [run.name for run in self.runs]
         if not self.is_repeated:
             return names[0]
-        prefix = os.path.commonprefix(names)  # noqa: RUF071 (the pattern may end inside a name)
+        prefix = names[0]
+        while not all(name.startswith(prefix) for name in names):
+            prefix = prefix[:-1]
         return f"{prefix}*" if prefix else ", ".join(names)
 
     def curve(self, metric: Metric) -> dict[int, Spread]:
