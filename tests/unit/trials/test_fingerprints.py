@@ -135,6 +135,17 @@ def test_edit_without_an_effect_is_no_change(old, new):
     assert differences(PROGRAM, PROGRAM.replace(old, new)) == []
 
 
+# The compiler loads each of these with a special instruction, depending on Python's version.
+@pytest.mark.parametrize("key", ["0", "-1", "None", "True", "''"])
+def test_only_the_item_that_is_read_counts(key):
+    program = f"""
+RATES = {{{key}: 0.1, "unused": 0.5}}
+def train(weights, site): return RATES[{key}]
+"""
+    assert differences(program, program.replace("0.1", "0.2")) == [f"RATES[{key}]"]
+    assert differences(program, program.replace("0.5", "0.6")) == []
+
+
 def test_state_that_training_changes_is_left_out():
     train = run(PROGRAM)
     before = take_fingerprint(train)

@@ -16,7 +16,7 @@ _LAYOUT = frozenset({"NOP", "EXTENDED_ARG", "PUSH_NULL", "PRECALL"})
 """Instructions that depend on line breaks, or on whether the imports are in the same cell."""
 _ATTRIBUTE = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _CAPTURED = frozenset({"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF"})
-_CONSTANT = frozenset({"LOAD_CONST", "LOAD_SMALL_INT"})
+_CONSTANT = frozenset({"LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"})
 _ITEM_CHANGES = frozenset({"STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE"})
 _CHANGING_METHODS = frozenset(
     {"append", "extend", "insert", "add", "update", "setdefault"}
