@@ -11,6 +11,8 @@ import gradsharding.client
 print(json.dumps(sorted(set(sys.modules) - before)))
 """
 OURS = {"gradsharding", "gradsharding_reducer"}
+# Python 3.15's traceback imports a module that the list of names lacks.
+STANDARD = sys.stdlib_module_names | {"_missing_stdlib_info"}
 MAX_MODULES = 131
 """Of ours. Unlike import time, the count depends on neither the machine nor the Python version."""
 
@@ -20,5 +22,5 @@ def test_import_loads_only_the_standard_library():
         [sys.executable, "-c", PROGRAM], capture_output=True, check=True, timeout=50
     )
     loaded = json.loads(result.stdout)
-    assert {name.partition(".")[0] for name in loaded} <= OURS | sys.stdlib_module_names
+    assert {name.partition(".")[0] for name in loaded} <= OURS | STANDARD
     assert sum(name.partition(".")[0] in OURS for name in loaded) < MAX_MODULES, loaded
