@@ -32,6 +32,11 @@ def test_series_is_forecast_before_its_first_update(bucket, command, tmp_path):
     assert "6.0 GB left after 1000 rounds, about $0.13 a month" in text.replace("1,000", "1000")
 
 
+def test_tiny_price_is_not_shown_as_zero(bucket, command, tmp_path):
+    _, text = planned(bucket, command, tmp_path, series(rounds=2))
+    assert "13.0 MB left after 2 rounds, under $0.01 a month" in text
+
+
 def test_unknown_number_of_sites_gives_no_total(bucket, command, tmp_path):
     resource = series()
     del resource["spec"]["template"]["updates"]["maxCount"]

@@ -92,13 +92,13 @@ def _storage_rows(storage: StorageSection | None) -> Iterator[tuple[str, str]]:
         return
     updates = f"{format_count(storage['updates'], 'update')} of {update}"
     yield "storage", f"{format_bytes(storage['round_bytes'])} per round: {updates}, {output}"
-    total = "about"
+    total = ""
     if "series_bytes" in storage:
         rounds = format_count(storage["rounds"], "round")
-        total = f"{format_bytes(storage['series_bytes'])} left after {rounds}, about"
+        total = f"{format_bytes(storage['series_bytes'])} left after {rounds}, "
     usd = storage["usd_per_month"]
-    price = f"${usd:,.2f}" if usd >= 0.01 else f"${usd:.6f}"
-    yield "", f"{total} {price} a month on AWS S3"
+    price = f"about ${usd:,.2f}" if usd >= 0.01 else "under $0.01"
+    yield "", f"{total}{price} a month on AWS S3"
 
 
 def waiting_rows(cost: Mapping[str, float] | None) -> Iterator[tuple[str, str]]:
