@@ -18,6 +18,13 @@ def test_waits_end_if_the_store_cannot_start(tmp_path):
     assert_none(f"{page}: {wait}" for page, wait in waits if not notices_failure(wait, tmp_path))
 
 
+def test_git_ignores_the_working_folders_of_the_pages():
+    text = "\n".join(page.read_text() for page in PAGES)
+    folders = {f"/{name}/" for name in re.findall(r"(?m)^mkdir (\w+) && cd ", text)}
+    assert "/quickstart/" in folders
+    assert_none(folders.difference((ROOT / ".gitignore").read_text().splitlines()))
+
+
 def notices_failure(wait, folder):
     script = f"false > store.env & store=$!; wait\n{wait}"
     try:
