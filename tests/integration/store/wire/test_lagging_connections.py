@@ -5,7 +5,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 
 import numpy as np
 import pytest
@@ -54,6 +54,8 @@ def server_with(fault, method, path, has_tls=False):
         return then_silence if request == (method, path, 1) else None
 
     with ObjectServer(faults, tls=server_context() if has_tls else None) as server:
+        # A buffer that grows by itself may take so much of an upload that a cut is too costly.
+        server._server.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         try:
             yield server
         finally:
@@ -132,6 +134,23 @@ def test_site_repeats_an_upload_that_the_store_does_not_read(has_tls):
     with server_with(nothing, "PUT", "b/update", has_tls) as server:
         operations.put_bytes(site_of(server.origin), "update", BODY)
         assert server.objects["b/update"] == BODY
+
+
+@pytest.mark.parametrize("is_upload", [False, True])
+def test_cut_ends_the_reads_and_only_an_uploads_writes(is_upload):
+    dog = watchdog.Watchdog(lambda _thread: None)
+    dog.rule.should_cut = lambda _transfer: True
+    attempt = dog.begin(0, is_upload=is_upload, repeats=0)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname(), timeout=60) as client,
+        attempt.waiting(),
+    ):
+        attempt.watch(client)
+        attempt.cut_if_lagging()
+        assert client.recv(1) == b""
+        with pytest.raises(BrokenPipeError) if is_upload else nullcontext():
+            client.sendall(b"a TLS alert")
 
 
 def test_cut_is_not_taken_for_the_end_of_a_response():
