@@ -9,6 +9,13 @@ import sys
 
 from support.address_check import REFUSED_HOSTS
 
+_LIBRARIES_ONLY = """
+import http.client, json, ssl, numpy, cryptography.hazmat.primitives.ciphers
+print(next(line for line in open("/proc/self/status") if line.startswith("VmHWM")).split()[1])
+"""
+_CALIBRATED_BYTES = 39 * 10**6
+"""That program's resident size with Debian 12's Python 3.11, which the predictions assume."""
+
 
 def environment(server=None, **more):
     names = {"PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", REFUSED_HOSTS}
@@ -23,6 +30,13 @@ def run_main(document, env, arguments=(), **kwargs):
     return subprocess.run(
         command, input=document, capture_output=True, env=env, timeout=50, **kwargs
     )
+
+
+def extra_interpreter_bytes():
+    """Measure what this Python adds to every peak. Most of it is shared pages of its libraries."""
+    command = [sys.executable, "-c", _LIBRARIES_ONLY]
+    kibibytes = int(subprocess.check_output(command, env=environment(OPENBLAS_NUM_THREADS="1")))
+    return max(0, kibibytes * 1024 - _CALIBRATED_BYTES)
 
 
 @contextlib.contextmanager

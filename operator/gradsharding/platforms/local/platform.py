@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from gradsharding.api.platforms import LOCAL
 from gradsharding.errors import RoundFailed
 from gradsharding.parallel import usable_cores
+from gradsharding.planning.sizing.memory import INTERPRETER
 from gradsharding.platforms.base import (
     DiskFailed,
     FunctionFailed,
@@ -43,12 +44,18 @@ from gradsharding_reducer.custom.printing import logged_lines
 from gradsharding_reducer.network.addresses import is_loopback
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask, Runtime
 
-MEASURE = """
+MEASURE = f"""
 import re
 import gradsharding_reducer.reduce
 with open("/proc/self/status") as file:
     sizes = dict(re.findall(r"^(Vm\\w+):\\s+(\\d+) kB$", file.read(), re.MULTILINE))
-print((int(sizes["VmData"]) - int(sizes["VmRSS"])) * 1024)
+resident = min(int(sizes["VmRSS"]) * 1024, {INTERPRETER})
+print(int(sizes["VmData"]) * 1024 - resident)
+"""
+"""Prints the bytes that an idle reducer reserves but never touches.
+
+Its resident size includes its libraries' shared pages, which vary with Python's build and the page
+cache. Counting more of them than the planner does would take memory from the planned buffers.
 """
 PROBE_REDUCER = (sys.executable, "-I", "-c", MEASURE)
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from support.garbage import collected
 from support.memory_store import MemoryStore
+from support.reducer.processes import extra_interpreter_bytes
 from support.soak_cases import soak_except
 from support.sweeps import soak
 
@@ -27,7 +28,7 @@ from gradsharding.planning.sizing.sizes import choose
 from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
 from gradsharding.platforms.local import cgroups
 from gradsharding.platforms.local.launcher import PASSED_ON, Launcher
-from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding.platforms.local.platform import MEASURE, LocalPlatform
 from gradsharding.platforms.local.pool import REDUCER
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import (
@@ -343,7 +344,21 @@ def test_gathering_method_matches_predicted_memory(kind, name, memory_mib, sourc
         result = invoke(REDUCER, function, [kind], task)
     assert result.outcome is Outcome.DONE
     predicted = Footprint(task_bytes=len(task.to_json()), **common).predict_peak(sizing)
-    assert predicted * 0.9 <= result.peak_rss_bytes <= predicted * 1.1
+    assert predicted * 0.9 <= result.peak_rss_bytes <= predicted * 1.1 + extra_interpreter_bytes()
+
+
+def test_shared_pages_do_not_lower_the_data_limit(tmp_path):
+    library = tmp_path / "library"
+    library.write_bytes(bytes(40 * MIB))
+    mapping = f"""
+import mmap
+with open({str(library)!r}) as file:
+    pages = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+pages.find(b"every page is read")
+"""
+    plain = int(subprocess.check_output([sys.executable, "-c", MEASURE]))
+    mapped = int(subprocess.check_output([sys.executable, "-c", mapping + MEASURE]))
+    assert mapped == pytest.approx(plain, abs=10 * MIB)
 
 
 def real_task(bucket, sizing, size=64 * MIB, sources=4, method="FedAvg"):

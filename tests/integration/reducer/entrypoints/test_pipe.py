@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import pytest
 from support.reducer.object_server import ObjectServer, error
-from support.reducer.processes import environment, run_main
+from support.reducer.processes import environment, extra_interpreter_bytes, run_main
 from support.reducer.shards import make_shard
 
 from gradsharding_reducer.task import Extent, Outcome, ReduceResult, Run, Tuning
@@ -148,7 +148,7 @@ def test_startup_is_cheap():
     )
     added, rss, *modules = done.stdout.decode().split()
     assert int(added) < 100
-    assert int(rss) < 40e6
+    assert int(rss) < 40e6 + extra_interpreter_bytes()
     foreign = {
         "gradsharding",
         "urllib3",

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.reducer.masked import STATISTIC, MaskedCase, stream
 from support.reducer.object_server import ObjectServer
-from support.reducer.processes import environment, run_main
+from support.reducer.processes import environment, extra_interpreter_bytes, run_main
 from support.reducer.stepped import COPIED, Case, Tensor, decoded, encoded, invoke, outputs
 
 from gradsharding.planning.sizing.memory import Footprint, Sizing
@@ -191,8 +191,7 @@ def test_process_stays_within_its_declared_memory_and_shows_no_key(server, dtype
         header_bytes=8, sources=3, task_bytes=len(task.to_json()), method=task.work, bodies=bodies
     )
     assert result["outcome"] == "Done"
-    assert result["peak_rss_bytes"] <= footprint.predict_peak(
-        Sizing(part_bytes=size, range_bytes=1 << 20, prefetch=3)
-    )
+    predicted = footprint.predict_peak(Sizing(part_bytes=size, range_bytes=1 << 20, prefetch=3))
+    assert result["peak_rss_bytes"] <= predicted + extra_interpreter_bytes()
     shown = process.stdout + process.stderr + server.objects["record"] + repr(task).encode()
     assert not any(one.key.encode() in shown for one in task.unmasking.streams)
