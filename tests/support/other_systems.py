@@ -21,7 +21,7 @@ import select
 import shutil
 import signal
 import socket
-import subprocess  # noqa: F401 - it chooses its implementation on import
+import subprocess
 import sys
 import tempfile
 import types
@@ -158,6 +158,9 @@ def simulate(system):
         import asyncio  # noqa: F401 - it chooses its implementation on import
     _remove(MISSING_ON_MACOS)
     tempfile._O_TMPFILE_WORKS = False  # decided on import
+    subprocess._CAN_USE_PIDFD_OPEN = False  # likewise
+    if hasattr(os, "process_cpu_count"):  # likewise
+        os.process_cpu_count = os.cpu_count
     if system == "win32":
         shutil.disk_usage = _disk_usage()
         _remove(ALSO_MISSING_ON_WINDOWS)
