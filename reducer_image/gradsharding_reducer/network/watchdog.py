@@ -234,11 +234,9 @@ class Attempt:
             return
         self.was_cut = True
         discard_on_close(self._socket)
-        # Newer OpenSSL answers the end of a stream with an alert. If it cannot send that, the read
-        # raises an error, and its caller loses the bytes that have arrived.
-        is_writing = self._is_sending or self.transfer.is_upload
+        # After SHUT_RD alone, bytes could follow the end of the stream, and headers be read as body.
         with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR if is_writing else socket.SHUT_RD)
+            self._socket.shutdown(socket.SHUT_RDWR)
 
     def _probe_if_silent(self, sock: socket.socket) -> None:
         transfer = self.transfer
