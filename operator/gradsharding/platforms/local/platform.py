@@ -48,9 +48,10 @@ MEASURE = f"""
 import re
 import gradsharding_reducer.reduce
 with open("/proc/self/status") as file:
-    sizes = dict(re.findall(r"^(Vm\\w+):\\s+(\\d+) kB$", file.read(), re.MULTILINE))
-resident = min(int(sizes["VmRSS"]) * 1024, {INTERPRETER})
-print(int(sizes["VmData"]) * 1024 - resident)
+    sizes = dict(re.findall(r"^(\\w+):\\s+(\\d+) kB$", file.read(), re.MULTILINE))
+planned = min(int(sizes["VmRSS"]), {INTERPRETER // 1024})
+private = int(sizes.get("RssAnon", 0))
+print((int(sizes["VmData"]) - max(planned, private)) * 1024)
 """
 """Prints the bytes that an idle reducer reserves but never touches.
 

@@ -361,6 +361,14 @@ pages.find(b"every page is read")
     assert mapped == pytest.approx(plain, abs=10 * MIB)
 
 
+def test_private_memory_at_the_start_counts_toward_the_data_limit():
+    plain = int(subprocess.check_output([sys.executable, "-c", MEASURE]))
+    holding = int(
+        subprocess.check_output([sys.executable, "-c", f"held = b'x' * {100 * MIB}{MEASURE}"])
+    )
+    assert holding < plain + 25 * MIB
+
+
 def real_task(bucket, sizing, size=64 * MIB, sources=4, method="FedAvg"):
     """Return a task for the real reducer that reads float32 zeros from ``bucket``."""
     if bucket.stat("update") is None:
