@@ -19,7 +19,6 @@ from gradsharding.client import Store
 from gradsharding.client.connection import operations
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire import pinned_range
 from gradsharding.store.wire.requests import LAGGED_REQUESTS
 from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding_reducer.invocation.cancellation import Cancellation
@@ -118,20 +117,24 @@ def test_reducer_repeats_an_upload_that_the_store_does_not_read(has_tls):
 
 
 @plain_and_tls
-def test_site_resumes_a_silent_read_at_its_offset(has_tls, monkeypatch):
-    if has_tls:  # Newer OpenSSL reports a cut as an error, which discards the unfinished chunk.
-        monkeypatch.setattr(pinned_range, "_CHUNK_BYTES", SENT // 3)
+def test_site_resumes_a_silent_read_at_its_offset(has_tls):
+    body = BODY * 2
+    sent = len(BODY) + SENT  # in the second chunk of 8 MiB
 
     def start(handler):
-        send_start_of_range(handler, BODY, SENT)
+        send_start_of_range(handler, body, sent)
 
     before = LAGGED_REQUESTS.count
     with server_with(start, "GET", "b/model", has_tls) as server:
-        etag = server.put("b/model", BODY)
-        response = operations.read_range(site_of(server.origin), "model", 10, 1 << 20, etag)
+        etag = server.put("b/model", body)
+        response = operations.read_range(site_of(server.origin), "model", 10, 9 << 20, etag)
 
-    assert response.body == BODY[10 : 10 + (1 << 20)]
-    assert first_offsets(server, "b/model") == [10, 10 + SENT]
+    assert response.body == body[10 : 10 + (9 << 20)]
+    first, second = first_offsets(server, "b/model")
+    # Newer OpenSSL reports a cut as an error, which discards the unfinished chunk.
+    kept = len(BODY) if has_tls else sent
+    assert first == 10
+    assert kept <= second - first <= sent
     assert LAGGED_REQUESTS.count > before
 
 
