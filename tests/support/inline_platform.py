@@ -18,6 +18,9 @@ from gradsharding_reducer.network.s3_client import RetryPolicy
 from gradsharding_reducer.reduce import reduce
 from gradsharding_reducer.task import ReduceResult, ReduceTask, Runtime
 
+_RETRY_POLICY = RetryPolicy(first_delay=0.01)
+"""With the default, a reducer pauses for over a second before it believes that an update is gone."""
+
 
 class InlinePlatform:
     """``script(task, number)`` may raise an InvocationError, return a result, or return None to
@@ -64,7 +67,7 @@ class InlinePlatform:
         if self._cancellation is not None:
             self._cancellation.on_cancel(cancellation.cancel)
         call = asyncio.ensure_future(
-            asyncio.to_thread(reduce, task, self._allowed, cancellation, RetryPolicy())
+            asyncio.to_thread(reduce, task, self._allowed, cancellation, _RETRY_POLICY)
         )
         try:
             return await asyncio.shield(call)
