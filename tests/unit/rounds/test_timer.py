@@ -81,6 +81,7 @@ def test_store_that_is_always_slow_lets_the_deadline_pass(bucket, clock, round_)
     assert collect(round_, clock) < 6 * SECONDS
 
 
+@pytest.mark.slow
 def test_outage_that_outlasts_the_retries_extends_the_deadline(bucket, clock, round_, platform):
     deadline = deadline_of(round_)
     began = clock.now

@@ -298,6 +298,7 @@ def test_outage_at_the_completion_sends_nothing_again(gateway):
     assert sum(request.method == "PUT" for request in gateway.requests) == 2
 
 
+@pytest.mark.slow
 def test_store_that_is_down_is_no_time_limit(gateway):
     store = Store(gateway.endpoint, "clients", "a", "s", retry_policy=RetryPolicy(tries=2, pause=0))
     gateway.limit(lambda request: request.method == "PUT" or request.target == "/", 502, 1.0)

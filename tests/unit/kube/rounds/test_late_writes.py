@@ -301,7 +301,7 @@ async def be_cancelled():
     raise asyncio.CancelledError
 
 
-@pytest.mark.parametrize("poll", [hang, be_cancelled])
+@pytest.mark.parametrize("poll", [pytest.param(hang, marks=pytest.mark.slow), be_cancelled])
 def test_unfinished_cleanup_is_retried_without_blocking(bucket, poll):
     finished, urls = ended(bucket)
     world, cut_off = World(bucket), []
