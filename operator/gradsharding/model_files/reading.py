@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 _TILES_PER_READ = 8
 
+_RUN_BUFFER_BYTES = 4096
+"""Python 3.14's default of 128 KiB would also read the other ranks' columns between two runs."""
+
 Part = tuple[slice, ...]
 """A box in a tensor: one slice for each dimension, with a start and a stop and without a step."""
 
@@ -133,7 +136,7 @@ class StoredTensor(NamedTuple):
             if self.wait is not None:
                 self.wait(self.offset + (starts[-1] + count) * width)
             size = 0
-            with self.path.open("rb") as file:
+            with self.path.open("rb", buffering=_RUN_BUFFER_BYTES) as file:
                 for run, start in zip(runs, starts, strict=True):
                     file.seek(self.offset + start * width)
                     size += file.readinto(run.data)

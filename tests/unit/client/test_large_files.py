@@ -3,6 +3,7 @@
 import itertools
 import sys
 import tracemalloc
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -33,6 +34,19 @@ def test_part_equals_the_slice_of_the_whole_tensor(tmp_path, encoding):
         assert tensor.read_part(part).tobytes() == expected[part].tobytes(), part
     for start, stop in ((0, 1), (32767, 32769), (65536, values.size)):
         assert tensor.read_range(start, stop).tobytes() == expected.flat[start:stop].tobytes()
+
+
+def bytes_read():
+    return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts a thread's reads")
+def test_other_columns_are_not_read(tmp_path):
+    values = np.ones((256, 4096), np.float32)
+    tensor = stored(save_update({"w": values}, tmp_path / "u.safetensors", num_examples=1))
+    before = bytes_read()
+    part = tensor.read_part((slice(0, 256), slice(0, 2048)))
+    assert part.nbytes <= bytes_read() - before < 0.6 * values.nbytes
 
 
 def test_part_of_a_changed_file_is_rejected(tmp_path):
