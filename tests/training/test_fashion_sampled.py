@@ -4,6 +4,7 @@ import runpy
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 
 from gradsharding.client import load
@@ -20,6 +21,8 @@ def random_examples(count):
     )
 
 
+# Python 3.15 warns when PyTorch records a stack with a function from runpy.
+@pytest.mark.filterwarnings("ignore:Module globals is missing a __spec__.loader")
 def test_sampled_trial_matches_plain_loop(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLE)
     run = runpy.run_path(str(EXAMPLE / "sampled.py"))["run"]
