@@ -6,6 +6,7 @@ can replace or delete it after an error.
 
 from __future__ import annotations
 
+import io
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -136,7 +137,7 @@ class StoredTensor(NamedTuple):
             if self.wait is not None:
                 self.wait(self.offset + (starts[-1] + count) * width)
             size = 0
-            with self.path.open("rb", buffering=_RUN_BUFFER_BYTES) as file:
+            with io.BufferedReader(self.path.open("rb", buffering=0), _RUN_BUFFER_BYTES) as file:
                 for run, start in zip(runs, starts, strict=True):
                     file.seek(self.offset + start * width)
                     size += file.readinto(run.data)
