@@ -1,6 +1,7 @@
 """Both HTTP stacks replace a lagging connection. Each case waits for the real two seconds."""
 
 import socket
+import ssl
 import sys
 import threading
 import time
@@ -36,6 +37,8 @@ ONE_TRY = RetryPolicy(tries=1, connect=60)
 REDUCER_ONE_TRY = s3_client.RetryPolicy(tries=1, idle_seconds=60)
 BODY = np.random.default_rng(0).bytes(8 << 20)
 SENT = 300_000
+# Later versions may report a cut as an error, which discards the unfinished read.
+TLS_MAY_DISCARD = ssl.OPENSSL_VERSION_INFO >= (3, 1)
 
 plain_and_tls = pytest.mark.parametrize("has_tls", [False, True])
 
@@ -102,8 +105,7 @@ def test_reducer_resumes_a_silent_read_at_its_offset(is_streamed, has_tls):
     assert server.objects["part-1"] == shard.header + shard.expected
     assert result.retries >= 1
     first, *later = first_offsets(server, "update-1")
-    # Newer OpenSSL reports a cut as an error, which discards the unfinished batch.
-    kept = 1 << 19 if has_tls else sent
+    kept = 1 << 19 if has_tls and TLS_MAY_DISCARD else sent
     assert any(kept <= offset - first <= sent for offset in later)
 
 
@@ -131,8 +133,7 @@ def test_site_resumes_a_silent_read_at_its_offset(has_tls):
 
     assert response.body == body[10 : 10 + (9 << 20)]
     first, second = first_offsets(server, "b/model")
-    # Newer OpenSSL reports a cut as an error, which discards the unfinished chunk.
-    kept = len(BODY) if has_tls else sent
+    kept = len(BODY) if has_tls and TLS_MAY_DISCARD else sent
     assert first == 10
     assert kept <= second - first <= sent
     assert LAGGED_REQUESTS.count > before
