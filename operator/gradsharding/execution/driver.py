@@ -10,7 +10,6 @@ nor recorded, and be repeated. Listing again would only narrow the race.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -35,10 +34,9 @@ from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.rules.unreadable_input import explain_failed_collection
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import SpinGuard
+from gradsharding.store.logs import outage_log
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding.threads import in_thread
-
-_outage_log = logging.getLogger("gradsharding.store.outages")  # the CLI displays this one
 
 Watch = Callable[[Step, Calls], None]
 """Called after each reconciliation, with its step and the invocation snapshot that it used."""
@@ -234,7 +232,7 @@ class RoundDriver:
                 blocker = Blocker(Reason.STORE_DENIED, str(error).removesuffix("."))
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())
             elif isinstance(error, WriteFailed):
-                _outage_log.warning("waiting for the store: %s", error)
+                outage_log.warning("waiting for the store: %s", error)
             elif message := unreadable_input():
                 blocker = Blocker(Reason.STORE_UNREACHABLE, message)
                 watch(replace(step, blocker=blocker), self.dispatcher.snapshot())

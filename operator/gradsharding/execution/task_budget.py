@@ -5,7 +5,6 @@ of its parts. So a task must stop first, and leave its other parts to one with n
 https://docs.aws.amazon.com/AmazonS3/latest/userguide/using-presigned-url.html.
 """
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -14,8 +13,7 @@ from typing import NamedTuple
 
 from gradsharding.store import Bucket
 from gradsharding.store.clock import store_clock
-
-_log = logging.getLogger("gradsharding.store.preflight")  # the CLI displays this one
+from gradsharding.store.logs import preflight_log
 
 _SHORTEST_SECONDS = 10.0
 """The shortest timeout of any platform. A budget for less would take a brief pause of the store
@@ -84,7 +82,7 @@ class CredentialWatch:
         has_progressed = (last.plan, last.first_part) != (plan, first_part)
         if not has_progressed and last.signed < last.expires <= now:
             self._has_warned = True
-            _log.warning(
+            preflight_log.warning(
                 "shard %d recorded no part in the %.0f s before the store's credentials expired, "
                 "and its URLs with them. If this repeats, use credentials that last longer than "
                 "one part takes",

@@ -8,7 +8,6 @@ may send concurrent writes to different pools, where each succeeds.
 
 from __future__ import annotations
 
-import logging
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,11 +17,10 @@ from typing import TYPE_CHECKING
 from gradsharding.errors import StoreError, StoreUnreachable, StoreUnsupported
 from gradsharding.store import Completion
 from gradsharding.store.endpoint import is_aws
+from gradsharding.store.logs import preflight_log
 
 if TYPE_CHECKING:
     from gradsharding.store import Bucket
-
-_log = logging.getLogger(__name__)
 
 WRITERS = 8
 
@@ -121,7 +119,7 @@ def _warn_if_complete_overwrites(bucket: Bucket, key: str) -> None:
         try:
             etag = bucket.put_part(key, upload, 1, b"probe")
             if etag and bucket.complete_upload(key, upload, {1: etag}) is Completion.COMPLETED:
-                _log.warning(
+                preflight_log.warning(
                     "The store %s ignores If-None-Match on CompleteMultipartUpload, so a round "
                     "can overwrite an object that another program writes to an output key at the "
                     "last moment. Let only rounds write those keys in bucket %r, or upgrade Ceph "

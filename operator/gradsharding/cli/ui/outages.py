@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from gradsharding.cli.ui.terminal import print_error, printable
+from gradsharding.store.logs import outage_log, preflight_log
 
 
 class _Handler(logging.Handler):
@@ -30,19 +31,17 @@ def showing_outages(enabled: bool = True) -> Iterator[None]:
 
     Also print when botocore cannot be configured as intended.
     """
-    log = logging.getLogger("gradsharding.store.outages")
     handler = _Handler()
-    preflight_log = logging.getLogger("gradsharding.store.preflight")
     botocore_log = logging.getLogger("gradsharding.botocore")
     warning_handler = _SiteHandler(logging.WARNING)
     if enabled:
-        log.addHandler(handler)
+        outage_log.addHandler(handler)
         preflight_log.addHandler(warning_handler)
         botocore_log.addHandler(warning_handler)
     try:
         yield
     finally:
-        log.removeHandler(handler)
+        outage_log.removeHandler(handler)
         preflight_log.removeHandler(warning_handler)
         botocore_log.removeHandler(warning_handler)
 

@@ -1,13 +1,11 @@
 """Write to a bucket without leaving anything behind, for ``write_probe.py``."""
 
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 
 from gradsharding.errors import StoreError, StoreRefused
 from gradsharding.store import Bucket
-
-_log = logging.getLogger("gradsharding.store.preflight")  # the CLI displays this one
+from gradsharding.store.logs import preflight_log
 
 _DENIED_CODES = ("AccessDenied", "HTTP403")
 
@@ -87,7 +85,7 @@ class ProbeUploads:
         _denied_aborts.setdefault(identity, (self._key, upload))
         if identity not in _warned:
             _warned.add(identity)
-            _log.warning(
+            preflight_log.warning(
                 "rounds no longer test whether the store is full, because each test would leave an "
                 "unfinished upload. The tests resume once you grant s3:AbortMultipartUpload. %s",
                 error,

@@ -6,7 +6,6 @@ by mistake while its peers restart. Doubt only delays the result, and costs no r
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from math import inf
@@ -14,10 +13,10 @@ from posixpath import dirname
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
+from gradsharding.store.logs import outage_log
+
 if TYPE_CHECKING:
     from gradsharding.store.wire.retry import RetryPolicy
-
-_log = logging.getLogger("gradsharding.store.outages")  # the CLI displays this one
 
 NO_SUCH_BUCKET = "NoSuchBucket"
 
@@ -69,7 +68,7 @@ class Doubt:
     def explain_wait(self, what: str, policy: RetryPolicy) -> None:
         """Tell the user once why a long wait has begun. A single report is not worth a warning."""
         if self.was_seen and self._reports == _REPORTS_UNTIL_WARNING:
-            _log.warning(
+            outage_log.warning(
                 "the store reports that %s is missing: asking again for %g s, because a "
                 "restarting store can say so by mistake",
                 what,

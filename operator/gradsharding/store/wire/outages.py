@@ -13,6 +13,7 @@ from contextlib import suppress
 from weakref import WeakValueDictionary
 
 from gradsharding.errors import StoreError
+from gradsharding.store.logs import outage_log
 from gradsharding.store.wire.connections import Connections, NoResponse
 from gradsharding.store.wire.error_mapping import bare_404_hint
 from gradsharding_reducer.network.retry_rules import OUTAGE_STATUSES
@@ -121,7 +122,9 @@ class _Monitor:
     """The thread that checks one origin, until its store is idle or ``stop`` is called."""
 
     def __init__(self, origin: str) -> None:
-        self.store = Reachability(origin, lambda: probe(origin, _routes.get(origin)), _log)
+        self.store = Reachability(
+            origin, lambda: probe(origin, _routes.get(origin)), outage_log.warning
+        )
         self._origin = origin
         self._stopped = threading.Event()
         self.thread = threading.Thread(target=self._run, daemon=True, name="store-monitor")
@@ -215,9 +218,3 @@ def probe(origin: str, connections: Connections | None, seconds: float = PROBE_S
     thread.start()
     thread.join(seconds)
     return causes[-1]
-
-
-def _log(message: str) -> None:
-    import logging  # imported here, so that importing the client stays fast
-
-    logging.getLogger("gradsharding.store.outages").warning(message)  # users configure this name
