@@ -10,7 +10,7 @@ from urllib3 import HTTPHeaderDict
 
 from gradsharding.errors import StoreUnreachable
 from gradsharding.store import Completion
-from gradsharding.store.wire.connections import NoResponse
+from gradsharding.store.wire.connections import NoResponse, TimedOut
 from gradsharding.store.wire.response import Response
 
 PART = re.compile(r"<PartNumber>(\d+)</PartNumber><ETag>&quot;(\w+)&quot;</ETag>")
@@ -72,7 +72,7 @@ class Network:
         if fault is None:
             return None
         if fault is Fault.HANG:
-            raise NoResponse("the request timed out", self._store.origin, "", was_sent=True)
+            raise TimedOut("the request timed out", self._store.origin, "", was_sent=True)
         status, code = RESPONSES[fault]
         return self._response(status, error=code)
 

@@ -11,6 +11,7 @@ STORED = {
         RejectionCode.NO_ROOM
     ),
     "was overwritten during the round": RejectionCode.OVERWRITTEN,
+    "it changed or was deleted while it was being read": RejectionCode.CHANGED_WHILE_READ,
     "it describes another model": RejectionCode.OTHER_MODEL,
     "'r/a.npy': it is empty. A corrected update under the same key counts until the deadline "
     "(upload --replace)": RejectionCode.REPLACEABLE,

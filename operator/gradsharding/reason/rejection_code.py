@@ -13,6 +13,7 @@ NOT_A_MEMBER = "is not in spec.members"
 NO_ROOM = "the round's updates have too many tensors in distinct layouts to accept another layout"
 OVERWRITTEN = "was overwritten during the round"
 OTHER_MODEL = "it describes another model"
+CHANGED_WHILE_READ = "it changed or was deleted while it was being read"
 SAT_OUT = "its site sat the round out"
 
 _REPLACE_FLAG = "--replace"
@@ -29,6 +30,8 @@ class RejectionCode(Enum):
     """The key belongs to no member, so the round does not wait for a correction."""
     NO_ROOM = auto()
     """The round holds too many layouts. The same update may fit at the next listing."""
+    CHANGED_WHILE_READ = auto()
+    """The update was being replaced or deleted, so this holds for one listing only."""
     OVERWRITTEN = auto()
     """The update was replaced after planning. Its replacement is not at fault."""
     OTHER_MODEL = auto()
@@ -43,6 +46,7 @@ class RejectionCode(Enum):
 
 _CODES = {
     NO_ROOM: RejectionCode.NO_ROOM,
+    CHANGED_WHILE_READ: RejectionCode.CHANGED_WHILE_READ,
     OVERWRITTEN: RejectionCode.OVERWRITTEN,
     OTHER_MODEL: RejectionCode.OTHER_MODEL,
     SAT_OUT: RejectionCode.SAT_OUT,

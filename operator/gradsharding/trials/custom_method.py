@@ -59,7 +59,7 @@ def check_edit(job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEven
     if given is None or pinned is None or given.sha256 == pinned.sha256:
         return
     last = execute_report(series, runtime).rounds[-1]
-    if not last.message.startswith(Reason.CUSTOM_METHOD_FAILED):
+    if last.reason != Reason.CUSTOM_METHOD_FAILED:
         try:
             check_line_ends(pinned, Path(given.file), job.method_source)
         except MethodUnavailable as error:

@@ -4,7 +4,7 @@ import time
 from itertools import takewhile
 
 from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.participation import ABSENT, SITTING_OUT
 from gradsharding.sdk.inspection.report import SeriesReport
 from gradsharding.trials.job import NO_DEADLINE
@@ -48,8 +48,8 @@ def too_many_sat_out(report: SeriesReport, since: int) -> bool:
 
 def lasting_rejection(snapshot: Snapshot, name: str) -> str | None:
     """Return why a site's update is rejected, unless it was only being replaced, as on resuming."""
-    cause = snapshot.rejections.get(name)
-    return None if cause == CHANGED_WHILE_READ else cause
+    cause = snapshot.rejections[name]
+    return None if rejection_code(cause) is RejectionCode.CHANGED_WHILE_READ else cause
 
 
 def blocking_site(snapshot: Snapshot) -> str | None:

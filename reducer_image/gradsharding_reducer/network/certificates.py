@@ -28,6 +28,11 @@ def trust_ca(context: ssl.SSLContext, *, file: str | None = None, pem: str | Non
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
 
 
+def may_lack_ca(error: ssl.SSLCertVerificationError) -> bool:
+    """Return whether trusting a CA may fix the error. It cannot fix a wrong name or date."""
+    return getattr(error, "verify_code", None) not in _VALIDITY_PERIOD | _WRONG_NAME
+
+
 def certificate_advice(error: ssl.SSLCertVerificationError, how_to_trust: str) -> str:
     """Return the fix for a verification error.
 

@@ -7,7 +7,7 @@ import pytest
 
 from gradsharding.cli.ui.live import showing_series
 from gradsharding.cli.ui.series_table import incomplete_rows
-from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
+from gradsharding.reason.rejection_code import CHANGED_WHILE_READ
 from gradsharding.rounds.participation import ABSENT, Participation
 from gradsharding.sdk.inspection.report import RoundSummary, SecureSummary, SeriesReport
 from gradsharding.trials import stalls

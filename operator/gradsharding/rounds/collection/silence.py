@@ -18,7 +18,7 @@ from gradsharding.api.spec import RoundSpec
 from gradsharding.formats.names import is_piece
 from gradsharding.reason import Reason
 from gradsharding.reason.blocker import Blocker
-from gradsharding.rounds.collection.collect import CHANGED_WHILE_READ
+from gradsharding.reason.rejection_code import RejectionCode
 from gradsharding.rounds.collection.collected import Collected, Rejection
 from gradsharding.rounds.collection.membership import RoundMembers, describe_members
 from gradsharding.secure.roster import MIN_MEMBERS
@@ -106,4 +106,4 @@ def _roster_remedy(remaining: int) -> str:
 
 
 def _is_finished(rejection: Rejection) -> bool:
-    return not is_piece(rejection.key) and rejection.reason != CHANGED_WHILE_READ
+    return not is_piece(rejection.key) and rejection.code is not RejectionCode.CHANGED_WHILE_READ

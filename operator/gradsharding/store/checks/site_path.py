@@ -22,9 +22,10 @@ from gradsharding.store.checks.bench import (
 )
 from gradsharding.store.s3.multipart import upload_query
 from gradsharding.store.wire import xml as s3_xml
-from gradsharding.store.wire.connections import NoResponse
+from gradsharding.store.wire.connections import NoResponse, TimedOut
 from gradsharding.store.wire.error_mapping import FORWARD_ERRORS
 from gradsharding.store.wire.requests import MAX_BODY
+from gradsharding.store.wire.tls import UnknownCa
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -120,14 +121,13 @@ class SitePath:
             if "WRONG_VERSION_NUMBER" in error.cause:
                 raise Broken(f"{public.origin} does not speak TLS", _CERTIFICATE) from None
             raise _out_of_reach(public.origin, error.cause) from None
-        except StoreRefused as error:
-            if error.code != "CertificateNotTrusted":
-                raise Untried(str(error)) from None
-            # Sites may know a CA that this machine does not, but none accepts a wrong name or date.
-            if "AWS_CA_BUNDLE" not in str(error):
-                raise Broken(str(error), _CERTIFICATE) from None
+        except UnknownCa as error:  # the sites may know it
             self._unknown_ca = str(error)
             raise Untried(f"this machine does not trust {public.origin}") from None
+        except StoreRefused as error:
+            if error.code == "CertificateNotTrusted":  # no site accepts a wrong name or date
+                raise Broken(str(error), _CERTIFICATE) from None
+            raise Untried(str(error)) from None
         # A gateway may admit only the sites' networks, and this machine's proxy may have no route.
         is_blocked = response.status == 403 or (bool(response.route) and response.status >= 500)
         if is_blocked and not response.code:
@@ -174,9 +174,10 @@ class SitePath:
         started = time.monotonic()
         try:
             response = self._send(bench, "PUT", url, _blocks(size), {"Content-Length": str(size)})
-        except NoResponse as error:
-            if "timed out" in error.cause:
-                raise Untried(f"{what} to {error.origin} timed out") from None
+        except TimedOut as error:
+            raise Untried(f"{what} to {error.origin} timed out") from None
+        except NoResponse:
+            pass
         else:
             # Traefik reports its time limit as 499, 502 or 504, if it responds at all.
             if response.code or not response.is_transient:

@@ -62,6 +62,10 @@ class NoResponse(Exception):
         self.was_sent = was_sent
 
 
+class TimedOut(NoResponse):
+    """An attempt has reached one of our own timeouts."""
+
+
 class Lagged(Exception):
     """An attempt was cut because its connection lagged. It may have taken effect."""
 
@@ -374,10 +378,9 @@ def _translate(error: Exception, origin: str, route: str) -> NoResponse | StoreR
         cause = UNRESOLVED if str(error).endswith(UNRESOLVED) else "no connection"
         was_sent = False
     elif isinstance(error, exceptions.ConnectTimeoutError):
-        cause = "connecting timed out"
-        was_sent = False
+        return TimedOut("connecting timed out", origin, route, was_sent=False)
     elif isinstance(error, exceptions.ReadTimeoutError):
-        cause = "the response timed out"
+        return TimedOut("the response timed out", origin, route, was_sent=True)
     elif isinstance(inner, ssl.SSLCertVerificationError):
         return untrusted(origin, inner, route)
     elif isinstance(inner, HandshakeError):

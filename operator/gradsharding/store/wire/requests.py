@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 from gradsharding.store.wire.absence import NO_SUCH_BUCKET, Doubt
-from gradsharding.store.wire.connections import Lagged, NoResponse, origin_of
+from gradsharding.store.wire.connections import Lagged, NoResponse, TimedOut, origin_of
 from gradsharding.store.wire.error_mapping import (
     TOO_MANY_HEADERS,
     rejection_error,
@@ -176,7 +176,7 @@ class Sender:
                     ) from None
                 ambiguous |= error.was_sent
                 may_retry = request.idempotent or not error.was_sent
-                has_broken = error.was_sent and "timed out" not in cause  # not by our own limit
+                has_broken = error.was_sent and not isinstance(error, TimedOut)
             else:
                 known_stores = self.connections.known_stores
                 is_intercepted = known_stores.is_intercepted(response, request.method)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreRefused
-from gradsharding_reducer.network.certificates import certificate_advice, trust_ca
+from gradsharding_reducer.network.certificates import certificate_advice, may_lack_ca, trust_ca
 
 if TYPE_CHECKING:
     import ssl
@@ -16,6 +16,10 @@ _HOW_TO_TRUST = (
     "provide the certificate of the CA that signed it (AWS_CA_BUNDLE, or spec.store.caSecretName "
     "in a cluster)"
 )
+
+
+class UnknownCa(StoreRefused):
+    """This machine does not trust a certificate, but one that knows its CA may."""
 
 
 @lru_cache(maxsize=64)
@@ -77,7 +81,8 @@ def ascii_of(pem: str) -> str:
 def untrusted(origin: str, error: ssl.SSLCertVerificationError, route: str) -> StoreRefused:
     """Build the error for a certificate that failed verification, with OpenSSL's reason."""
     reason = (getattr(error, "verify_message", "") or "no reason given").rstrip(".")
-    return StoreRefused(
+    kind = UnknownCa if may_lack_ca(error) else StoreRefused
+    return kind(
         f"The certificate of the store {origin} is not trusted ({reason}): "
         f"{certificate_advice(error, _HOW_TO_TRUST)}.{route}",
         "CertificateNotTrusted",
