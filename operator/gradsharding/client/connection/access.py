@@ -39,6 +39,11 @@ class Access(ABC):
     upload_limits: UploadLimits | None = None
     """The gateway limits that uploads have found. Copies of this object share them."""
 
+    @property
+    def absence_policy(self) -> RetryPolicy:
+        """The backoff for asking again if an object that should exist is reported missing."""
+        return self.retry_policy
+
     def other(self, bucket: str) -> Self:
         """Return another bucket, with the same connections and the same credentials or URLs."""
         if bucket == self.bucket:

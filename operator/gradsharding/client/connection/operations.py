@@ -69,10 +69,10 @@ class Payload(NamedTuple):
 
 def head_if_permitted(store: Access, key: str) -> Response | None:
     """Inspect an object that should exist. Returns None if it stays missing or access is denied."""
-    doubt = Doubt()
+    doubt = Doubt(repr(key))
     with IgnoreDenied():
         stored = store.head(key)
-        while stored is None and doubt.should_retry(store.retry_policy):
+        while stored is None and doubt.should_retry(store.absence_policy):
             stored = store.head(key)
         return stored
     return None

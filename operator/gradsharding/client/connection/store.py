@@ -172,6 +172,11 @@ class Store(Access):
         """The timeouts and backoff of each request."""
         return self._transport.sender.policy
 
+    @property
+    def absence_policy(self) -> RetryPolicy:
+        """The backoff for asking again if an object that should exist is reported missing."""
+        return self._transport.sender.absence_policy
+
     def presigned(
         self,
         method: str,

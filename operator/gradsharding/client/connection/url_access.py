@@ -78,6 +78,11 @@ class UrlAccess(Access):
         """Returns why ``upload`` must not use these URLs, if the site has pinned a roster."""
 
     @property
+    def absence_policy(self) -> RetryPolicy:
+        """The backoff for asking again if an object that should exist is reported missing."""
+        return self._sender.absence_policy
+
+    @property
     def urls(self) -> UrlSet:
         """The client's URLs."""
         return self._index().urls

@@ -26,10 +26,10 @@ def read_manifest(store: Access, key: str, *, should_exist: bool = False) -> Man
     """
     name = f"{key}.manifest.json"
     read = partial(read_if_exists, store, name, f"read {name!r}", limit=_MAX_BYTES, subject=key)
-    doubt = Doubt()
+    doubt = Doubt(repr(name))
     with IgnoreDenied(), suppress(DocumentError):
         response = read()
-        while response is None and should_exist and doubt.should_retry(store.retry_policy):
+        while response is None and should_exist and doubt.should_retry(store.absence_policy):
             response = read()
         return None if response is None else Manifest.from_json(response.body)
     return None

@@ -88,9 +88,9 @@ def is_collecting(store: Access, pointer_key: str, number: int, until: float) ->
     """
     action = f"read the pointer {pointer_key!r}"
     read = partial(read_if_exists, store, pointer_key, action, limit=MAX_BYTES + 1, until=until)
-    doubt = Doubt(was_seen=True)
+    doubt = Doubt("the pointer", was_seen=True)
     while (response := read()) is None:
-        if doubt.confirms_absence(store.retry_policy):
+        if doubt.confirms_absence(store.absence_policy):
             return False
         if not doubt.pause(store.retry_policy, until):
             return True

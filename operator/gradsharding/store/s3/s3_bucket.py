@@ -25,7 +25,7 @@ from gradsharding.store.s3.transport import Transport
 from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.absence import NO_SUCH_BUCKET, Doubt
 from gradsharding.store.wire.connections import Connections
-from gradsharding.store.wire.error_mapping import unreachable_error
+from gradsharding.store.wire.error_mapping import unreachable_error, without_token
 from gradsharding.store.wire.pinned_range import range_headers
 from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import UPLOAD_GONE_CODES
@@ -83,8 +83,6 @@ class S3Bucket:
         self._quotes_etags = True
         self.is_ceph = False
         """Whether Ceph RGW has responded to a ``put_new``."""
-        self.may_be_minio = True
-        """False once another store has responded to a ``create_upload``."""
 
     @property
     def origin(self) -> str:
@@ -95,6 +93,11 @@ class S3Bucket:
     def clock_offset(self) -> timedelta:
         """The store's clock minus ours, as of the last response. Zero within a minute."""
         return self._transport.state.clock_offset
+
+    @property
+    def may_be_minio(self) -> bool:
+        """False once another store has identified itself."""
+        return self._transport.sender.connections.known_stores.may_be_minio
 
     @property
     def _known(self) -> KnownBucket:
@@ -317,8 +320,6 @@ class S3Bucket:
         """Start a multipart upload and return its ID."""
         action = f"start an upload of {key!r}"
         response = self._send(action, "POST", key, {"uploads": ""})
-        if response.rules_out_minio:
-            self.may_be_minio = False
         return self._parse(self._require_ok(response, action), action, s3_xml.upload_id)
 
     def put_part(self, key: str, upload: str, number: int, body: bytes) -> str | None:
@@ -439,11 +440,10 @@ class S3Bucket:
         self, send: Callable[[], Response], key: str, version_id: str | None = None
     ) -> Response:
         """Send a request, and repeat it for a while if it misses an object that was there before."""
-        policy = self._transport.sender.policy
-        doubt = Doubt(was_seen=True)
+        doubt = Doubt(repr(without_token(key)), was_seen=True)
         response = send()
         while _misses_object(response) and self._known.has(key, version_id):
-            if not doubt.should_retry(policy):
+            if not doubt.should_retry(self._transport.sender.absence_policy):
                 self._known.forget_folder(key)
                 break
             response = send()

@@ -2,6 +2,7 @@
 
 A distributed MinIO decides by a vote of its drives, so a server can send NoSuchBucket or NoSuchKey
 by mistake while its peers restart. Doubt only delays the result, and costs no request otherwise.
+Other stores are believed at once: see ``Sender.absence_policy``.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ _LONGEST_GAP = 10
 
 _MIN_REPORTS = 3
 _REPORTS_UNTIL_WARNING = 2
+"""A single report is not worth a warning."""
 _MAX_OBJECTS = 1024
 
 
@@ -38,10 +40,12 @@ class Doubt:
     """The store's consecutive reports that one thing is missing. Threads may share it.
 
     Args:
+        what: Names the thing in the warning that explains a long wait.
         was_seen: Whether the thing is known to have existed.
     """
 
-    def __init__(self, *, was_seen: bool = False) -> None:
+    def __init__(self, what: str, *, was_seen: bool = False) -> None:
+        self._what = what
         self.was_seen = was_seen
         self._reports = 0
         self._seconds = 0.0
@@ -63,17 +67,16 @@ class Doubt:
         self._reports += 1
         patience = _PATIENCE_IF_SEEN if self.was_seen else _PATIENCE_IF_UNSEEN
         has_lasted = self._seconds >= patience * policy.pause
-        return policy.tries <= 1 or (has_lasted and self._reports >= _MIN_REPORTS)
-
-    def explain_wait(self, what: str, policy: RetryPolicy) -> None:
-        """Tell the user once why a long wait has begun. A single report is not worth a warning."""
+        if policy.tries <= 1 or (has_lasted and self._reports >= _MIN_REPORTS):
+            return True
         if self.was_seen and self._reports == _REPORTS_UNTIL_WARNING:
             outage_log.warning(
                 "the store reports that %s is missing: asking again for %g s, because a "
-                "restarting store can say so by mistake",
-                what,
-                _PATIENCE_IF_SEEN * policy.pause,
+                "restarting MinIO can say so by mistake",
+                self._what,
+                patience * policy.pause,
             )
+        return False
 
     def pause(self, policy: RetryPolicy, until: float = inf) -> bool:
         """Sleep before the next request. Returns False at once if ``until`` has passed."""
@@ -96,7 +99,7 @@ class KnownBucket:
     """
 
     def __init__(self) -> None:
-        self.doubt = Doubt()
+        self.doubt = Doubt("the bucket")
         self._objects: dict[tuple[str, str | None], None] = {}
         """The keys and version IDs that were seen last, oldest first."""
         self._lock = threading.Lock()

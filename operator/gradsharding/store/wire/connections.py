@@ -78,6 +78,8 @@ class KnownStores:
     """
 
     def __init__(self) -> None:
+        self.may_be_minio = True
+        """False once another store has identified itself."""
         self._origins: set[str] = set()
         self._buckets: dict[tuple[str, str], KnownBucket] = {}
 
@@ -89,6 +91,8 @@ class KnownStores:
         is_from_store = response.status < 300 or bool(response.code)
         if is_from_store and not is_web_page(response):
             self._origins.add(response.origin)
+        if response.rules_out_minio:
+            self.may_be_minio = False
 
     def bucket(self, origin: str, name: str) -> KnownBucket:
         """Return what this process has seen of a bucket."""

@@ -108,6 +108,12 @@ class Sender:
     policy: RetryPolicy
     is_cancelled: Callable[[], bool] = lambda: False
 
+    @property
+    def absence_policy(self) -> RetryPolicy:
+        """The backoff of a ``Doubt``. Only a MinIO reports something missing by mistake."""
+        may_be_minio = self.connections.known_stores.may_be_minio
+        return self.policy if may_be_minio else replace(self.policy, tries=1)
+
     def send(self, request: Request, bucket: str, sign: Callable[[], str]) -> Response:
         """Send a request until the store gives a definite response, and return that.
 
@@ -234,9 +240,8 @@ class Sender:
         doubt = self._bucket_doubt(bucket, url)
         if response.status < 300 or response.status == 304 or response.no_such_key:
             doubt.record_presence()
-        if response.code != NO_SUCH_BUCKET or doubt.confirms_absence(self.policy):
+        if response.code != NO_SUCH_BUCKET or doubt.confirms_absence(self.absence_policy):
             return False
-        doubt.explain_wait("the bucket", self.policy)
         if not self.is_cancelled() and doubt.pause(self.policy, request.until):
             return True
         if doubt.was_seen:

@@ -56,7 +56,7 @@ class SeriesAccess:
         self._last_wait = last_wait
         self._cached: Response | None = None
         """The last response that carried a valid pointer."""
-        self._doubt = Doubt()
+        self._doubt = Doubt("the pointer")
 
     def read_pointer(self, until: float = inf) -> Pointer | None:
         """Read the pointer, or return None before the series starts.
@@ -78,16 +78,15 @@ class SeriesAccess:
             subject=key,
             cached=self._cached,
         )
-        policy = self.store.retry_policy
         while True:
             sent = time.time()
             if (response := read()) is not None:
                 self._doubt.record_presence()
                 self.estimate.observe_clock(response, sent, time.time())
                 return self._accept(response)
-            if self._cached is None or self._doubt.confirms_absence(policy):
+            if self._cached is None or self._doubt.confirms_absence(self.store.absence_policy):
                 return None
-            if not self._doubt.pause(policy, until):
+            if not self._doubt.pause(self.store.retry_policy, until):
                 return self._accept(self._cached)
 
     def _accept(self, response: Response) -> Pointer:

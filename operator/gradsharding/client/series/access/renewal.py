@@ -110,7 +110,8 @@ class InvitationRenewal:
         self.index = UrlIndex(UrlSet(self.client, invitation.expires, None, None, (), ()))
         self.sender = url_sender()
         self._last_read: _LastRead | None = None
-        self._doubt = Doubt(was_seen=True)  # the invitation proves that the document has existed
+        # The invitation proves that the document has existed.
+        self._doubt = Doubt("this site's access document", was_seen=True)
         self._file = InvitationFile(file, state_dir)
         self._lock = threading.Lock()
         self._stored = invitation
@@ -338,16 +339,14 @@ class InvitationRenewal:
         headers = {"If-None-Match": f'"{last.etag}"'} if last is not None and last.etag else {}
         action = f"read the access document of {self.client!r}"
         request = Request(action, "GET", headers, until=until)
-        policy = self.sender.policy
         self.sender.expect_bucket(invitation.url)
         while True:
             response = self.sender.send(request, "", lambda: invitation.url)
             if response.status in _READABLE:
                 self._doubt.record_presence()
-            if not response.no_such_key or self._doubt.confirms_absence(policy):
+            if not response.no_such_key or self._doubt.confirms_absence(self.sender.absence_policy):
                 return response
-            self._doubt.explain_wait(f"the access document of {self.client!r}", policy)
-            if not self._doubt.pause(policy, until):
+            if not self._doubt.pause(self.sender.policy, until):
                 raise unreachable_error(response.origin, "", action, response.code, response.route)
 
     def _parse(self, response: Response) -> AccessDocument | Revocation:

@@ -57,7 +57,7 @@ class ModelDownloads:
         model, config = best_model(pointer)
         assert pointer is not None
         whole = {"config": config, **options}
-        doubt = Doubt(was_seen=True)
+        doubt = Doubt("the model", was_seen=True)
         while True:
             try:
                 return self._current.transfer.download_best(pointer, model, path, whole)
@@ -75,7 +75,7 @@ class ModelDownloads:
         options: dict[str, Any],
     ) -> Downloaded:
         """Download an evaluator's model, or if it is gone, the next one that ``wait`` returns."""
-        doubt = Doubt(was_seen=True)
+        doubt = Doubt("the model", was_seen=True)
         while (model := pointer.model) is not None:
             try:
                 if self._reader.latest is not None and self._reader.latest.model == model:
@@ -112,7 +112,7 @@ class ModelDownloads:
         wait_for_turn: bool,
     ) -> Downloaded:
         """Download a pointer's model, or that of a newer pointer if it is gone."""
-        doubt = Doubt(was_seen=True)
+        doubt = Doubt("the model", was_seen=True)
         while pointer.model is not None:
             started = time.monotonic()
             try:
@@ -143,7 +143,7 @@ class ModelDownloads:
 
     def _doubts(self, error: ObjectGone | StoreRefused, doubt: Doubt) -> bool:
         """Return whether to try again for a model that the series still names, after pausing."""
-        return _is_missing(error) and doubt.should_retry(self._access.store.retry_policy)
+        return _is_missing(error) and doubt.should_retry(self._access.store.absence_policy)
 
     def _record(
         self,
