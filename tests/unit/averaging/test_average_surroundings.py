@@ -123,10 +123,11 @@ def test_kohya_settings_are_kept_and_compared(key, first, second, is_warned):
     assert output_metadata()[key] == first
 
 
-def test_average_keeps_only_shared_entries_and_those_of_loaders():
-    own = {"ss_tag_frequency": "{}", "ss_network_dim": "4", "format": "pt", "license": "MIT"}
-    sdk.average([file("a", LORA, own), file("b", LORA, {"license": "MIT"})], OUTPUT)
-    assert own.keys() - output_metadata().keys() == {"ss_tag_frequency"}
+def test_average_keeps_every_entry_that_no_input_contradicts():
+    published = {"config": '{"layers": 2}', "license": "MIT", "epoch": "9"}
+    tuned = file("tuned", WEIGHT, {"epoch": "1"})
+    sdk.average([file("published", WEIGHT, published), tuned], OUTPUT)
+    assert published.items() - output_metadata().items() == {("epoch", "9")}
 
 
 def test_long_training_log_does_not_crowd_out_what_loaders_need():

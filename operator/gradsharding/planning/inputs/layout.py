@@ -308,6 +308,7 @@ def merge_metadata(
     headers: Sequence[UpdateHeader],
     starting: Mapping[str, str] | None = None,
     names: Container[str] = (),
+    needs_majority: bool = True,
 ) -> dict[str, str]:
     """Merge the clients' ``passthrough`` metadata, for a model with these tensor ``names``.
 
@@ -331,10 +332,11 @@ def merge_metadata(
     agreed.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
     elected = {key: _most_common(key, votes[key], inherited.get(key)) for key in agreed}
     needed = {*loader_entries(elected, names), *PYTORCH, OVERSIZED_CONFIG}
+    min_votes = len(headers) // 2 + 1 if needs_majority else 1
     kept = {
         key: value
         for key, value in elected.items()
-        if 2 * votes[key].total() > len(headers) or key in needed or published.get(key) == value
+        if votes[key].total() >= min_votes or key in needed or published.get(key) == value
     }
     return dict(sorted(_within_limit(inherited | kept).items()))
 
