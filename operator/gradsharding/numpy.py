@@ -31,7 +31,7 @@ from gradsharding.model_files.deltas import (
     encoded_update,
     plan_delta,
 )
-from gradsharding.model_files.left_out import holds_values, warn_left_out
+from gradsharding.model_files.left_out import holds_values, warn_about_none, warn_left_out
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import numpy_dtype
 from gradsharding.model_files.matching import matching_tensors, warn_if_partial
@@ -104,6 +104,10 @@ def save_update(
     mark = content_mark(content, as_delta=as_delta is not None)
     check_encoding(encoding, mark)
     arrays = chosen_arrays(leaves(tree), include, exclude)
+    # A nested tree uses None for a layer without a bias, for example.
+    if isinstance(tree, dict) and all(name in tree for name in arrays):
+        unset = [str(name) for name, part in tree.items() if part is None]
+        warn_about_none([name for name in unset if is_entry_chosen(name, include, exclude)])
     for name, array in arrays.items():
         check_no_mask(array, name)
     layout = {name: (_dtype(array, name), array.shape) for name, array in arrays.items()}

@@ -55,6 +55,12 @@ def warn_left_out(names: Sequence[str], cause: str) -> None:
         )
 
 
+def warn_about_none(names: Sequence[str]) -> None:
+    """Name the entries of a flat mapping that are None, as an unused parameter's gradient is."""
+    advice = "Every site must send the same tensors, so save zeros for a missing gradient"
+    warn_left_out(names, f"which are None. {advice}")
+
+
 def holds_arrays(value: Any) -> bool:
     """Check whether a value is an array, or a container or object from which one is reachable."""
     pending = [value]

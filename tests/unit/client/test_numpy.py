@@ -249,3 +249,25 @@ def test_keras_variables_are_saved_and_loaded(tmp_path):
     path = save_update([KerasVariable()], tmp_path / "a.safetensors", num_examples=1)
     (loaded,) = load_aggregate([KerasVariable()], path)
     np.testing.assert_array_equal(loaded, np.array([1, 2], np.float32), strict=True)
+
+
+def test_missing_gradient_in_a_flat_mapping_is_reported(tmp_path):
+    gradients = {"body.weight": np.ones(2), "head.weight": None}
+    with collected_warnings() as found:
+        save_update(gradients, tmp_path / "u.safetensors", num_examples=1)
+    [warning] = found
+    assert warning.code == "TensorsLeftOut"
+    assert "'head.weight'" in warning.message
+
+
+@pytest.mark.parametrize(
+    ("tree", "exclude"),
+    [
+        ({"body.weight": np.ones(2), "head.weight": None}, ["head.*"]),
+        ({"dense": {"kernel": np.ones(2), "bias": None}, "head": None}, []),
+    ],
+)
+def test_none_that_is_excluded_or_in_a_nested_tree_is_quiet(tmp_path, tree, exclude):
+    with collected_warnings() as found:
+        save_update(tree, tmp_path / "u.safetensors", num_examples=1, exclude=exclude)
+    assert found == []
