@@ -40,7 +40,8 @@ def _refusals(forecast: Forecast) -> tuple[ModelWarning, ...]:
             like = "the first one" if inputs.has_update else "the model"
             message = (
                 f"with {forecast.expected} updates as large as {like}, the round will fail with "
-                f"{failure.reason}: {failure.message}. A series has these fields in spec.template"
+                f"{failure.reason}: {failure.message}. A series has these fields in spec.template. "
+                "To apply an edit to this round, restart run or delete the AggregationRound"
             )
             return (ModelWarning(WarningCode.ROUND_MAY_NOT_FIT, message),)
     except Exception as error:  # noqa: BLE001 - a guess must not fail the round
