@@ -1,8 +1,13 @@
 """The embedded store gives the space of deleted objects back."""
 
+import io
+import json
 import os
+import subprocess
+import sys
 import threading
 
+from minio import Minio
 from support.e2e.waiting import wait_for
 
 from gradsharding.store.embedded import EmbeddedStore
@@ -37,3 +42,20 @@ def test_compaction_frees_deleted_objects_and_keeps_the_rest(tmp_path):
         for key in keys[:2]:
             assert bucket.get(key) == bodies[key]
     assert "compaction" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_store_command_frees_deleted_objects(tmp_path):
+    options = ["--dir", tmp_path, "--bucket", "trial", "--json"]
+    command = [sys.executable, "-m", "gradsharding", "store", *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+        try:
+            settings = json.loads(server.stdout.readline())
+            client = Minio(
+                settings.pop("endpoint").removeprefix("http://"), secure=False, **settings
+            )
+            client.put_object("trial", "update", io.BytesIO(os.urandom(OBJECT_BYTES)), OBJECT_BYTES)
+            assert volume_bytes(tmp_path) > OBJECT_BYTES
+            client.remove_object("trial", "update")
+            wait_for("the compaction", lambda: volume_bytes(tmp_path) < OBJECT_BYTES, 90)
+        finally:
+            server.terminate()

@@ -53,6 +53,7 @@ def store(
         with EmbeddedStore.start(directory, port, durable=True) as server:
             for name in bucket or ():
                 server.create_bucket(name)
+            server.compaction.start()  # or pruned updates would keep their space for 15 minutes
             if as_json:
                 print_json(
                     {
