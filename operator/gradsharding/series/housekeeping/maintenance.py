@@ -50,6 +50,8 @@ from gradsharding.store import Bucket
 
 _log = logging.getLogger(__name__)
 
+_AFTER_END = "and a finished series retries only if you repeat run, or edit its spec in a cluster"
+
 
 @dataclass(frozen=True, slots=True)
 class SeriesStanding:
@@ -155,6 +157,7 @@ class Maintenance:
         """
         last = progress.last_successful_round
         has_ended = progress.current is None
+        outlook = _AFTER_END if has_ended else "and the runner will retry"
         if (self._series.first_round if last is None else last + 1) < self._read.stop:
             self._reset()  # a round's manifest was deleted to run it again
         is_continuing = self.has_housekeeping
@@ -181,7 +184,7 @@ class Maintenance:
             if problems:
                 raise ResourceError(problems[0])
         except (StoreError, ResourceError) as error:
-            message = f"metrics and retention are behind and will be retried: {error}"
+            message = f"metrics and retention are behind, {outlook}: {error}"
             _log.debug("series %s: %s", self._series.name, message)
             warnings = [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
             self._is_behind = True
@@ -189,7 +192,7 @@ class Maintenance:
         else:
             self._is_behind = False
             self._has_outage = False
-            failures = self._queue.warnings() or self._update_queue.warnings()
+            failures = self._queue.warnings(outlook) or self._update_queue.warnings(outlook)
             warnings = failures or list(self._save_warnings)
         warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
         return SeriesStanding(

@@ -129,10 +129,10 @@ class PruneQueue:
             self._with_model.discard(number)
         return True
 
-    def warnings(self) -> list[ModelWarning]:
-        """Name the first round that could not be pruned."""
+    def warnings(self, outlook: str) -> list[ModelWarning]:
+        """Name the first round that could not be pruned. ``outlook`` says what happens next."""
         if not self._failed:
             return []
         number = min(self._failed)
-        message = f"retention cannot prune round {number} and will retry: {self._failed[number]}"
+        message = f"retention cannot prune round {number}, {outlook}: {self._failed[number]}"
         return [ModelWarning(WarningCode.UPKEEP_FAILED, message)]
