@@ -199,6 +199,34 @@ def sketched_values(metadata):
     return {name: list(sketch.values) for name, sketch in sketches.items()}
 
 
+def marked_module():
+    """Save a module with PyTorch, and return the file's metadata, tensors and buffers."""
+    import tempfile
+
+    import torch
+    from safetensors import safe_open
+
+    from gradsharding.torch import save_update
+
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    for layer in model:
+        layer.register_buffer("spread", torch.ones(2))
+    with tempfile.TemporaryDirectory() as folder:
+        path = save_update(model, Path(folder) / "update.safetensors", num_examples=1)
+        with safe_open(path, "numpy") as file:
+            return {
+                "metadata": file.metadata(),
+                "tensors": sorted(file.keys()),
+                "buffers": sorted(dict(model.named_buffers())),
+            }
+
+
+def marked_buffers(metadata, tensors):
+    from gradsharding.formats.metadata.buffers import mark_in, marked_buffers
+
+    return sorted(marked_buffers(mark_in(metadata), tensors))
+
+
 def claim(series_file, namespace, uid):
     """Claim a series as the operator of a namespace does. Return the namespace that prevents it."""
     import asyncio

@@ -217,6 +217,7 @@ def descriptions(release):
     yield "servers.json", run_with_servers(release.python, release.scratch)
     yield "training-api.json", training_api(release)
     yield "sketches.json", release.call_adapter("weight_sketches")
+    yield "buffer-mark.json", release.call_adapter("marked_module")
 
 
 def recordings(release):

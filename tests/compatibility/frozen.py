@@ -29,6 +29,7 @@ RELEASES = (
     "14a216d6",
     "75c5137d",
     "31a0c8e9",
+    "1f84cefa",
 )
 LATEST = RELEASES[-1]
 

@@ -113,6 +113,12 @@ def series_in_files(rounds):
     return series
 
 
+def series_keeping_one_round_of_updates(rounds):
+    series = series_of(rounds)
+    series["spec"]["retention"] = {"updates": 1}
+    return series
+
+
 def on_store(resource, endpoint):
     """Return the text of a resource whose store is at ``endpoint``."""
     resource = json.loads(json.dumps(resource))
@@ -233,5 +239,10 @@ SCENARIOS = {
         }
         | {"base.safetensors": long_half_precision_update(9)},
         {"second-round-planned": r"^out/2/.*/plan\.json$"},
+    ),
+    "series-pruned": Scenario(
+        series_keeping_one_round_of_updates(2),
+        updates(2, prefix="updates/1/") | updates(2, prefix="updates/2/") | BASE,
+        {"marked": r"/updates-pruned\.json$"},
     ),
 }

@@ -65,3 +65,9 @@ def test_plans_and_tasks_keep_their_temporary_files(release):
     tunings = [ReduceTask.from_json(task).tuning for task in scenario["tasks"]]
     assert [sizing["has_parts_in_files"] for sizing in sizings] == [True, True]
     assert {tuning.has_parts_in_files for tuning in tunings} == {True}
+
+
+@pytest.mark.parametrize("release", releases_with("buffer-mark.json"))
+def test_mark_selects_the_buffers_of_the_saved_module(release):
+    saved = load(release, "buffer-mark.json")
+    assert adapter.marked_buffers(saved["metadata"], saved["tensors"]) == saved["buffers"]

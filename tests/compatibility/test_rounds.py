@@ -123,6 +123,13 @@ def test_resumed_round_keeps_finished_shard(release, restore, store):
     assert record != done
 
 
+@pytest.mark.parametrize("release", releases_with("scenarios/series-pruned.json"))
+def test_mark_explains_why_updates_are_missing(release, restore):
+    _, command = restore(release, "scenarios/series-pruned.json")
+    _, answer = command("verify", "--round", "1")
+    assert answer["reason"] == "Pruned", answer
+
+
 @pytest.mark.parametrize(("release", "name"), shared_out(FAILED))
 def test_failed_round_is_reported_and_runs_again(release, name, restore, store):
     scenario, command = restore(release, name)

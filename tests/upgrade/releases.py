@@ -38,5 +38,6 @@ RELEASES = {
         EarlierRelease("14a216d6", "0.7.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("75c5137d", "0.8.0", has_invitations=True, has_outdated_reducer=False),
         EarlierRelease("31a0c8e9", "0.9.0", has_invitations=True, has_outdated_reducer=False),
+        EarlierRelease("1f84cefa", "0.10.0", has_invitations=True, has_outdated_reducer=False),
     )
 }
