@@ -40,7 +40,7 @@ def refusal(code: str, status: int = 403, **headers: str) -> Reply:
 
 @contextmanager
 def serving(
-    answer: Callable[[Request], Reply], certificate: Path | None = None
+    answer: Callable[[Request], Reply], certificate: Path | ssl.SSLContext | None = None
 ) -> Iterator[tuple[str, list[Request]]]:
     """Yield the endpoint and the list of received requests. A certificate and key enable TLS."""
     requests: list[Request] = []
@@ -74,8 +74,10 @@ def serving(
     server = Server(("127.0.0.1", 0), Front)
     scheme = "http"
     if certificate is not None:
-        scheme, context = "https", ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(certificate)
+        scheme, context = "https", certificate
+        if not isinstance(context, ssl.SSLContext):
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(certificate)
         server.socket = context.wrap_socket(server.socket, server_side=True)
     thread = threading.Thread(
         target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True

@@ -539,7 +539,8 @@ class AccessKeeper:
         retained: dict[int, str],
     ) -> tuple[AccessDocument, bool]:
         now = self._clock()
-        buckets = (self._home, self._updates, self._output)
+        # Of the clients of one bucket, the last counts: it has learned the region from a response.
+        buckets = (self._output, self._updates, self._home)
         public = {bucket.name: self._public(bucket) for bucket in buckets}
         signer = Signer(public, entry.lifetime, now)
         record = replace(

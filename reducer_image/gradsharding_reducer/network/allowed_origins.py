@@ -108,6 +108,8 @@ class AllowedOrigins:
         self._ca_pem = ca_pem
         self._policy = policy
         self._lock = threading.Lock()
+        self.reached: set[str] = set()
+        """The origins that have responded. A bad certificate there is an outage, not a wrong CA."""
 
     @staticmethod
     def from_environment(

@@ -20,12 +20,19 @@ def trust_ca(context: ssl.SSLContext, *, file: str | None = None, pem: str | Non
 
     Python 3.13 also demands the exact extensions of RFC 5280, but a site cannot have its company's
     CA reissued. Signatures, host names, dates and an issuer's right to sign are checked either way.
+    An intermediate CA is trusted without its root, as curl and Python 3.13 do.
     See https://docs.python.org/3/library/ssl.html#ssl.create_default_context.
     """
     import ssl
 
     context.load_verify_locations(file, cadata=pem)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+def is_out_of_date(error: ssl.SSLCertVerificationError) -> bool:
+    """Return whether a certificate has expired, or is not valid yet."""
+    return getattr(error, "verify_code", None) in _VALIDITY_PERIOD
 
 
 def may_lack_ca(error: ssl.SSLCertVerificationError) -> bool:

@@ -26,7 +26,7 @@ _DENIED_CODES = {
 }
 """Sent with status 400, although a newly signed URL may succeed."""
 
-_ERROR_CODE = rb"<Code>([A-Za-z0-9_.-]{1,64})</Code>"
+_ERROR_CODE = rb"<Code>([A-Za-z0-9_.:-]{1,64})</Code>"
 
 _HIGH_PART_NUMBER = re.compile(r"[?&]partNumber=(?!1000\b)\d{4,}")
 """Matches a part number above 1,000, which is Scaleway's limit."""
@@ -148,6 +148,8 @@ def _cause_to_retry(received: _Received, method: str) -> str:
     # The store is known, because the coordinator has read the round's updates from it.
     if is_foreign_denial or retry_rules.is_intercepted(received, method, is_known_store=True):
         return retry_rules.describe_interception(received)
+    if retry_rules.has_encrypted_etag(received):
+        return retry_rules.ENCRYPTED_ETAG
     is_damaged = received.code == "BadDigest"
     if is_damaged or retry_rules.should_retry(received, method, is_known_store=True):
         return f"{received.status} {received.code}".strip()

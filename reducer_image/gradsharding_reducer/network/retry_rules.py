@@ -79,11 +79,16 @@ _FULL_CODES = frozenset(
 
 FULL_ADVICE = "the store is full; free some space, or raise the quota"
 
+ENCRYPTED_ETAG = "an encrypted ETag, which MinIO sends while its key server fails"
+
 _ABOUT_THE_REQUEST = frozenset({405, 411, 413, 414, 431})
 """A proxy that sends these objects to the request itself, so it would reject every retry."""
 
 _HTML_START = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
 _S3_ETAG = re.compile(r'(W/)?"?[0-9a-f]{32}(-[0-9]+)?"?')
+_SEALED_ETAG = re.compile(r'"?200[01]0f00[0-9a-f]{88}"?')
+"""An MD5 in a DARE 2.0 package, which starts with its version, cipher and length.
+See https://github.com/minio/sio/blob/master/dare.go."""
 
 
 def should_retry(response: Received, method: str, *, is_known_store: bool) -> bool:
@@ -100,7 +105,12 @@ def should_retry(response: Received, method: str, *, is_known_store: bool) -> bo
     # A 409 means that another write to the key was in progress. CompleteMultipartUpload, a POST,
     # cannot be repeated after that: the caller has to start a new upload.
     is_conflict = response.status == 409 and method != "POST"
-    return is_conflict or is_transient(response)
+    return is_conflict or is_transient(response) or has_encrypted_etag(response)
+
+
+def has_encrypted_etag(response: Received) -> bool:
+    """Check for an ETag that MinIO failed to decrypt, which makes an object look overwritten."""
+    return _SEALED_ETAG.fullmatch(response.headers.get("ETag", "")) is not None
 
 
 def is_transient(response: Received) -> bool:

@@ -23,7 +23,7 @@ from gradsharding_reducer.invocation.failures import (
     cancelled,
 )
 from gradsharding_reducer.network.batches import receive_batch
-from gradsharding_reducer.network.certificates import certificate_advice
+from gradsharding_reducer.network.certificates import certificate_advice, is_out_of_date
 from gradsharding_reducer.network.connections import CheckedConnection, TunnelRejectedError
 from gradsharding_reducer.network.digests import SLICE_BYTES, BodyDigests
 from gradsharding_reducer.network.etags import etag_mismatch
@@ -246,9 +246,12 @@ class Channel:
                 reason = error.verify_message
                 how_to_trust = _FIX_WRONG_CA if self._allowed.has_ca else _FIX_MISSING_CA
                 fix = certificate_advice(error, how_to_trust)
-                raise StoreFailure(
-                    f"{request}: the store's certificate is not trusted ({reason}): {fix}"
-                ) from None
+                cause = f"the store's certificate is not trusted ({reason}): {fix}"
+                if not is_out_of_date(error) and address.origin not in self._allowed.reached:
+                    raise StoreFailure(f"{request}: {cause}") from None
+                self._drop(address)
+                tries += 1
+                self._back_off(request, tries, RetryableError(cause), time.monotonic() - begun)
             except (OSError, http.client.HTTPException, RetryableError) as error:
                 self._drop(address)
                 if (
@@ -307,6 +310,7 @@ class Channel:
         try:
             with attempt.waiting():
                 response = self._send(address, request, attempt)
+                self._allowed.reached.add(address.origin)
                 if response.status != expected:
                     is_proxied = self._allowed.proxy(address) is not None
                     is_forwarded = address.scheme == "http" and is_proxied

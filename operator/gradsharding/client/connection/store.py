@@ -25,7 +25,7 @@ from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request, Sender
 from gradsharding.store.wire.response import Response
 from gradsharding.store.wire.retry import RetryPolicy
-from gradsharding.store.wire.tls import context_from_file, context_from_pem
+from gradsharding.store.wire.tls import context_from_file, context_from_pem, following_file
 from gradsharding.transfer_sizes import part_size
 from gradsharding_reducer.network.proxies import proxy_for
 
@@ -238,9 +238,11 @@ def open_sender(retry_policy: RetryPolicy | None, ca_file: str | None) -> Sender
     Raises:
         StoreRefused: ``ca_file`` cannot be read.
     """
-    context = context_from_file(ca_file) if ca_file else None
-    tls = partial(context_from_pem, None) if context is None else lambda: context
-    return Sender(Connections(tls), retry_policy or RetryPolicy(), is_cancelled)
+    connections = Connections(partial(context_from_pem, None))
+    if ca_file:
+        first = context_from_file(ca_file)
+        connections = Connections(following_file(ca_file, lambda: first))
+    return Sender(connections, retry_policy or RetryPolicy(), is_cancelled)
 
 
 def open_store(

@@ -13,6 +13,7 @@ from gradsharding.client.connection.store import open_sender, reaches_aws_direct
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
 from gradsharding.store.wire.connections import NoResponse, origin_of
+from gradsharding.store.wire.error_mapping import wrong_region
 from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request, Sender
 from gradsharding.transfer_sizes import MAX_PUT_BYTES, part_size
@@ -117,6 +118,9 @@ class UrlAccess(Access):
                 f"{format_time(self.urls.expires)}: {self._remedy}.",
                 URLS_EXPIRED,
             )
+        if problem := wrong_region(response.code, response.region):
+            message = f"The URLs of client {self.urls.client!r} {problem}: {self._remedy}."
+            return StoreRefused(message, response.code)
         return response.error(self.bucket, action)
 
     def head(self, key: str) -> Response | None:

@@ -1,6 +1,12 @@
 """Map the errors that block a round or a series to condition reasons."""
 
-from gradsharding.errors import StoreError, StoreRefused, StoreUnsupported, TooManyObjects
+from gradsharding.errors import (
+    StoreError,
+    StoreRefused,
+    StoreUnreachable,
+    StoreUnsupported,
+    TooManyObjects,
+)
 from gradsharding.kube.runtime.endpoints import EndpointRefused
 from gradsharding.kube.runtime.secrets import SecretUnusable
 from gradsharding.reason import Reason
@@ -11,6 +17,7 @@ _REASONS = {
     EndpointRefused: Reason.ENDPOINT_REFUSED,
     TooManyObjects: Reason.TOO_MANY_OBJECTS,
     StoreUnsupported: Reason.STORE_UNSUPPORTED,
+    StoreUnreachable: Reason.STORE_UNREACHABLE,  # an expired certificate is also a StoreRefused
     StoreRefused: Reason.STORE_DENIED,
     StoreError: Reason.STORE_UNREACHABLE,
 }

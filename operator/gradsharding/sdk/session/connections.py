@@ -47,7 +47,10 @@ def open_buckets(
     """Open the updates bucket and the output bucket. Raises StoreRefused without credentials."""
     endpoint = store_endpoint(spec, profile, endpoint)
     connect = partial(
-        S3Bucket.connect, addressing_style=spec.store.addressing_style, retry_policy=retry_policy
+        S3Bucket.connect,
+        ca_file=os.environ.get("AWS_CA_BUNDLE"),
+        addressing_style=spec.store.addressing_style,
+        retry_policy=retry_policy,
     )
     settings = spec.store.region, credentials(profile, spec), certificates(spec)
     updates = connect(endpoint, spec.updates.bucket, *settings)

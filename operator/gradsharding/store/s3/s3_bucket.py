@@ -30,7 +30,7 @@ from gradsharding.store.wire.pinned_range import range_headers
 from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import UPLOAD_GONE_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
-from gradsharding.store.wire.tls import context_from_pem
+from gradsharding.store.wire.tls import context_from_pem, following_file
 from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES, is_full
 
 if TYPE_CHECKING:
@@ -112,6 +112,7 @@ class S3Bucket:
         credentials: Provider,
         ca_pem: str | None = None,
         *,
+        ca_file: str | None = None,
         addressing_style: str | None = None,
         retry_policy: RetryPolicy | None = None,
         page_size: int = 1000,
@@ -126,6 +127,7 @@ class S3Bucket:
             region: The region to sign for.
             credentials: The source of credentials.
             ca_pem: Certificates to trust in addition to the system's.
+            ca_file: The file that ``ca_pem`` came from. It is read again if the store changes its CA.
             addressing_style: ``Path``, ``VirtualHost``, or None for the provider's default.
             retry_policy: Defaults to ``COORDINATOR_POLICY``.
             page_size: Keys per listing request.
@@ -140,7 +142,9 @@ class S3Bucket:
         origin = round_endpoint(endpoint or aws_endpoint(region), region)
         if origin.startswith("https://"):
             context_from_pem(ca_pem)
-        connections = Connections(partial(context_from_pem, ca_pem), proxies, check_host)
+        first = partial(context_from_pem, ca_pem)
+        tls = following_file(ca_file, first) if ca_file else first
+        connections = Connections(tls, proxies, check_host)
         sender = Sender(connections, retry_policy or COORDINATOR_POLICY)
         style = choose_style(origin, bucket, addressing_style)
         transport = Transport(origin, bucket, region, credentials, sender, style)

@@ -18,9 +18,14 @@ from urllib.parse import urlsplit
 
 from gradsharding.errors import StoreRefused
 from gradsharding.store.wire.absence import KnownBucket, known_bucket
-from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS, UNRESOLVED, without_token
+from gradsharding.store.wire.error_mapping import (
+    TOO_MANY_HEADERS,
+    UNRESOLVED,
+    UNTRUSTED,
+    without_token,
+)
 from gradsharding.store.wire.response import Response
-from gradsharding.store.wire.tls import untrusted
+from gradsharding.store.wire.tls import failed_check, untrusted
 from gradsharding_reducer.network.addresses import is_loopback
 from gradsharding_reducer.network.proxies import Proxy, proxy_for
 from gradsharding_reducer.network.retry_rules import TRANSIENT_STATUSES, is_intercepted, is_web_page
@@ -66,6 +71,10 @@ class TimedOut(NoResponse):
     """An attempt has reached one of our own timeouts."""
 
 
+class _NoLongerTrusted(NoResponse):
+    """A store that has responded before has failed the handshake's verification."""
+
+
 class Lagged(Exception):
     """An attempt was cut because its connection lagged. It may have taken effect."""
 
@@ -109,7 +118,8 @@ class Connections:
     """Keep-alive connections that many threads share. The constructor makes no requests.
 
     Args:
-        tls: Returns the context for HTTPS. It is called when the first such request is made.
+        tls: Returns the context for HTTPS. It is called when the first such request is made, and
+            again after a known store has shown a certificate that is not trusted.
         proxies: The environment that selects a proxy (``HTTPS_PROXY``, ``HTTP_PROXY``,
             ``NO_PROXY``). None means the process's own, and an empty mapping disables proxies.
         check_host: Selects the addresses of every direct connection. A proxy resolves names itself.
@@ -181,7 +191,8 @@ class Connections:
         the response.
 
         Raises:
-            NoResponse: The connection failed, broke or timed out.
+            NoResponse: The connection failed, broke or timed out, or a store that has responded
+                before has a certificate that is not trusted.
             StoreRefused: A retry cannot help: the URL, certificate or proxy settings are wrong, or
                 the body is too long.
             StoreError: ``check_host`` rejected the host.
@@ -218,7 +229,11 @@ class Connections:
             is_blocked = isinstance(error, urllib3.exceptions.ConnectTimeoutError)
             if is_blocked and proxy is None and self._environment is os.environ:
                 route = _suggest_proxy(origin)
-            raise _translate(error, origin, route) from None
+            failure = _translate(error, origin, route, origin in self.known_stores)
+            if isinstance(failure, _NoLongerTrusted):
+                with self._lock:
+                    self._routes.pop(origin, None)  # the next attempt reads the CA file again
+            raise failure from None
         finally:
             if is_relayed:
                 pool.clear()
@@ -355,7 +370,9 @@ def _read_body(response: urllib3.BaseHTTPResponse, limit: int) -> bytes:
     return b"".join(pieces)
 
 
-def _translate(error: Exception, origin: str, route: str) -> NoResponse | StoreRefused:
+def _translate(
+    error: Exception, origin: str, route: str, is_known_store: bool
+) -> NoResponse | StoreRefused:
     """Map an exception of urllib3 to ours."""
     import ssl
     from http.client import HTTPException, LineTooLong
@@ -386,7 +403,11 @@ def _translate(error: Exception, origin: str, route: str) -> NoResponse | StoreR
     elif isinstance(error, exceptions.ReadTimeoutError):
         return TimedOut("the response timed out", origin, route, was_sent=True)
     elif isinstance(inner, ssl.SSLCertVerificationError):
-        return untrusted(origin, inner, route)
+        if not is_known_store:
+            return untrusted(origin, inner, route)
+        return _NoLongerTrusted(
+            f"{UNTRUSTED}: {failed_check(inner)}", origin, route, was_sent=False
+        )
     elif isinstance(inner, HandshakeError):
         reason = getattr(inner.__cause__, "reason", None)
         cause = f"TLS failed: {reason}" if isinstance(reason, str) else "TLS failed"

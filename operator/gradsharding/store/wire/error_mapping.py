@@ -15,6 +15,9 @@ TOO_MANY_HEADERS = "TooManyHeaders"
 UNRESOLVED = "the host name does not resolve"
 """The cause of a failed connection of the operator, whose stores are usually Services."""
 
+UNTRUSTED = "its certificate is not trusted"
+"""Starts the cause of an outage of a store that was trusted before."""
+
 FORWARD_HOST = "forward the Host header unchanged (in nginx, proxy_set_header Host $http_host)"
 """Signatures cover that header, and nginx rewrites it by default."""
 
@@ -81,6 +84,7 @@ _OTHER_SCHEME = {
 _WRONG_REGION = frozenset(
     {"AuthorizationHeaderMalformed", "AuthorizationQueryParametersError", "PermanentRedirect"}
 )
+_REGION = re.compile(r"[a-z0-9-]{1,64}")
 
 
 class WriteFailed(StoreUnreachable):
@@ -121,7 +125,7 @@ def rejection_error(
         hint = _TRY_HTTPS if origin.startswith("http://") else ""
         why = f"a proxy or gateway redirected the request; {hint}{_UNKNOWN}"
     elif code in _WRONG_REGION or status in (301, 307, 308):
-        if re.fullmatch(r"[a-z0-9-]{1,64}", region):  # a retry signed for it was rejected too
+        if _REGION.fullmatch(region):  # a retry signed for it was rejected too
             why = f"the bucket is in another region ({region}); use an endpoint in that region"
         else:
             why = "the bucket is in another region; set the store's region to the bucket's"
@@ -146,6 +150,17 @@ def rejection_error(
     )
 
 
+def wrong_region(code: str, region: str) -> str:
+    """Describe presigned URLs that the store rejects for their region, or return an empty string."""
+    if code not in _WRONG_REGION:
+        return ""
+    named = f" ({region})" if _REGION.fullmatch(region) else ""
+    return (
+        f"are not signed for the store's region{named}, which the coordinator must set as "
+        "store.region"
+    )
+
+
 def _advice_by_message(code: str, body: bytes) -> str | None:
     for (wanted, phrase), advice in _ADVICE_BY_MESSAGE.items():
         if code == wanted and phrase.encode() in body:
@@ -153,8 +168,10 @@ def _advice_by_message(code: str, body: bytes) -> str | None:
     return None
 
 
-def bare_404_hint(cause: str) -> str:
-    """Return the advice for an outage whose cause is a gateway's 404, or else an empty string."""
+def outage_hint(cause: str) -> str:
+    """Return the advice for an outage that a certificate or a gateway's 404 causes, if it is one."""
+    if cause.startswith(UNTRUSTED):
+        return "if this lasts, the store needs a valid certificate, or you must trust its new CA; "
     if "HTTP 404" not in cause:
         return ""
     return f"if this lasts, the gateway needs a route to the store, and must {FORWARD_ERRORS}; "
@@ -167,7 +184,7 @@ def unreachable_error(
     hint = _OTHER_SCHEME.get((origin.partition(":")[0], cause.partition(":")[0]), "")
     if cause == UNRESOLVED:
         hint = "the host of a Service is SERVICE.NAMESPACE.svc; "
-    hint += bare_404_hint(cause)
+    hint += outage_hint(cause)
     kind = NoWriteQuorum if cause == "SlowDownWrite" else StoreUnreachable
     error = kind(
         f"The store {origin} is unreachable or failed to {_purpose(action, bucket)} "

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from gradsharding.errors import StoreError
 from gradsharding.store.logs import outage_log
 from gradsharding.store.wire.connections import Connections, NoResponse
-from gradsharding.store.wire.error_mapping import bare_404_hint
+from gradsharding.store.wire.error_mapping import outage_hint
 from gradsharding_reducer.network.retry_rules import OUTAGE_STATUSES
 
 QUIET_SECONDS = 2.0
@@ -107,7 +107,7 @@ class Reachability:
             self.responded()
             return
         message = (
-            f"The store {self._origin} is unreachable ({cause}): {bare_404_hint(cause)}check the "
+            f"The store {self._origin} is unreachable ({cause}): {outage_hint(cause)}check the "
             "endpoint and that the store is running. Retrying."
         )
         with self._lock:

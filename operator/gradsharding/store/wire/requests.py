@@ -28,7 +28,12 @@ from gradsharding.store.wire.gateway_limits import (
     time_limit_error,
 )
 from gradsharding.store.wire.outages import Watch, probe
-from gradsharding_reducer.network.retry_rules import describe_interception, should_retry
+from gradsharding_reducer.network.retry_rules import (
+    ENCRYPTED_ETAG,
+    describe_interception,
+    has_encrypted_etag,
+    should_retry,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -196,6 +201,9 @@ class Sender:
                 cause = response.code or f"HTTP {response.status}"
                 if is_intercepted:
                     cause = describe_interception(response)
+                elif has_encrypted_etag(response):
+                    cause = ENCRYPTED_ETAG
+                    ambiguous |= response.status < 300
                 origin = response.origin
                 route = response.route
                 ambiguous |= is_intercepted or response.status >= 499  # Traefik's 499, and 5xx

@@ -49,6 +49,11 @@ class Response:
         return s3_xml.bare(self.headers.get("ETag", ""))
 
     @property
+    def region(self) -> str:
+        """The region that the store names for the bucket, or empty. It is not validated."""
+        return self.headers.get("x-amz-bucket-region", "")
+
+    @property
     def size(self) -> int:
         """The size of the object, in the response to a HEAD request."""
         return int(self.headers["Content-Length"])
@@ -129,7 +134,6 @@ class Response:
             code: Overrides the response's error code.
         """
         code = code or self.code or ("MalformedAnswer" if self.status < 300 else "")
-        region = self.headers.get("x-amz-bucket-region", "")
         return rejection_error(
-            self.origin, bucket, action, self.status, code, region, self.route, self.body
+            self.origin, bucket, action, self.status, code, self.region, self.route, self.body
         )

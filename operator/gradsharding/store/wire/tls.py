@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gradsharding.errors import StoreRefused
-from gradsharding_reducer.network.certificates import certificate_advice, may_lack_ca, trust_ca
+from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding_reducer.network.certificates import (
+    certificate_advice,
+    is_out_of_date,
+    may_lack_ca,
+    trust_ca,
+)
 
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Callable
 
 _HOW_TO_TRUST = (
     "provide the certificate of the CA that signed it (AWS_CA_BUNDLE, or spec.store.caSecretName "
@@ -20,6 +27,10 @@ _HOW_TO_TRUST = (
 
 class UnknownCa(StoreRefused):
     """This machine does not trust a certificate, but one that knows its CA may."""
+
+
+class OutOfDate(StoreRefused, StoreUnreachable):
+    """A certificate has expired or is not valid yet, so whoever waits for an outage waits for this."""
 
 
 @lru_cache(maxsize=64)
@@ -63,6 +74,32 @@ def context_from_file(ca_file: str) -> ssl.SSLContext:
         ) from None
 
 
+def following_file(
+    ca_file: str, first: Callable[[], ssl.SSLContext]
+) -> Callable[[], ssl.SSLContext]:
+    """Return a function that gives the context of a file's current content, so a CA can be rotated.
+
+    It calls ``first`` instead if the file is a pipe, is being replaced, or has been deleted.
+    """
+    path = Path(ca_file).absolute()
+    owner = _owner(path)
+
+    def current() -> ssl.SSLContext:
+        # Anyone can create a file under the name of a deleted temporary one.
+        if owner is not None and _owner(path) == owner:
+            with suppress(StoreRefused):
+                return context_from_file(str(path))
+        return first()
+
+    return current
+
+
+def _owner(path: Path) -> int | None:
+    with suppress(OSError):
+        return path.stat().st_uid if path.is_file() else None
+    return None
+
+
 @lru_cache(maxsize=4)
 def _shared_context(ca_file: str, _version: object) -> ssl.SSLContext:
     """Parse each version of a file once, which takes longer than a small model's whole round."""
@@ -78,12 +115,18 @@ def ascii_of(pem: str) -> str:
     return pem.encode("ascii", "ignore").decode()
 
 
+def failed_check(error: ssl.SSLCertVerificationError) -> str:
+    """Return OpenSSL's reason for rejecting a certificate."""
+    return (getattr(error, "verify_message", "") or "no reason given").rstrip(".")
+
+
 def untrusted(origin: str, error: ssl.SSLCertVerificationError, route: str) -> StoreRefused:
     """Build the error for a certificate that failed verification, with OpenSSL's reason."""
-    reason = (getattr(error, "verify_message", "") or "no reason given").rstrip(".")
     kind = UnknownCa if may_lack_ca(error) else StoreRefused
+    if is_out_of_date(error):
+        kind = OutOfDate
     return kind(
-        f"The certificate of the store {origin} is not trusted ({reason}): "
+        f"The certificate of the store {origin} is not trusted ({failed_check(error)}): "
         f"{certificate_advice(error, _HOW_TO_TRUST)}.{route}",
         "CertificateNotTrusted",
     )

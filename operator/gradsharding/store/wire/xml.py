@@ -13,7 +13,7 @@ from gradsharding.store import ObjectInfo
 
 T = TypeVar("T")
 
-_CODE = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_CODE = re.compile(r"[A-Za-z0-9.:_-]{1,64}")
 
 
 class MalformedResponse(ValueError):

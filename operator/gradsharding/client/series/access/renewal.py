@@ -51,7 +51,7 @@ from gradsharding.errors import (
     StoreUnreachable,
 )
 from gradsharding.store.wire.absence import Doubt
-from gradsharding.store.wire.error_mapping import FORWARD_HOST, unreachable_error
+from gradsharding.store.wire.error_mapping import FORWARD_HOST, unreachable_error, wrong_region
 from gradsharding.store.wire.requests import Request
 from gradsharding.store.wire.response import Response
 from gradsharding_reducer.network.retry_rules import is_web_page
@@ -225,6 +225,8 @@ class InvitationRenewal:
             return _intercepted(response)
         if expires <= store_time(response):
             problem = f"expired at {format_time(expires)}"
+        elif misplaced := wrong_region(response.code, response.region):
+            problem = misplaced
         elif response.code == "SignatureDoesNotMatch":
             problem = (
                 f"no longer work ({response.code}). If the store is behind a gateway, the "
