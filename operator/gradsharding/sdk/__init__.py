@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from gradsharding.sdk.checks import CheckResult, StoreReport, check_store
     from gradsharding.sdk.inspection.ancestry import Ancestry, AncestryRound
     from gradsharding.sdk.inspection.evaluations import EvaluationSummary, SiteMetric
+    from gradsharding.sdk.inspection.outliers import Outlier
     from gradsharding.sdk.inspection.plan import CostEstimate, PlanResult, plan_round
     from gradsharding.sdk.inspection.report import (
         LateUpdate,
@@ -53,6 +54,7 @@ __all__ = [
     "LateUpdate",
     "MemberShare",
     "MemberTotal",
+    "Outlier",
     "Participation",
     "PlanResult",
     "RoundProgress",

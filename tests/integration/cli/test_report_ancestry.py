@@ -124,7 +124,8 @@ def test_late_update_has_its_discounted_share(federation):
     made = federation.ancestry()["rounds"][1]
     assert column(made, "discount") == [1, 0.5, 1]
     assert column(made, "share") == pytest.approx(federation.model(2) - federation.model(1))
-    assert "north 300 300 15.0% late, discount 0.5" in words(federation.report())
+    detail = words(federation.report("--round", "2"))
+    assert "north used 300 15.0% trained for round 1: staleness 1, discount 0.5" in detail
 
 
 def test_clipping_does_not_change_a_share(federation):
@@ -191,6 +192,7 @@ def test_series_without_members_names_its_clients(federation):
     assert "client rounds total examples mean share east 1/1 600 60.0%" in words(
         federation.report()
     )
+    assert "east used 600 60.0%" in words(federation.report("--round", "1"))
 
 
 def test_pruned_rounds_are_fully_known(federation, bucket):

@@ -61,11 +61,11 @@ def test_reports_have_a_row_for_every_member(on_series, bucket, tmp_path):
     page = tmp_path / "report.html"
     out, _ = on_series("report", "--html", str(page))
     assert re.search(r"1 +Succeeded +2/3 +0.5 \(2/3\) +0.9 \(1/3\).*1 absent, 1 rejected", out)
-    assert re.search(r"west +0/1 +never +1 absent", out)
+    assert re.search(r"west +0/1 +never [ -]+1 absent", out)
     assert "<td>west</td><td>0/1</td>" in page.read_text()
     assert "absent in round 1" in page.read_text()
     out, _ = on_series("report", "--round", "1", "--html", str(page))
-    assert re.search(r"north +used\nsouth +used\nwest +absent", out)
+    assert re.search(r"north +used .*%\nsouth +used .*%\nwest +absent", out)
     assert "<td>west</td><td>absent</td>" in page.read_text()
     for text in (out, page.read_text()):
         assert "2 of 3 used" in text
@@ -86,4 +86,6 @@ def test_report_follows_late_added_and_removed_members(on_series, bucket):
         {"north": "Waiting", "west": "Absent", "east": "Absent"},
     ]
     out, _ = on_series("report", **changed)
-    assert re.search(r"west +0/1 +never +1 late\neast +0/0 +never\nsouth +1/1 +1 +removed", out)
+    assert re.search(
+        r"west +0/1 +never .*1 late\nsouth +1/1 +1 .*removed\n.*\neast +0/0 +never", out
+    )

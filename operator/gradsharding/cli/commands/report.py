@@ -80,9 +80,9 @@ def report(
         with opened_source(round_file, runtime) as source:
             spec = checked_resource(source.resource, source.runtime, number, output_key)
             if not isinstance(spec, SeriesSpec):
-                _show_round(spec, source, html, as_json)
+                _show_round(spec, source, html, as_json, is_in_series=False)
             elif number is not None:
-                _show_round(spec.round(number, None), source, html, as_json)
+                _show_round(spec.round(number, None), source, html, as_json, is_in_series=True)
             else:
                 history = execute_report(spec, source.runtime, announce_reading)
                 _show_series(replace(history, trial=source.trial), html, as_json)
@@ -110,7 +110,9 @@ def _compare(paths: list[Path], runtime: "Runtime", html: Path | None, as_json: 
     print_table([*rows, ("HTML report", str(html or "use --html FILE to draw the curves"))])
 
 
-def _show_round(spec: "RoundSpec", source: "Source", html: Path | None, as_json: bool) -> None:
+def _show_round(
+    spec: "RoundSpec", source: "Source", html: Path | None, as_json: bool, *, is_in_series: bool
+) -> None:
     from gradsharding.cli.ui.report_page import member_table, page
     from gradsharding.cli.ui.series_table import describe_method
     from gradsharding.cli.ui.summary import (
@@ -175,27 +177,22 @@ def _show_round(spec: "RoundSpec", source: "Source", html: Path | None, as_json:
         ("HTML report", str(html or "use --html FILE to write one")),
         *warning_rows(document),
     ]
-    _print_columns(member_table(manifest, prefix))
+    _print_columns(member_table(manifest, prefix, has_clients=is_in_series))
     print_table([(name, value) for name, value in rows if value])
 
 
 def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> None:
     from gradsharding.cli.ui import ancestry
-    from gradsharding.cli.ui.evaluations import LAGGING, model_table, site_table
+    from gradsharding.cli.ui.evaluations import model_table
     from gradsharding.cli.ui.long_history import (
         TERMINAL_MEMBERS,
         TERMINAL_ROUNDS,
         first_rows,
         newest_rows,
     )
+    from gradsharding.cli.ui.members import MARKED, member_table, member_warnings
     from gradsharding.cli.ui.series_page import series_page
-    from gradsharding.cli.ui.series_table import (
-        WHICH_MEMBERS,
-        WHICH_MODEL,
-        member_table,
-        overview,
-        round_table,
-    )
+    from gradsharding.cli.ui.series_table import WHICH_MEMBERS, WHICH_MODEL, overview, round_table
     from gradsharding.cli.ui.terminal import console, print_json_pieces, print_table
     from gradsharding.sdk.inspection.report import report_json
 
@@ -208,14 +205,13 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
     limit = TERMINAL_ROUNDS if is_terminal else None
     max_members = TERMINAL_MEMBERS if is_terminal else None
     _print_columns(newest_rows(round_table(history), limit))
-    _print_columns(first_rows(member_table(history), max_members))
     _print_columns(newest_rows(model_table(history), limit))
-    sites = site_table(history)
-    _print_columns(first_rows(sites[:-1], max_members) + sites[-1:])  # The last row is the mean.
-    _print_lines(list(ancestry.terminal_lines(history, limit, max_members)))
-    rows = list(overview(history))
-    if any(cell.endswith(" !") for row in sites for cell in row):
-        rows.append(("sites", LAGGING))
+    members = member_table(history) or ancestry.client_table(history)
+    _print_columns(first_rows(members, max_members))
+    _print_lines(list(ancestry.terminal_lines(history, limit)))
+    rows = [*overview(history), *member_warnings(history)]
+    if any(cell.endswith(" !") for row in members for cell in row):
+        rows.append(("members", MARKED))
     if any(summary.metrics for summary in history.rounds):
         rows.append(("metrics", WHICH_MODEL))
     if any(summary.member_coverage for summary in history.rounds):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.abbreviation import format_rounds
 from gradsharding.cli.ui.long_history import PAGE_ROUNDS, newest_rows
-from gradsharding.cli.ui.series_table import aligned, asked_members
+from gradsharding.cli.ui.series_table import aligned
 from gradsharding.cli.ui.terminal import format_count, printable
 from gradsharding.sdk.inspection.ancestry import BY_EXAMPLES, BY_ROSTER
 from gradsharding.sdk.inspection.shares import has_shares
@@ -85,20 +85,23 @@ def share_tables(report: SeriesReport, limits: Limits) -> dict[int, list[list[st
     return dict(reversed(tables.items()))
 
 
-def total_table(report: SeriesReport, limits: Limits) -> list[list[str]]:
-    """Return a header and a row per member, or nothing if no round remains."""
-    ancestry = report.ancestry
-    count = len(ancestry.rounds)
-    if not count:
-        return []
+def total_cells(report: SeriesReport) -> tuple[dict[str, str], dict[str, str]]:
+    """Format each member's total examples and its mean share."""
+    totals = report.ancestry.totals
+    examples = {name: _number(total.examples) for name, total in totals.items()}
+    shares = {name: format_percent(total.share) for name, total in totals.items()}
+    return examples, shares
+
+
+def client_table(report: SeriesReport) -> list[list[str]]:
+    """Return a header and a row per client, which replace those of a series' members."""
+    count = len(report.ancestry.rounds)
+    examples, shares = total_cells(report)
     rows = [
-        [printable(name), f"{total.rounds}/{count}", _number(total.examples), _percent(total.share)]
-        for name, total in ancestry.totals.items()
+        [name, f"{total.rounds}/{count}", examples[name], shares[name]]
+        for name, total in report.ancestry.totals.items()
     ]
-    idle = [name for name in asked_members(report) if name not in ancestry.totals]
-    rows += [[printable(name), f"0/{count}", "0", "0%"] for name in idle]
-    header = [_noun(report), "rounds", "total examples", "mean share"]
-    return [header, *_first_rows(rows, limits.rows)]
+    return [["client", "rounds", "total examples", "mean share"], *rows] if rows else []
 
 
 def notes(report: SeriesReport) -> Iterator[str]:
@@ -107,9 +110,9 @@ def notes(report: SeriesReport) -> Iterator[str]:
     rounds = _successful_rounds(report)
     if ancestry.rounds:
         yield (
-            f"The totals cover the {format_count(len(ancestry.rounds), 'round')} that this model "
-            "descends from. Examples are added up, so the same data counts again in each round. "
-            "Shares are averaged, and a missed round counts as 0."
+            f"Examples and shares cover the {format_count(len(ancestry.rounds), 'round')} that this "
+            "model descends from. Examples are added up, so the same data counts again in each "
+            "round. Shares are averaged, and a missed round counts as 0."
         )
     if ancestry.gap is not None:
         yield f"Earlier rounds are unknown, because {ancestry.gap}."
@@ -137,14 +140,11 @@ def omitted_note(report: SeriesReport, shown: int) -> str:
     return f"The shares of {format_count(omitted, 'earlier round')} are omitted; --json lists all."
 
 
-def terminal_lines(
-    report: SeriesReport, max_rounds: int | None = None, max_members: int | None = None
-) -> Iterator[str]:
+def terminal_lines(report: SeriesReport, max_rounds: int | None = None) -> Iterator[str]:
     """Yield the escaped lines of the ancestry, or nothing if no round has succeeded."""
-    rows = round_rows(report, TERMINAL, max_rounds)
-    shares = share_tables(report, TERMINAL)
-    if not shares:
+    if not _successful_rounds(report):
         return
+    rows = round_rows(report, TERMINAL, max_rounds)
     labels = {row.round: f"{row.round} {row.mark}".strip() for row in rows}
     if ancestors := report.ancestry.rounds:
         yield printable(f"ancestry of {report.bucket}/{ancestors[-1].model}")
@@ -158,24 +158,10 @@ def terminal_lines(
     ]
     yield from aligned(newest_rows(table, max_rounds))
     yield ""
-    yield from aligned(_joined(shares, labels))
-    if totals := total_table(report, TERMINAL._replace(rows=max_members or TERMINAL.rows)):
-        yield ""
-        yield from aligned(totals)
-    yield ""
-    for note in (*notes(report), omitted_note(report, len(shares))):
+    for note in (*notes(report), "For the shares in one round, add --round N."):
         yield from textwrap.wrap(
             printable(note), WIDTH, break_long_words=False, break_on_hyphens=False
         )
-
-
-def _joined(shares: dict[int, list[list[str]]], labels: dict[int, str]) -> list[list[str]]:
-    """Join the rounds' tables, with the round in a first column."""
-    header = next(iter(shares.values()))[0]
-    table = [["round", *header]]
-    for number, (_, *rows) in shares.items():
-        table += [["" if index else labels[number], *row] for index, row in enumerate(rows)]
-    return table
 
 
 def _successful_rounds(report: SeriesReport) -> list[AncestryRound]:
@@ -209,7 +195,7 @@ def _share_row(name: str, member: MemberShare) -> list[str]:
         remarks.append("capped")
     if member.discount != 1:
         remarks.append(f"late, discount {member.discount:.3g}")
-    figures = [_number(member.examples), _number(member.weight), _percent(member.share)]
+    figures = [_number(member.examples), _number(member.weight), format_percent(member.share)]
     return [printable(name), *figures, ", ".join(remarks)]
 
 
@@ -240,7 +226,8 @@ def _number(value: int | None) -> str:
     return "-" if value is None else f"{value:,}"
 
 
-def _percent(share: float | None) -> str:
+def format_percent(share: float | None) -> str:
+    """Format a share of a round's weight, or "-" if it has none."""
     if share is None:
         return "-"
     return "<0.1%" if 0 < share < 0.001 else f"{share:.1%}"

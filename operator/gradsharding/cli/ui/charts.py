@@ -155,6 +155,7 @@ def chart(
     """Lay out at least one finite value. ``details`` extends the tooltips, by round.
 
     ``extent`` fixes the lowest and highest value, so that several curves can share the axes.
+    Higher values are drawn at the top.
     """
     low, high = extent or (0.0 if from_zero else min(values.values()), max(values.values()))
     span = high / 2 - low / 2  # halved, so that the difference cannot overflow
@@ -165,7 +166,7 @@ def chart(
 
     def y(value: float) -> float:
         if span:
-            share = (value / 2 - low / 2) / span
+            share = min(1.0, (value / 2 - low / 2) / span)
         elif from_zero:
             share = 0.0
         else:

@@ -112,30 +112,6 @@ def site_values(evaluation: EvaluationSummary, name: str) -> dict[str, str]:
     return {site: f"{x:.5g}{' !' if site in marked else ''}" for site, x in metric.sites.items()}
 
 
-def site_table(report: SeriesReport) -> list[list[str]]:
-    """Return a header and a row per site for the latest evaluation, with the worst site first."""
-    if (evaluation := latest(report.evaluations)) is None or only_evaluator(report):
-        return []
-    names = [name for name in evaluation_names(report) if name in evaluation.metrics]
-    columns = [site_values(evaluation, name) for name in names]
-    notes = dict.fromkeys(evaluation.missing, "no evaluation")
-    notes |= {site: f"invalid: {why}" for site, why in evaluation.invalid.items()}
-    return [
-        ["site", *names, "notes"],
-        *(
-            [site, *(column.get(site, "-") for column in columns), notes.get(site, "")]
-            for site in dict.fromkeys(
-                [*worst_first(evaluation.metrics[names[0]]), *evaluation.members]
-            )
-        ),
-        [
-            "(mean)",
-            *(f"{evaluation.metrics[name].mean:.5g}" for name in names),
-            model_name(report, evaluation),
-        ],
-    ]
-
-
 def model_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per evaluated model, or nothing without evaluations."""
     names = evaluation_names(report)[:MAX_COLUMNS]

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from gradsharding.cli.ui.ancestry import format_percent
 from gradsharding.cli.ui.series_table import method_words
 from gradsharding.cli.ui.summary import (
     client_rows,
@@ -17,9 +18,10 @@ from gradsharding.cli.ui.summary import (
 from gradsharding.cli.ui.terminal import format_bytes, format_count
 from gradsharding.documents.manifest import LEFT_OUT, Manifest
 from gradsharding.planning.estimates.traffic import recorded_bytes
-from gradsharding.rounds.participation import member_outcomes, status_words
+from gradsharding.rounds.participation import client_outcomes, member_outcomes, status_words
 from gradsharding.rounds.report import RESPONDED
 from gradsharding.rounds.state.outcome import Attempt, stored_attempts
+from gradsharding.sdk.inspection.shares import round_shares
 
 ROW_HEIGHT = 22
 """The height of a shard's row in the timeline, in pixels."""
@@ -76,20 +78,28 @@ def page(manifest: Manifest, where: str, prefix: str = "", trial: str | None = N
     )
 
 
-def member_table(manifest: Manifest, prefix: str) -> list[list[str]]:
-    """Return a header and one row per member, or nothing for a round without members."""
+def member_table(manifest: Manifest, prefix: str, *, has_clients: bool = False) -> list[list[str]]:
+    """Return a header and one row per member. Without any, ``has_clients`` lists the clients."""
     outcomes = member_outcomes(manifest, prefix)
-    late = {
+    if has_clients and not outcomes:
+        outcomes = client_outcomes(manifest, prefix)
+    shares = round_shares(manifest, prefix) if manifest.outcome == "Succeeded" else {}
+    notes = {name: "capped" for name, update in shares.items() if update.capped}
+    notes |= {
         contribution.member: f"trained for round {contribution.origin}: "
         f"staleness {contribution.staleness}, discount {contribution.discount:.3g}"
         for contribution in manifest.contributions
         if manifest.prefix_of(contribution.key, prefix) != prefix
     }
-    rows = [
-        [name, status_words(outcome.status), outcome.reason or late.get(name, "")]
-        for name, outcome in outcomes.items()
-    ]
-    return [["member", "outcome", "reason"], *rows] if rows else []
+    rows = []
+    for name, outcome in outcomes.items():
+        figures = ["-", "-"]
+        if name in shares:
+            figures = [f"{shares[name].weight:,}", format_percent(shares[name].share)]
+        reason = outcome.reason or notes.get(name, "")
+        rows.append([name, status_words(outcome.status), *figures, reason])
+    title = "member" if manifest.members else "client"
+    return [[title, "outcome", "weight", "share", "reason"], *rows] if rows else []
 
 
 def _overview(

@@ -6,11 +6,14 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 from datetime import UTC, datetime
+from math import inf
+from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.abbreviation import format_ranges, runs_of
 from gradsharding.cli.ui import ancestry, charts, evaluations
-from gradsharding.cli.ui.long_history import PAGE_ROUNDS, newest_rows
+from gradsharding.cli.ui.long_history import PAGE_ROUNDS, first_rows, newest_rows
+from gradsharding.cli.ui.members import MARKED, member_table, member_warnings, training_names
 from gradsharding.cli.ui.report_page import TEMPLATES
 from gradsharding.cli.ui.series_table import (
     WHICH_MEMBERS,
@@ -20,7 +23,6 @@ from gradsharding.cli.ui.series_table import (
     describe_state,
     display_status,
     format_seconds,
-    member_table,
     metric_names,
     overview,
     round_table,
@@ -28,8 +30,9 @@ from gradsharding.cli.ui.series_table import (
 from gradsharding.cli.ui.terminal import format_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
+    from gradsharding.sdk.inspection.evaluations import SiteMetric
     from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
 
 MAX_CHARTS = 32
@@ -38,6 +41,8 @@ MAX_REASON_ROWS = 500
 MAX_REASONS_PER_CLIENT = 20
 MAX_SITES = 20
 """Only the worst sites get a curve and a bar. The table lists all."""
+MAX_HEIGHT = 5
+"""A chart of training ends at this multiple of a usual value, or a diverged site would flatten it."""
 GRID_WIDTH = 720
 MIN_CELL = 2
 MAX_CELL = 26
@@ -81,7 +86,7 @@ class Curve(NamedTuple):
 
 
 class Scores(NamedTuple):
-    """An evaluated metric: its mean by model, a curve per site, and the latest value of each site.
+    """A metric: its mean by model or round, a curve per site, and the latest value of each site.
 
     ``bars`` has (name, text, width in percent, is lagging), and ``view`` is the chart's view box.
     """
@@ -90,9 +95,9 @@ class Scores(NamedTuple):
     mean_label: charts.Label
     sites: list[Curve]
     view: str
-    bars: list[tuple[str, str, float, bool]]
-    caption: str
-    best: int | None
+    bars: Sequence[tuple[str, str, float, bool]] = ()
+    caption: str = ""
+    best: int | None = None
 
 
 def series_page(report: SeriesReport, reloads: bool = False) -> str:
@@ -132,11 +137,12 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         evaluator=evaluations.only_evaluator(report),
         scores=[_scores(plotted, name, colors) for name in evaluated[:MAX_CHARTS]],
         more_scores=len(evaluated[MAX_CHARTS:]),
-        sites=evaluations.site_table(report),
+        training=[_training(plotted, name, colors) for name in training_names(report)],
+        marked=MARKED,
         models=newest_rows(evaluations.model_table(report), PAGE_ROUNDS),
         lagging=evaluations.LAGGING,
         written=datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
-        overview=list(overview(report))[1:],
+        overview=[*overview(report), *member_warnings(report)][1:],
         which_model=WHICH_MODEL,
         curves=[_curve(plotted, rounds, name) for name in names[:MAX_CHARTS]],
         more_metrics=len(names[MAX_CHARTS:]),
@@ -157,7 +163,7 @@ def series_page(report: SeriesReport, reloads: bool = False) -> str:
         more_lineage=len(lineage[:-PAGE_ROUNDS]),
         shares=shares,
         omitted_shares=ancestry.omitted_note(report, len(shares)),
-        totals=ancestry.total_table(report, ancestry.PAGE),
+        totals=first_rows(ancestry.client_table(report), ancestry.PAGE.rows),
         ancestry_notes=list(ancestry.notes(report)),
         coverage={name: _covered_members(plotted, name) for name in names[:MAX_CHARTS]},
     )
@@ -183,24 +189,59 @@ def _site_colors(report: SeriesReport) -> dict[str, str]:
         scored = (metric.sites for metric in model.metrics.values())
         for site in sorted(set(model.members).union(*scored)):
             colors.setdefault(site, charts.color(len(colors)))
+    for summary in report.rounds:
+        for site in summary.members:
+            colors.setdefault(site, charts.color(len(colors)))
     return colors
 
 
 def _scores(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Scores:
     models = [evaluation for evaluation in report.evaluations if name in evaluation.metrics]
     metrics = {evaluation.round: evaluation.metrics[name] for evaluation in models}
-    rounds = range(models[0].round, models[-1].round + 1)
-    values = [value for metric in metrics.values() for value in metric.sites.values()]
-
-    def chart(points: dict[int, float], details: dict[int, str] | None = None) -> charts.Chart:
-        extent = min(values), max(values)
-        return charts.chart(name, rounds, points, "{:.5g}".format, details, extent=extent)
-
     last = evaluations.latest(models)
     assert last is not None
     metric = metrics[last.round]
     lagging = evaluations.lagging(metric)
     order = evaluations.worst_first(metric)[:MAX_SITES]
+    texts = evaluations.site_values(last, name)
+    full = max(map(abs, metric.sites.values())) or 1
+    best = report.best if name == report.best_metric else None
+    return _by_site(name, metrics, order, lagging, colors)._replace(
+        bars=[
+            (site, texts[site], round(abs(metric.sites[site]) / full * 100, 1), site in lagging)
+            for site in order
+        ],
+        caption=f"{evaluations.model_name(report, last)}: {evaluations.describe(metric)}",
+        best=best.round - 1 if best is not None and best.evaluated else None,  # the model's number
+    )
+
+
+def _training(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Scores:
+    metrics = {one.round: one.sites[name] for one in report.rounds if name in one.sites}
+    outliers = [outlier.member for outlier in report.outliers if outlier.metric == name]
+    recent = (site for one in reversed(metrics.values()) for site in evaluations.worst_first(one))
+    order = list(dict.fromkeys([*outliers, *recent]))[: charts.COLORS]
+    medians = [median_low(metric.sites.values()) for metric in metrics.values()]
+    ceiling = MAX_HEIGHT * max(medians[0], median_low(medians))
+    return _by_site(name, metrics, order, outliers, colors, ceiling if ceiling > 0 else inf)
+
+
+def _by_site(
+    name: str,
+    metrics: Mapping[int, SiteMetric],
+    order: Sequence[str],
+    lagging: Collection[str],
+    colors: Mapping[str, str],
+    ceiling: float = inf,
+) -> Scores:
+    """Lay out the mean of a metric, and a curve for each site in ``order``, the worst first."""
+    rounds = range(min(metrics), max(metrics) + 1)
+    values = [value for metric in metrics.values() for value in metric.sites.values()]
+    extent = min(values), min(max(values), ceiling)
+
+    def chart(points: dict[int, float], details: dict[int, str] | None = None) -> charts.Chart:
+        return charts.chart(name, rounds, points, "{:.5g}".format, details, extent=extent)
+
     curves = {
         site: chart(
             {
@@ -211,9 +252,6 @@ def _scores(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Score
         )
         for site in reversed(order)  # the worst is drawn last, on top
     }
-    texts = evaluations.site_values(last, name)
-    full = max(map(abs, metric.sites.values())) or 1
-    best = report.best if name == report.best_metric else None
     mean = chart(
         {number: site_metric.mean for number, site_metric in metrics.items()},
         {
@@ -227,16 +265,11 @@ def _scores(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Score
         mean,
         placed[0],
         [
-            Curve(site, curve, label, colors[site] + (" lagging" if site in lagging else ""))
+            Curve(site, curve, label, colors.get(site, "") + " lagging" * (site in lagging))
             for (site, curve), label in zip(curves.items(), placed[1:], strict=True)
         ],
         charts.labelled_view(placed),
-        [
-            (site, texts[site], round(abs(metric.sites[site]) / full * 100, 1), site in lagging)
-            for site in order
-        ],
-        f"{evaluations.model_name(report, last)}: {evaluations.describe(metric)}",
-        best.round - 1 if best is not None and best.evaluated else None,  # the model's number
+        caption=f"values up to {max(values):.5g} are cut off" if max(values) > ceiling else "",
     )
 
 

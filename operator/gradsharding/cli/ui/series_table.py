@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from gradsharding.abbreviation import format_rounds
 from gradsharding.api.series import ALL_DISCARDED
 from gradsharding.cli.ui.evaluations import evaluation_rows
-from gradsharding.cli.ui.long_history import TERMINAL_MEMBERS
 from gradsharding.cli.ui.terminal import format_bytes, printable
 from gradsharding.planning.inputs.metrics import format_share
 from gradsharding.rounds.collection.membership import describe_members
@@ -29,7 +28,7 @@ WHICH_MODEL = (
     "A round's metrics describe the model that its clients started from and their local training, "
     "not the round's own output."
 )
-_USED = ("Used", "Stale")
+USED = ("Used", "Stale")
 WHICH_MEMBERS = "The fraction after a mean counts the members that it covers."
 
 
@@ -202,32 +201,6 @@ def round_table(report: SeriesReport) -> list[list[str]]:
     return [header, *(_row(summary, names, summary.round == best) for summary in report.rounds)]
 
 
-def member_table(report: SeriesReport) -> list[list[str]]:
-    """Return a header and a row for each current or former member, or nothing without members."""
-    statuses: dict[str, dict[int, str]] = {name: {} for name in asked_members(report)}
-    staleness: dict[str, list[int]] = {}
-    for summary in report.rounds:
-        for name in summary.members if summary.state != "Open" else ():
-            statuses.setdefault(name, {})[summary.round] = display_status(summary, name)
-        for name, late in summary.late_updates.items():
-            staleness.setdefault(name, []).append(late.staleness)
-    rows = []
-    current = set(report.members)
-    for name, by_round in statuses.items():
-        used = [number for number, status in by_round.items() if status in _USED]
-        notes = [
-            *([] if name in current else ["removed"]),
-            *_count_stale(staleness.get(name, [])),
-            *_count_unused(by_round.values()),
-        ]
-        last = str(used[-1]) if used else "never"
-        rows.append([name, f"{len(used)}/{len(by_round)}", last, ", ".join(notes)])
-    if len(rows) > TERMINAL_MEMBERS:
-        # Members with a note come first, where a long table does not hide them.
-        rows.sort(key=lambda row: not row[-1])
-    return [["member", "rounds used", "last used", "notes"], *rows] if rows else []
-
-
 def aligned(table: list[list[str]]) -> Iterator[str]:
     """Yield the lines of a table with padded columns and escaped control characters."""
     rows = [[printable(cell) for cell in row] for row in table]
@@ -272,11 +245,12 @@ def _failure(report: SeriesReport) -> str:
 
 
 def _count_unused(statuses: Iterable[str]) -> list[str]:
-    unused = Counter(status for status in statuses if status not in _USED)
+    unused = Counter(status for status in statuses if status not in USED)
     return [f"{count} {status_words(status)}" for status, count in sorted(unused.items())]
 
 
-def _count_stale(staleness: list[int]) -> list[str]:
+def count_stale(staleness: list[int]) -> list[str]:
+    """Return a note that counts the late updates that were used, if there are any."""
     if not staleness:
         return []
     low = min(staleness)
@@ -298,7 +272,7 @@ def _row(summary: RoundSummary, names: list[str], is_best: bool) -> list[str]:
         *(f"{name} {coverage_note(summary, name)}" for name in names if name in summary.coverage),
         {"Pruned": "pruned", "Deleted": "model deleted"}.get(summary.files or "", ""),
         "its records were deleted" if summary.state == "Missing" else "",
-        *_count_stale([late.staleness for late in summary.late_updates.values()]),
+        *count_stale([late.staleness for late in summary.late_updates.values()]),
         *_count_unused(display_status(summary, client) for client in summary.clients),
         *phase_notes(summary),
         summary.message,

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from sys import intern
 from typing import Any
 
 from gradsharding.api.series import MAX, MIN, SeriesSpec
@@ -17,10 +18,11 @@ from gradsharding.store import Bucket
 
 @dataclass(frozen=True, slots=True)
 class SiteMetric:
-    """One metric of a model, across the sites that reported it.
+    """One metric of a model or a round, across the sites that reported it.
 
     Attributes:
-        mean: The mean, weighted by the sites' `num_examples`.
+        mean: The mean, weighted by the sites' `num_examples`. A round's metrics have the weights
+            of its updates, and its `(seconds)` and `(norm)` are not weighted.
         worst: The site with the worst value or, without a `mode`, the one furthest from the mean.
         sites: The value of each site, by member.
         mode: `Max` if higher is better and `Min` if lower is, according to `spec.best` or else
@@ -124,13 +126,10 @@ class StoredEvaluations:
 def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
     """Compute the mean and the worst site of each metric."""
     metrics = {}
-    goal = series.best
     for name in found.metric_names:
         summary = found.summary(name)
         assert summary is not None
-        mode = goal.mode if goal is not None and goal.metric == name else usual_mode(name)
-        sites = dict(sorted(summary.values.items()))
-        metrics[name] = SiteMetric(summary.mean, _worst(sites, summary.mean, mode), sites, mode)
+        metrics[name] = site_metric(summary.values, summary.mean, mode_of(series, name))
     return EvaluationSummary(
         round=found.number,
         model=found.model.key,
@@ -153,5 +152,15 @@ def shortfall(value: float, reference: float, mode: str | None) -> float:
     return abs(above)
 
 
-def _worst(sites: Mapping[str, float], mean: float, mode: str | None) -> str:
-    return max(sites, key=lambda name: shortfall(sites[name], mean if mode is None else 0, mode))
+def mode_of(series: SeriesSpec, name: str) -> str | None:
+    """Return the mode of a metric according to ``spec.best``, or else to its name."""
+    goal = series.best
+    return goal.mode if goal is not None and goal.metric == name else usual_mode(name)
+
+
+def site_metric(values: Mapping[str, float], mean: float, mode: str | None) -> SiteMetric:
+    """Find the worst of some sites' values."""
+    # Each record has its own copies of the names, which would take most of the memory.
+    sites = {intern(name): value for name, value in sorted(values.items())}
+    worst = max(sites, key=lambda name: shortfall(sites[name], mean if mode is None else 0, mode))
+    return SiteMetric(mean, worst, sites, mode)

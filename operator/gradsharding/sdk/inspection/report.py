@@ -12,6 +12,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.shapes import DocumentError
 from gradsharding.documents.sit_out import NOTICE_BYTES
 from gradsharding.errors import ResourceError, StoreRefused, TooManyObjects
 from gradsharding.formats.names import client_of, is_candidate
@@ -24,7 +25,9 @@ from gradsharding.rounds.results import committed_manifest, ended_manifest, mani
 from gradsharding.rounds.secure import progress
 from gradsharding.rounds.state.outcome import stored_attempts
 from gradsharding.sdk.inspection.ancestry import Ancestry, AncestryReader
-from gradsharding.sdk.inspection.evaluations import EvaluationSummary, StoredEvaluations
+from gradsharding.sdk.inspection.evaluations import EvaluationSummary, SiteMetric, StoredEvaluations
+from gradsharding.sdk.inspection.outliers import Outlier, find_outliers
+from gradsharding.sdk.inspection.site_values import MAX_UPDATES, read_site_values
 from gradsharding.sdk.series import pointer_bucket
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.round_choice import any_round
@@ -112,6 +115,10 @@ class RoundSummary:
         discarded: Whether the round succeeded, but its model no longer counts because of
             `spec.discardedRounds`.
         reason: The reason code with which `message` starts, if it is about a failure.
+        sites: Each member's value of each metric, the `(seconds)` until the runner saw its update
+            and, if the round measured it, the update's `(norm)`. Empty without members, and with
+            secure aggregation or noise.
+        warnings: The message of each of the round's warnings, by code.
     """
 
     round: int
@@ -135,6 +142,8 @@ class RoundSummary:
     secure: SecureSummary | None = None
     discarded: bool = False
     reason: str = ""
+    sites: Mapping[str, SiteMetric] = field(default_factory=dict)
+    warnings: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def used(self) -> int:
@@ -168,6 +177,7 @@ class SeriesReport:
         trial: The folder of a trial, as it was given to the command. None for any other series.
         sample: The `count` in `spec.sampling`, or None if every member trains in every round.
         evaluators: The `members` that score the models and never train.
+        outliers: The members whose values in `sites` stand out, the earliest first.
     """
 
     name: str
@@ -190,6 +200,7 @@ class SeriesReport:
     trial: str | None = None
     sample: int | None = None
     evaluators: tuple[str, ...] = ()
+    outliers: tuple[Outlier, ...] = ()
 
     @property
     def trainers(self) -> tuple[str, ...]:
@@ -218,6 +229,7 @@ def _document(report: SeriesReport, collect: Callable[[Iterable[Any]], object]) 
         "warnings": list(report.warnings),
         "members": list(report.members),
         "evaluators": list(report.evaluators),
+        "outliers": list(document["outliers"]),
         "evaluations": collect(
             asdict(scores) | {"members": list(scores.members), "missing": list(scores.missing)}
             for scores in report.evaluations
@@ -307,6 +319,9 @@ class SeriesReader:
     def _reset(self) -> None:
         series = self._series
         self._rounds: dict[int, RoundSummary] = {}
+        self._unread_sites: dict[int, str | None] = {}
+        """The model's ETag, for each round whose members' values are still to be read."""
+        self._outliers: tuple[Outlier, ...] = ()
         self._newest: int | None = None
         """The last successful round that is not discarded."""
         self._discarded = {number for back in series.restarts.history for number in back.discarded}
@@ -402,6 +417,7 @@ class SeriesReader:
             self._rounds |= {
                 summary.round: summary for summary in pool.map(self._with_stored_objects, recent)
             }
+            self._read_sites(pool, current)
             self._read_evaluations(pool)
             ancestry = self._ancestry.read(pool.map, self._newest, self._discarded)
         finally:
@@ -442,6 +458,7 @@ class SeriesReader:
             pause=pause,
             sample=None if series.sampling is None else series.sampling.count,
             evaluators=series.evaluators,
+            outliers=self._outliers,
         )
 
     def _pause(self, number: int) -> str | None:
@@ -501,6 +518,34 @@ class SeriesReader:
         except StoreRefused:
             return ()  # an observer may be denied the access prefix, which holds secrets
         return tuple(sorted(name for name in self._members if name in marks))
+
+    def _read_sites(self, pool: ThreadPoolExecutor, current: int) -> None:
+        """Add the members' values to the new rounds."""
+        unread = self._unread_sites
+        found = [summary for summary in pool.map(self._with_sites, unread) if summary.sites]
+        self._rounds |= {summary.round: summary for summary in found}
+        if found:
+            self._outliers = find_outliers(list(self._rounds.values()))
+        # The record is written at the same time as the manifest, so it can appear just after it.
+        newest = current - 1
+        is_awaited = newest in unread and not self._rounds[newest].sites
+        self._unread_sites = {newest: unread[newest]} if is_awaited else {}
+
+    def _with_sites(self, number: int) -> RoundSummary:
+        summary = self._rounds[number]
+        later_rounds = self._series.first_round + len(self._rounds) - 1 - number
+        if later_rounds * len(summary.members) > MAX_UPDATES:
+            self._warnings["old sites"] = (
+                f"the members' own metrics cover only the newest {MAX_UPDATES:,} updates"
+            )
+            return summary
+        etag = self._unread_sites[number]
+        try:
+            sites = read_site_values(self._series, self._output, number, etag, summary.metrics)
+        except (StoreRefused, DocumentError) as error:
+            self._warnings["sites"] = f"cannot read the members' metrics of round {number}: {error}"
+            return summary
+        return replace(summary, sites=sites)
 
     def _read_evaluations(self, pool: ThreadPoolExecutor) -> None:
         try:
@@ -579,6 +624,7 @@ class SeriesReader:
                 member_coverage=member_coverage(manifest),
                 started_from=manifest.base.key if manifest.base else self._model,
                 clients={intern(name): outcome for name, outcome in clients.items()},
+                warnings={code: intern(message) for code, message in manifest.warnings},
                 ended=ended,
                 seconds=_elapsed(previous.ended if previous else None, ended),
                 aggregation_seconds=_elapsed(started, ended),
@@ -597,6 +643,8 @@ class SeriesReader:
                 self._method = manifest.method
                 self._parameters = manifest.parameters
                 self._ranker.add(number, manifest)
+            if manifest.members and manifest.secure is None and "noise" not in manifest.document:
+                self._unread_sites[number] = manifest.output.etag
             self._evaluations.add(number, manifest.output.etag)
             self._ancestry.add(number, manifest, summary.started_from)
             self._add_late_updates(number, manifest)

@@ -5,8 +5,9 @@ import re
 from gradsharding.cli.ui.evaluations import model_table
 from gradsharding.cli.ui.live import view
 from gradsharding.cli.ui.long_history import first_rows
+from gradsharding.cli.ui.members import member_table
 from gradsharding.cli.ui.series_page import series_page
-from gradsharding.cli.ui.series_table import member_table, overview
+from gradsharding.cli.ui.series_table import overview
 from gradsharding.sdk import EvaluationSummary, SiteMetric
 from gradsharding.sdk.inspection.report import Participation, RoundSummary, SeriesReport
 from gradsharding.watching.watcher import Snapshot
@@ -45,7 +46,8 @@ def test_members_count_against_the_sample():
     used = {row[0]: row[1] for row in member_table(history)[1:]}
     assert used == {"site-2": "1/1", "site-10": "0/1", "site-500": "0/0"}
     assert re.findall(r"[\d,]+", dict(overview(history))["sample"]) == ["2", "1,000", "997"]
-    assert re.findall(r'<div title="(.*?)"', series_page(history)) == list(used)
+    grid = ["site-2", "site-10", "site-500"]
+    assert re.findall(r'<div title="(.*?)"', series_page(history)) == grid
     assert live_rows(history) == [["site-2", "delivered"], ["site-500", "awaited"]]
 
 

@@ -1,0 +1,203 @@
+"""Lay out the table with one row per member of a series, for the terminal and the HTML report."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from gradsharding.abbreviation import abbreviate, format_rounds
+from gradsharding.cli.ui import evaluations
+from gradsharding.cli.ui.ancestry import total_cells
+from gradsharding.cli.ui.series_table import (
+    MAX_METRIC_COLUMNS,
+    USED,
+    asked_members,
+    count_stale,
+    display_status,
+    metric_names,
+)
+from gradsharding.documents.site_values import NORM, SECONDS
+from gradsharding.formats.names import name_of
+from gradsharding.rounds.participation import ABSENT, SITTING_OUT, status_words
+from gradsharding.sdk.inspection.outliers import latest_rounds
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from gradsharding.sdk.inspection.outliers import Outlier
+    from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+
+Column = dict[str, str]
+"""The cells of one column, by member."""
+
+MARKED = "The mark ! means far from the median site. Different data can cause that, as can a fault."
+_MAX_PERIODS = 3
+_MAX_REASON = 100
+_QUOTED = re.compile(r"(?<!\w)'([^' ]+)'")
+
+
+def member_table(report: SeriesReport) -> list[list[str]]:
+    """Return a header and a row per current or former member. Those that need attention are first."""
+    attendance = _attendance(report)
+    scores = score_columns(report)
+    notes: dict[str, list[str]] = defaultdict(list)
+    for source in _NOTE_SOURCES:
+        for name, note in source(report):
+            notes[name].append(note)
+    lagging = [name for cells in scores.values() for name in cells if cells[name].endswith(" !")]
+    scorers = [name for cells in scores.values() for name in cells]
+    names = dict.fromkeys([*notes, *lagging, *attendance, *scorers])
+    if not names:
+        return []
+    names |= dict.fromkeys(report.ancestry.totals)  # earlier rounds may have had other clients
+    columns: dict[str, Column] = {"rounds used": {}, "last used": {}}
+    for name, rounds in attendance.items():
+        used = [summary.round for summary in rounds if display_status(summary, name) in USED]
+        columns["rounds used"][name] = f"{len(used)}/{len(rounds)}"
+        columns["last used"][name] = str(used[-1]) if used else "never"
+    columns["examples"], columns["share"] = total_cells(report)
+    columns |= training_columns(report)
+    columns |= {f"test {metric}": cells for metric, cells in scores.items()}
+    rows = [
+        [name, *(cells.get(name, "-") for cells in columns.values()), "; ".join(notes[name])]
+        for name in names
+    ]
+    return [["member", *columns, "notes"], *rows]
+
+
+def training_names(report: SeriesReport) -> list[str]:
+    """List the main metrics and the runner's measurements, if any member has a value of them."""
+    stored = {name for summary in report.rounds if not summary.discarded for name in summary.sites}
+    metrics = [name for name in metric_names(report) if name in stored]
+    return metrics[:MAX_METRIC_COLUMNS] + [name for name in (NORM, SECONDS) if name in stored]
+
+
+def training_columns(report: SeriesReport) -> dict[str, Column]:
+    """Format the values of each member's latest round. An older one could hide a NaN."""
+    latest = latest_rounds(report.rounds)
+    marked = {(one.member, one.metric) for one in report.outliers if one.is_current}
+    columns: dict[str, Column] = {}
+    for name in training_names(report):
+        cells = columns[_title(name)] = {}
+        for member, summary in latest.items():
+            if name in summary.sites and member in summary.sites[name].sites:
+                mark = " !" if (member, name) in marked else ""
+                cells[member] = f"{summary.sites[name].sites[member]:.5g}{mark}"
+    return columns
+
+
+def score_columns(report: SeriesReport) -> dict[str, Column]:
+    """Format each site's scores of the latest evaluated model, by metric."""
+    model = evaluations.latest(report.evaluations)
+    if model is None or evaluations.only_evaluator(report):
+        return {}
+    names = [name for name in evaluations.evaluation_names(report) if name in model.metrics]
+    return {name: evaluations.site_values(model, name) for name in names}
+
+
+def describe_outliers(outliers: Iterable[Outlier]) -> dict[str, str]:
+    """Say for each member when it stood out, such as ``since round 5 (accuracy, loss)``."""
+    periods: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for outlier in outliers:
+        period = f"in {format_rounds(range(outlier.first_round, outlier.last_round + 1))}"
+        if outlier.is_current:
+            period = f"since round {outlier.first_round}"
+        periods[outlier.member][period].append(outlier.metric.strip("()"))
+    return {
+        member: abbreviate([f"{when} ({', '.join(own[when])})" for when in own], _MAX_PERIODS)
+        for member, own in periods.items()
+    }
+
+
+def member_warnings(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Yield a (name, value) row with the latest text of each warning that the notes refer to."""
+    latest = {code: summary for summary, code, _ in _named_members(report)}
+    for code, summary in latest.items():
+        yield "warning", f"{code} in round {summary.round}: {summary.warnings[code]}"
+
+
+def _title(name: str) -> str:
+    return name.strip("()") if name in (NORM, SECONDS) else f"train {name}"
+
+
+def _attendance(report: SeriesReport) -> dict[str, list[RoundSummary]]:
+    """Map each current or former member to the ended rounds that asked for its update."""
+    rounds: dict[str, list[RoundSummary]] = {name: [] for name in asked_members(report)}
+    for summary in report.rounds:
+        for name in summary.members if summary.state != "Open" else ():
+            rounds.setdefault(name, []).append(summary)
+    return rounds
+
+
+def _named_members(report: SeriesReport) -> Iterator[tuple[RoundSummary, str, str]]:
+    """Yield a round, a warning's code, and each member whose name or key the warning quotes.
+
+    A field for the members would change the bytes of a plan, which earlier releases must reproduce.
+    """
+    for summary in report.rounds:
+        for code, message in summary.warnings.items() if not summary.discarded else ():
+            names = {name_of(text).rpartition("/")[2] for text in _QUOTED.findall(message)}
+            for name in sorted(names.intersection(summary.members)):
+                yield summary, code, name
+
+
+def _outlier_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    for name, periods in describe_outliers(report.outliers).items():
+        yield name, f"differs {periods}"
+
+
+def _warning_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    rounds: dict[tuple[str, str], list[int]] = defaultdict(list)
+    for summary, code, name in _named_members(report):
+        rounds[name, code].append(summary.round)
+    for (name, code), numbers in rounds.items():
+        yield name, f"named in warning {code} in {format_rounds(numbers)}"
+
+
+def _unused_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Count each member's unused updates by status. Those that missed most rounds are first."""
+    missed: dict[tuple[str, str], list[RoundSummary]] = defaultdict(list)
+    for name, rounds in _attendance(report).items():
+        for summary in rounds:
+            if (status := display_status(summary, name)) not in USED:
+                missed[name, status].append(summary)
+    for (name, status), rounds in sorted(missed.items(), key=lambda item: -len(item[1])):
+        yield name, f"{len(rounds)} {status_words(status)}{_latest_reason(name, status, rounds)}"
+
+
+def _latest_reason(name: str, status: str, rounds: list[RoundSummary]) -> str:
+    if status not in ("Rejected", "Excluded", "Absent", "SatOut"):  # the others explain themselves
+        return ""
+    for summary in reversed(rounds):
+        outcome = summary.clients[name]
+        if outcome.reason and outcome not in (ABSENT, SITTING_OUT):
+            rest = "..." if len(outcome.reason) > _MAX_REASON else ""
+            return f" (round {summary.round}: {outcome.reason[:_MAX_REASON]}{rest})"
+    return ""
+
+
+def _evaluation_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    model = evaluations.latest(report.evaluations)
+    if model is not None and not evaluations.only_evaluator(report):
+        yield from ((name, f"invalid evaluation: {why}") for name, why in model.invalid.items())
+        yield from ((name, "no evaluation") for name in model.missing)
+
+
+def _membership_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    current = set(report.members)
+    for name, rounds in _attendance(report).items():
+        late = [summary.late_updates[name] for summary in rounds if name in summary.late_updates]
+        yield from ((name, note) for note in count_stale([one.staleness for one in late]))
+        if name not in current:
+            yield name, "removed"
+
+
+_NOTE_SOURCES = (
+    _outlier_notes,
+    _warning_notes,
+    _unused_notes,
+    _evaluation_notes,
+    _membership_notes,
+)
+"""Each yields (member, note) pairs. Their order is also that of the rows."""

@@ -1,0 +1,33 @@
+"""The record of what each member reported in a round, and of what the runner measured.
+
+Members read manifests, so it is a separate object, for which none of them gets a URL.
+"""
+
+import json
+from collections.abc import Mapping
+
+from gradsharding.documents.keys import ROUND_STORE_SUFFIX
+from gradsharding.documents.shapes import load, number, record, text
+
+SITES_SUFFIX = f"{ROUND_STORE_SUFFIX}sites.json"
+"""Appended to the output key. Neither cleanup nor retention deletes that folder's own files."""
+
+SECONDS = "(seconds)"
+NORM = "(norm)"
+"""The runner's own measurements. No site can report them, because of ``NAME_RULE``."""
+
+Values = Mapping[str, Mapping[str, float]]
+"""Maps each name to its values by member."""
+
+_SHAPE = record({"model_etag": text, "values": record(others=record(others=number))})
+
+
+def site_values_json(model_etag: str, values: Values) -> bytes:
+    """Serialize the record of the round that wrote this model."""
+    return json.dumps({"version": 1, "model_etag": model_etag, "values": values}).encode()
+
+
+def parse_site_values(body: bytes, model_etag: str | None) -> Values:
+    """Return the values, or none if they are those of an earlier run. Raises DocumentError."""
+    document = load(body, _SHAPE)
+    return document["values"] if document["model_etag"] == model_etag else {}

@@ -1,0 +1,125 @@
+"""Find the members whose values are far from the median of their round, and since when. No I/O.
+
+Sites with different data differ too, so an outlier is not necessarily faulty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from statistics import median
+from typing import TYPE_CHECKING
+
+from gradsharding.documents.site_values import NORM, SECONDS
+from gradsharding.sdk.inspection.evaluations import shortfall
+
+if TYPE_CHECKING:
+    from gradsharding.sdk.inspection.report import RoundSummary
+
+_MIN_SITES = 3
+"""Of two sites, both are equally far from the median."""
+_METRIC_SHARE = 0.1
+_NORM_FACTOR = 3
+_SLOW_FACTOR = 2
+_SLOW_SECONDS = 2
+"""The runner may notice an update this much later than it arrived, or at twice the round's age."""
+_MEMORABLE_DISTANCE = 10
+"""An outlier that has ended is forgotten, unless its distances add up to this."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outlier:
+    """A member that was far from the median in each of its rounds within a range.
+
+    Attributes:
+        member: Its name.
+        metric: A name in `RoundSummary.sites`.
+        first_round: The first of those rounds.
+        last_round: The last of them.
+        is_current: Whether that is the member's latest round with values.
+    """
+
+    member: str
+    metric: str
+    first_round: int
+    last_round: int
+    is_current: bool
+
+
+def find_outliers(rounds: Sequence[RoundSummary]) -> tuple[Outlier, ...]:
+    """List the outliers in the rounds that count. The earliest is first: it may cause the others."""
+    counted = [summary for summary in rounds if not summary.discarded]
+    latest = latest_rounds(counted)
+    names = {name for summary in counted for name in summary.sites}
+    found = [
+        Outlier(member, name, min(streak), max(streak), max(streak) == latest[member].round)
+        for name in names
+        for member, streak in _streaks(name, counted)
+    ]
+    return tuple(sorted(found, key=lambda one: (one.first_round, one.member, one.metric)))
+
+
+def latest_rounds(rounds: Sequence[RoundSummary]) -> dict[str, RoundSummary]:
+    """Map each member to the last round that counts and has any value of it."""
+    return {
+        member: summary
+        for summary in rounds
+        if not summary.discarded
+        for metric in summary.sites.values()
+        for member in metric.sites
+    }
+
+
+def _streaks(name: str, rounds: Sequence[RoundSummary]) -> Iterator[tuple[str, dict[int, float]]]:
+    """Yield a member and its distance by round, for each unbroken run of distances above 1."""
+    streaks: dict[str, dict[int, float]] = {}
+    for number, member, distance in _distances(name, rounds):
+        if distance > 1:
+            streaks.setdefault(member, {})[number] = distance
+        elif (ended := streaks.pop(member, None)) and sum(ended.values()) >= _MEMORABLE_DISTANCE:
+            yield member, ended
+    yield from streaks.items()
+
+
+def _distances(name: str, rounds: Sequence[RoundSummary]) -> Iterator[tuple[int, str, float]]:
+    """Yield a round, a member, and its distance from the median as a multiple of the limit."""
+    medians: dict[int, float] = {}
+    scales: dict[int, float] = {}
+    largest = 0.0
+    for summary in rounds:
+        metric = summary.sites.get(name)
+        if metric is None:
+            continue
+        if len(fresh := _fresh_values(metric.sites, summary)) >= _MIN_SITES:
+            medians[summary.round] = 2 * median(value / 2 for value in fresh)  # cannot overflow
+            # A share of this round's median would mark harmless differences between losses near
+            # zero. With a share of the largest value, one diverged site would hide the others.
+            largest = max(largest, abs(medians[summary.round]))
+            scales[summary.round] = largest
+        for member, value in metric.sites.items():
+            late = summary.late_updates.get(member)
+            origin = summary.round if late is None else late.origin
+            if origin in medians:
+                distance = _distance(name, metric.mode, value, medians[origin], scales[origin])
+                yield summary.round, member, distance
+
+
+def _fresh_values(values: Mapping[str, float], summary: RoundSummary) -> list[float]:
+    return [value for member, value in values.items() if member not in summary.late_updates]
+
+
+def _distance(name: str, mode: str | None, value: float, middle: float, scale: float) -> float:
+    if name == SECONDS:
+        return _ratio(value, _SLOW_FACTOR * middle + _SLOW_SECONDS)
+    if name == NORM:
+        return _ratio(max(value, middle), min(value, middle) * _NORM_FACTOR)
+    if mode is None or scale == 0:  # such as a count of steps, or a metric that most sites lack
+        return 0.0
+    return _ratio(shortfall(value, middle, mode), _METRIC_SHARE * scale / 2)  # both are halved
+
+
+def _ratio(value: float, limit: float) -> float:
+    if limit > 0:
+        return value / limit
+    return inf if value > 0 else 0.0
