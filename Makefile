@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper bench-workers test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways distributed-minio windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways distributed-minio windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -39,9 +39,6 @@ bench: .venv/ready $(KERNELS) .venv-flower/ready .venv-nvflare/ready  ## Compare
 
 bench-paper: .venv/ready $(KERNELS)  ## Measure one model of the paper's table, resumably (ARGS="vgg16 --minio PATH")
 	$(BIN)/python -m benchmarks paper $(ARGS)
-
-bench-workers: .venv/ready  ## Time a round on one, two and three workers, on a kind cluster of its own (or CLUSTER=NAME)
-	$(ON_KIND) --workers 3 -- $(BIN)/python -m benchmarks workers $(ARGS)
 
 test: .venv/ready $(KERNELS)  ## Run the quick tests, and one real round, series and trial
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR) and not integration and not slow" $(QUICK) $(SMOKE) $(ARGS)

@@ -47,16 +47,6 @@ SUITES = {
         "How long does a site wait for the next model, beside NVFlare and Flower?",
         "30 minutes; 8 GB of disk, 10 GB of memory; needs `make nvflare flower`",
     ),
-    "flower_app": Suite(
-        "suites.flower_app.main",
-        "What does a round of one Flower app take on Flower's runtime, and on ours?",
-        "5 minutes; needs `make flower`",
-    ),
-    "next_model": Suite(
-        "suites.next_model.main",
-        "How soon after the last update do 20 distant sites hold the next adapter?",
-        "2 minutes; 3 GB of disk, 4 GB of memory",
-    ),
     "growth": Suite(
         "suites.scaling.main",
         "Does a function's memory grow with the clients or the model?",
@@ -72,35 +62,10 @@ SUITES = {
         "How much slower is a function that keeps its parts in temporary files?",
         "8 minutes; 5 GB of disk",
     ),
-    "custom_methods": Suite(
-        "suites.micro.custom_methods",
-        "What does a user's own function cost beside the built-in median?",
-        "Minutes; 7 GB of disk",
-    ),
-    "many_clients": Suite(
-        "suites.scaling.many_clients",
-        "What does a round of 10,000 clients need?",
-        "4 minutes; 3 GB of disk",
-    ),
     "shard_speedup": Suite(
         "suites.scaling.shard_speedup",
         "How much faster is a round with more shards?",
         "13 minutes, or 5 with --rate 8; 4 GB of disk",
-    ),
-    "tails": Suite(
-        "suites.tails.main",
-        "What does one bad connection cost a round or a site?",
-        "15 minutes; 5 GB of disk",
-    ),
-    "workers": Suite(
-        "suites.workers.main",
-        "How much faster is a round on more Kubernetes workers?",
-        "Minutes; `make bench-workers` creates its kind cluster and runs it",
-    ),
-    "cold_starts": Suite(
-        "suites.cold_starts.main",
-        "How long does a round on Knative take after its last upload, warm and from zero?",
-        "5 minutes; needs an idle cluster and MinIO",
     ),
     "many_series": Suite(
         "suites.many_series.main",
@@ -122,16 +87,6 @@ SUITES = {
         "How does a sampled trial compare with a plain PyTorch loop?",
         "Minutes, or 800 rounds with --accuracy; needs `make torch` and Fashion-MNIST",
     ),
-    "slow_sites": Suite(
-        "suites.slow_sites.main",
-        "Which policy for slow sites trains best?",
-        "15 minutes; 4 GB of memory",
-    ),
-    "secure_aggregation": Suite(
-        "suites.secure.main",
-        "What does secure aggregation cost, beside Flower's SecAgg+?",
-        "9 minutes; 12 GB of disk, 5 GB of memory; needs `make flower`",
-    ),
     "compressed_series": Suite(
         "suites.compression.main",
         "How many bytes does compression save, and at what loss?",
@@ -146,11 +101,6 @@ SUITES = {
         "suites.large.main",
         "How much memory and disk does a site need for a large model?",
         "Minutes; up to 43 GB of disk; needs `make nvflare torch`",
-    ),
-    "site_training": Suite(
-        "suites.sites.main",
-        "How much of the time does a loop with `Site` train?",
-        "20 minutes; 15 GB of disk; needs `make nvflare torch`",
     ),
     "average": Suite(
         "suites.averaging",

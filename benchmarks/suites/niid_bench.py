@@ -29,7 +29,7 @@ from harness.arguments import parser_for
 from harness.backend import ROOT
 from harness.results import DIRECTORY, read_json, write_json
 from suites.micro import recording
-from suites.sites.pytorch import torch_command
+from suites.pytorch import torch_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -1,1 +1,1 @@
-"""The programs that each system runs for ``whole_round`` and ``site_training``."""
+"""The programs that each system runs for ``whole_round``."""

@@ -29,7 +29,7 @@ from suites.micro.recording import add_output_option, record, save
 from suites.options.cells import CELLS, METHODS, ROUNDS, SEEDS, SITES, SPLITS, VARIANTS, Run
 from suites.options.evidence import discrepancies
 from suites.options.forking import results_of
-from suites.sites.pytorch import torch_command
+from suites.pytorch import torch_command
 
 from gradsharding.store.embedded import EmbeddedStore
 

@@ -48,7 +48,6 @@ class Deployment(contextlib.ExitStack):
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
         self._bytes_per_second = bytes_per_second
         self._logs: dict[subprocess.Popen[bytes], Path] = {}
-        self._may_finish: set[subprocess.Popen[bytes]] = set()
         self.callback(self._kill)
 
     def links(self, server: str) -> list[str]:
@@ -62,8 +61,8 @@ class Deployment(contextlib.ExitStack):
             self.relays.append(self.enter_context(link))
         return [one.endpoint for one in self.relays]
 
-    def start(self, *command: str | Path, may_finish: bool = False) -> subprocess.Popen[bytes]:
-        """Start a process, with its output in a log file. Unless it ``may_finish``, it must stay."""
+    def start(self, *command: str | Path) -> subprocess.Popen[bytes]:
+        """Start a process, with its output in a log file. It must keep running."""
         log = self.folder / f"{len(self._logs)}.log"
         with log.open("wb") as output:
             process = subprocess.Popen(
@@ -75,8 +74,6 @@ class Deployment(contextlib.ExitStack):
                 stderr=output,
             )
         self._logs[process] = log
-        if may_finish:
-            self._may_finish.add(process)
         return process
 
     def run(self, *command: str | Path) -> None:
@@ -93,7 +90,7 @@ class Deployment(contextlib.ExitStack):
         """Wait for a condition. Exits with the logs if a process ends or it takes too long."""
         limit = time.monotonic() + _PATIENCE_SECONDS
         while not is_reached():
-            has_ended = any(self._has_ended_early(process) for process in self._logs)
+            has_ended = any(process.poll() is not None for process in self._logs)
             if has_ended or time.monotonic() > limit:
                 logs = (
                     f"--- {process.args} (status {process.returncode})\n"
@@ -103,11 +100,6 @@ class Deployment(contextlib.ExitStack):
                 if not is_reached():
                     raise SystemExit("\n".join([*logs, f"Gave up waiting for {what}."]))
             time.sleep(0.02)
-
-    def _has_ended_early(self, process: subprocess.Popen[bytes]) -> bool:
-        if process in self._may_finish:
-            return bool(process.poll())
-        return process.poll() is not None
 
     def _kill(self) -> None:
         # Flower and the embedded store start new sessions, so only the environment identifies them.

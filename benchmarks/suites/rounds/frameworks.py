@@ -68,13 +68,13 @@ def start_flower(deployment: Deployment) -> None:
     for name in ("flower_app.py", "workload.py"):
         shutil.copy(PROGRAMS / name, app)
     port, *node_ports = free_ports(1 + SITES)
-    start_superlink(deployment, port)
+    _start_superlink(deployment, port)
     for site, (link, own) in enumerate(zip(_addresses(deployment, port), node_ports, strict=True)):
-        start_supernode(deployment, link, own, f"site={site}")
+        _start_supernode(deployment, link, own, f"site={site}")
     deployment.start(program("flower", "flwr"), "run", app, "here", "--stream")
 
 
-def start_superlink(deployment: Deployment, port: int) -> subprocess.Popen[bytes]:
+def _start_superlink(deployment: Deployment, port: int) -> None:
     """Start a SuperLink, which ``flwr run`` knows as ``here``, and wait until it listens."""
     home = deployment.folder / "home"
     home.mkdir()
@@ -88,17 +88,14 @@ def start_superlink(deployment: Deployment, port: int) -> subprocess.Popen[bytes
         "FLWR_DISABLE_UPDATE_CHECK": "1",
     }
     options = "--insecure", f"--port={port}", "--disable-runtime-dependency-installation"
-    superlink = deployment.start(program("flower", "flower-superlink"), *options)
+    deployment.start(program("flower", "flower-superlink"), *options)
     deployment.wait_for("the SuperLink", lambda: listens(port))
-    return superlink
 
 
-def start_supernode(
-    deployment: Deployment, superlink: str, port: int, config: str
-) -> subprocess.Popen[bytes]:
+def _start_supernode(deployment: Deployment, superlink: str, port: int, config: str) -> None:
     """Start a SuperNode, which serves its own ClientApp on ``port``."""
     options = "--insecure", f"--superlink={superlink}", f"--port={port}", f"--node-config={config}"
-    return deployment.start(program("flower", "flower-supernode"), *options)
+    deployment.start(program("flower", "flower-supernode"), *options)
 
 
 def packages(system: str) -> str:

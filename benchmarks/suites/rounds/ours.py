@@ -15,7 +15,6 @@ from minio import Minio
 from suites.rounds.deployment import HOST, PROGRAMS, cpu_seconds, free_ports, listens
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from pathlib import Path
 
     from suites.rounds.deployment import Deployment
@@ -28,18 +27,10 @@ class Series:
     """A running store, ``gradsharding run`` and one process per site.
 
     ``python`` selects the version of all three. Without ``minio``, the store is the embedded one.
-    ``site_command`` replaces ``our_site.py``, and gets the same arguments. With ``finishes``, the
-    workload's last model is the final model of the series.
     """
 
     def __init__(
-        self,
-        deployment: Deployment,
-        python: str,
-        encoding: str,
-        minio: Path | None,
-        site_command: Sequence[str | Path] = (),
-        finishes: bool = False,
+        self, deployment: Deployment, python: str, encoding: str, minio: Path | None
     ) -> None:
         self._deployment, self._workload = deployment, deployment.workload
         endpoint, *keys = self._start_minio(minio) if minio else self._start_embedded(python)
@@ -55,18 +46,16 @@ class Series:
         deployment.environment |= dict(zip(names, (endpoint, *keys), strict=True))
         initial = deployment.folder / "initial.safetensors"
         safetensors.numpy.save_file(self._workload.initial(), initial)
-        rounds = self._workload.last_round - 1 if finishes else self._workload.last_round
-        options = [f"--clients={SITES}", f"--rounds={rounds}"]
+        options = [f"--clients={SITES}", f"--rounds={self._workload.last_round}"]
         if encoding != UNCOMPRESSED:
             options.append(f"--compression={encoding}")
         command = python, "-m", "gradsharding"
         deployment.run(*command, "init", initial, f"s3://{_BUCKET}/{_PREFIX}", *options)
         initial.unlink()
-        self._coordinator = deployment.start(*command, "run", "series.yaml", may_finish=finishes)
-        site_command = site_command or (python, PROGRAMS / "our_site.py")
+        self._coordinator = deployment.start(*command, "run", "series.yaml")
         for site, link in enumerate(deployment.links(endpoint)):
             arguments = str(site), link, _BUCKET, f"{_PREFIX}latest.json"
-            deployment.start(*site_command, *arguments)
+            deployment.start(python, PROGRAMS / "our_site.py", *arguments)
 
     def server_cpu(self) -> dict[str, float]:
         """Return the CPU seconds so far of everything but the sites."""

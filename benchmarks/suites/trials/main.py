@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from harness.arguments import parser_for, positive
 from harness.backend import ROOT
 from suites.micro import recording
-from suites.sites.pytorch import torch_command
+from suites.pytorch import torch_command
 from suites.trials.memory import running_pids, tree_bytes
 
 if TYPE_CHECKING:

@@ -1,9 +1,9 @@
-"""Run the shard and client benchmarks at small sizes."""
+"""Run the benchmark of shards at small sizes."""
 
 import pytest
 from reporting import pages
 from suites.micro.recording import record
-from suites.scaling import many_clients, shard_speedup
+from suites.scaling import shard_speedup
 
 pytestmark = pytest.mark.xdist_group("benchmarks")
 
@@ -28,19 +28,7 @@ def test_page_shows_the_speedup_at_both_rates():
     assert "| 8 MB/s | Wall-clock seconds |" in page
 
 
-@pytest.mark.soak
-def test_each_process_reads_every_update_once(backend, render_run, tmp_path):
-    results = many_clients.measure(backend, 100, tmp_path)
-    assert results["update_bytes"] == 256 << 10
-    assert results["reducer"]["requests"] == 103
-    assert 100 < results["coordinator"]["requests"] < 200
-    assert "256 KiB" in render_run("many_clients", record(results, clients=100))
-
-
-@pytest.mark.parametrize(
-    ("script", "option"), [("many_clients", "--clients=10001"), ("shard_speedup", "--shards=3")]
-)
-def test_unsupported_size_is_rejected(launch, script, option):
-    status, output = launch(script, option)
+def test_unsupported_size_is_rejected(launch):
+    status, output = launch("shard_speedup", "--shards=3")
     assert status == 2
-    assert all(piece in output.splitlines()[-1] for piece in option.split("="))
+    assert "--shards" in output.splitlines()[-1]

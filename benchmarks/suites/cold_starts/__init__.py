@@ -1,1 +1,0 @@
-"""The delay that Knative's cold starts add to a round."""

@@ -1,1 +1,0 @@
-"""The example Flower app, on Flower's deployment runtime and on ours."""

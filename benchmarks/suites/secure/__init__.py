@@ -1,1 +1,0 @@
-"""Measure secure aggregation, beside Flower's SecAgg+."""

@@ -1,1 +1,0 @@
-"""Measure a training loop that takes part with ``gradsharding.training.Site``."""

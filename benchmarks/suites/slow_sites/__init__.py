@@ -1,1 +1,0 @@
-"""Train with slow sites under each policy for handling them."""

@@ -1,1 +1,0 @@
-"""Put bad connections between the product and its store."""

@@ -1,1 +1,0 @@
-"""A round on several workers of a kind cluster."""
