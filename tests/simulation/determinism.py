@@ -2,9 +2,11 @@
 
 import random
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -29,6 +31,7 @@ THREADED_MODULES = (
     "client.secure.entered_round",
     "client.secure.dropout_notice",
     "client.series.access.renewal",
+    "client.series.status_sender",
 )
 """These start threads that wait, or hold a lock during a request."""
 
@@ -40,6 +43,14 @@ REAL_CLOCKS = (time.time, time.monotonic)
 
 def _nothing(*_arguments):
     return None
+
+
+WITHOUT_THREADS = SimpleNamespace(
+    Thread=lambda **_: SimpleNamespace(start=_nothing, join=_nothing),
+    Event=threading.Event,
+    Lock=threading.Lock,
+)
+"""Stands in for ``threading``, unless the scheduler runs the product's threads."""
 
 
 @contextmanager
@@ -79,6 +90,7 @@ def deterministic(scheduler, network, folder):
         patch.setattr(ThreadPoolExecutor, "map", lambda _pool, work, items: map(work, items))
         patch.setattr(renewal, "_keep_renewing", _nothing)  # every poll renews too
         patch.setattr(Watch, "start", _nothing)
+        patch.setattr("gradsharding.client.series.status_sender.threading", WITHOUT_THREADS)
         patch.setattr(Connections, "send", staticmethod(network.send))
         patch.setattr("gradsharding.api.series.parse_round", parse_once)
         yield

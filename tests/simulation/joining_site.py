@@ -11,6 +11,7 @@ from simulation.threads import Thread
 from support.secure_kit import identity_of
 
 from gradsharding.errors import MemberRemoved, StoreError
+from gradsharding.joining.errors import TrainerCrashed
 from gradsharding.joining.events import Notice, Problem
 from gradsharding.joining.finished_update import FinishedUpdate
 from gradsharding.joining.loop import JoinLoop
@@ -28,6 +29,8 @@ class JoiningSite(Site):
         self.has_left = False
         self.extra_seconds = {}
         """By how much its training takes longer than usual, by round."""
+        self.crashes = {}
+        """The error with which its training ends once, by round. Nothing restarts the site."""
 
     def __str__(self):
         return f"the trainer of {self.name}"
@@ -69,6 +72,8 @@ class JoiningSite(Site):
                     JoinLoop(self._federation, workspace, options, self._show).run()
             except MemberRemoved:
                 self.is_removed = True
+            except TrainerCrashed as crash:
+                world.tell(str(crash))
             except StoreError as error:
                 require(False, f"join exits at {self.name}: {error}")
 
@@ -92,6 +97,8 @@ class JoiningSite(Site):
 
     def train(self, task):
         """Train as a function does, which nothing stops when its round closes."""
+        if error := self.crashes.pop(task.pointer.round, None):
+            raise TrainerCrashed(f"{self} has crashed: {error}") from error
         self._train(*self._read_model(task.workspace.model, task.pointer.model.etag))
         tensors, weight, metrics = self._trained
         if not weight:

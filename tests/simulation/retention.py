@@ -9,6 +9,8 @@ from simulation.ledger import OUTPUT, POINTER, model_key, round_of
 from simulation.ranking import evaluated_score
 from simulation.scheduler import require
 
+from gradsharding.documents.status_notice import STATUS_SUFFIX
+
 UPDATE = re.compile(r"\d+/updates/(\w+\.safetensors|\.secure/.+)")
 
 
@@ -46,7 +48,7 @@ class Retention:
         require(number is not None, f"{message}, which never expires")
         is_old = _is_old(number, set(ledger.manifests) - runner.outset.dropped, spec, key)
         require(is_old, f"{message} of a recent round")
-        if UPDATE.fullmatch(key) and "updates" in spec["retention"]:
+        if _is_sites_object(key) and "updates" in spec["retention"]:
             return  # no score depends on an update
         # Discarding changes the ranking, and the runner cannot know of it before its next step.
         if runner.outset.dropped != ledger.dropped:
@@ -66,7 +68,7 @@ class Retention:
         """Return the round that has to expire before an object is deleted, or None."""
         if scores := SCORES.fullmatch(key):
             return max(1, int(scores[1]))  # the initial model has no round of its own
-        if UPDATE.fullmatch(key):
+        if _is_sites_object(key):
             return round_of(key) + self._ledger.max_staleness
         return round_of(key) if OUTPUT.fullmatch(key) else None
 
@@ -128,7 +130,8 @@ class Retention:
             # A series without ``spec.evaluation`` does not spend requests on listing scores.
             is_unlisted = SCORES.fullmatch(key) and any("evaluation" not in old for old in specs)
             is_spared = key == model_key(number) and number in spared
-            is_excused = is_late or is_unnamed or is_unlisted or is_spared
+            is_notice = key.endswith(STATUS_SUFFIX)  # that of an absent member stays
+            is_excused = is_late or is_unnamed or is_unlisted or is_spared or is_notice
             require(is_excused, f"retention leaves {key} behind")
 
     def _spared(self, rankings):
@@ -143,10 +146,14 @@ class Retention:
         return {number for number in numbers if f"{POINTER}.evaluations/{number}.json" in objects}
 
 
+def _is_sites_object(key):
+    return UPDATE.fullmatch(key) or key.endswith(STATUS_SUFFIX)
+
+
 def _is_old(number, counted, spec, key):
     newer = [other for other in counted if number < other <= spec["rounds"]]
     kept = spec["retention"].get("rounds", math.inf)
-    if UPDATE.fullmatch(key):
+    if _is_sites_object(key):
         kept = spec["retention"].get("updates", kept)
     return len(newer) >= kept
 

@@ -91,6 +91,7 @@ class UrlSet:
         reads: The objects that the client may read.
         updates: The upload URLs of each round.
         config: The config and tokenizer files of the models.
+        status: In an invited member's set, the upload URLs of its status notices, in round order.
     """
 
     client: str
@@ -100,12 +101,13 @@ class UrlSet:
     reads: tuple[Read, ...]
     updates: tuple[UpdateUrls, ...]
     config: tuple[ConfigUrl, ...] = ()
+    status: tuple[UpdateUrls, ...] = ()
 
     def all_urls(self) -> list[str]:
         """List every URL of the set. Treat them as secrets."""
         urls = [read.url for read in self.reads]
         urls += [config.url for config in self.config]
-        for update in self.updates:
+        for update in (*self.updates, *self.status):
             urls.append(update.put)
             if (multipart := update.multipart) is not None:
                 urls += [*multipart.parts, multipart.complete, multipart.list]
@@ -116,6 +118,8 @@ class UrlSet:
         document = {"version": VERSION, **asdict(self)}
         if not self.config:
             del document["config"]
+        if not self.status:
+            del document["status"]
         for row in document["updates"]:
             if row["multipart"] is None:
                 continue
@@ -245,6 +249,7 @@ def _parse_url_set(document: dict[str, Any]) -> UrlSet:
             ConfigUrl(_text(row, "name"), _url(row, "url"))
             for row in (_rows(document, "config") if "config" in document else ())
         ),
+        status=tuple(map(_update, _rows(document, "status"))) if "status" in document else (),
     )
 
 

@@ -146,7 +146,7 @@ class RoundDriver:
             self._forecast = self.round.collection.forecast(step)
         self._fit_check.follow(self._forecast)
         if step.phase is RoundPhase.COLLECTING:
-            return replace(step, warnings=self._fit_check.warnings)
+            return replace(step, warnings=(*step.warnings, *self._fit_check.warnings))
         return step
 
     def _steer_waker(self, step: Step) -> None:

@@ -59,6 +59,9 @@ class JoinLoop:
         site = self._site
         try:
             return self._follow()
+        except BaseException as error:
+            self._federation.report_end(error)
+            raise
         finally:
             participation = self._federation.participation
             totals = events.Totals(

@@ -13,6 +13,7 @@ from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.documents.evaluation import evaluation_key
 from gradsharding.documents.invitation import UnscoredModel
 from gradsharding.documents.keys import MANIFEST_SUFFIX, PATCH_SUFFIX
+from gradsharding.documents.status_notice import status_key
 from gradsharding.documents.urls import ObjectLocation
 from gradsharding.formats.names import is_config_path
 from gradsharding.members.documents import concurrently
@@ -52,6 +53,7 @@ class Grant:
         backlog: The earlier models that an evaluator has yet to score. None for a trainer.
         max_request_bytes: The largest part that the member may send.
         completed: The keys of the current model's updates that arrived in parts.
+        status: The location of each status notice to upload, in round order.
     """
 
     reads: tuple[ObjectLocation, ...] = ()
@@ -65,6 +67,7 @@ class Grant:
     backlog: tuple[UnscoredModel, ...] | None = None
     max_request_bytes: int | None = None
     completed: frozenset[str] = frozenset()
+    status: tuple[ObjectLocation, ...] = ()
 
     @property
     def needs_parts(self) -> bool:
@@ -98,6 +101,8 @@ def member_grant(
         writes = []  # it was added after the round had started
     elif pointer.roster is not None and writes:
         published = _with_phases(published, pointer, member)
+    elif writes:
+        published = replace(published, status=_status_notices(series, pointer.round, member))
     evaluations = []
     may_score = not evaluators or member in evaluators
     if may_score and pointer.evaluation is not None and series.pointer is not None:
@@ -130,6 +135,13 @@ def member_grant(
         writes=tuple(writes),
         evaluations=tuple(evaluations),
     )
+
+
+def _status_notices(series: SeriesSpec, number: int, member: str) -> tuple[ObjectLocation, ...]:
+    """Include the next round, which is the first to miss a site that ends after its upload."""
+    numbers = range(number, min(number + 1, series.last_round) + 1)
+    locations = map(series.updates_location, numbers)
+    return tuple(ObjectLocation(bucket, status_key(prefix, member)) for bucket, prefix in locations)
 
 
 def _with_phases(grant: Grant, pointer: Pointer, member: str) -> Grant:

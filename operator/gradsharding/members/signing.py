@@ -82,6 +82,7 @@ class Signer:
         ]
         small = (*grant.evaluations, *grant.messages)
         writes += [update_urls(self.sign, None, location, None, None) for location in small]
+        status = [update_urls(self.sign, None, location, None, None) for location in grant.status]
         return UrlSet(
             client=member,
             expires=self.expires,
@@ -90,4 +91,5 @@ class Signer:
             reads=tuple(Read(location.bucket, location.key, url) for location, url in urls.items()),
             updates=tuple(writes),
             config=tuple(ConfigUrl(name, urls[location]) for name, location in grant.config),
+            status=tuple(status),
         )

@@ -33,7 +33,7 @@ class UpdatePeeks:
         self._started = 0.0
         self._unusable: Sequence[str] = ()
         self._reported: object = None
-        """The updates that the last reconciliation waited with."""
+        """The updates and status notices that the last reconciliation waited with."""
         self._reported_at = 0.0
         self._collected = Collected(0, None, (), ())
         self._seen: object = None
@@ -51,7 +51,7 @@ class UpdatePeeks:
         self._started = started
         self._unusable = unusable
         self._adopt(collected)
-        self._reported = self._seen
+        self._reported = self._news
         self._reported_at = self._context.monotonic()
         self._schedule(took=self._context.clock() - begun)
 
@@ -68,7 +68,12 @@ class UpdatePeeks:
                 return True
             self._adopt(self._collect())
         self._schedule(took=self._context.monotonic() - begun)
-        return self._seen != self._reported and (self._missing <= 0 or may_report)
+        return self._news != self._reported and (self._missing <= 0 or may_report)
+
+    @property
+    def _news(self) -> object:
+        """A comparable snapshot of all that the round's status shows."""
+        return self._seen, self._collected.attendance
 
     @property
     def _missing(self) -> float:

@@ -160,6 +160,7 @@ class Site:
         """Set by ``federate``. If it is true on rank 0, a wait raises ``Interrupted``."""
         self._entry: OpenSite | None = None
         self._exchange: Exchange | None = None
+        self._federation: Federation | None = None
         self._pace = Pace(clock)
         self._offer: Offer | None = None
         """The last global model that has arrived."""
@@ -201,6 +202,7 @@ class Site:
                 share_metrics=share_metrics,
                 allow_origins=allow_origins,
             )
+            self._federation = federation
             participant = Participant(
                 federation,
                 is_secure=is_secure,
@@ -561,6 +563,9 @@ class Site:
         if self._entry is not None:
             self._entry.remove()
         try:
+            # This comes first, because torchrun ends all ranks as soon as one has exited.
+            if self._federation is not None:
+                self._federation.report_end(error)
             self._ranks.close(error)
         finally:
             if self._exchange is not None:

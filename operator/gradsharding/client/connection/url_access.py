@@ -35,7 +35,8 @@ class UrlIndex:
     def __init__(self, urls: UrlSet) -> None:
         self.urls = urls
         self.reads = {(read.bucket, read.key): read.url for read in urls.reads}
-        self.updates = {(update.bucket, update.key): update for update in urls.updates}
+        writes = (*urls.updates, *urls.status)
+        self.updates = {(update.bucket, update.key): update for update in writes}
         self.model_folders = {
             (read.bucket, read.key[: read.key.rfind("/") + 1])
             for read in urls.reads

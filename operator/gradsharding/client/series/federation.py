@@ -168,8 +168,20 @@ class Federation:
         the store raise ValueError. Closing twice is harmless.
         """
         self._reader.close()
+        self._current.status.cancel()
         self._current.transfer.close()
         self._access.close()
+
+    def report_end(self, error: BaseException | None = None) -> None:
+        """Tell the coordinator that this site is about to exit. It takes at most 2 s, and never fails.
+
+        Only a fixed code is sent, such as ``out of memory``, and only with an invitation. A secure
+        site sends nothing, nor does one that sets ``GRADSHARDING_NO_STATUS``.
+
+        Args:
+            error: The exception that ends the site. Without one, the code is ``stopped``.
+        """
+        self._current.status.end(error)
 
     @property
     def assignment(self) -> Assignment | None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from gradsharding.abbreviation import format_bytes
 from gradsharding.api.pointer import Model
+from gradsharding.documents.status_notice import SiteState
 from gradsharding.joining.command.environment import trainer_environment
 from gradsharding.joining.command.process import describe_status, run_trainer
 from gradsharding.joining.command.run_files import RunFiles, TrainingFiles
@@ -17,6 +18,9 @@ from gradsharding.joining.events import Problem
 from gradsharding.joining.finished_update import FinishedUpdate
 from gradsharding.joining.trainer import NoUpdate, Scores, Task
 from gradsharding.model_files.file_errors import retry_if_stale
+
+_KILLED = (-9, 128 + 9)
+"""The status after SIGKILL, also as a shell reports it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +44,14 @@ class CommandTrainer:
         if status:
             outcome = describe_status(status)
             hint = _lack_of_space(task.workspace.folder, task.pointer.model)
-            raise TrainerCrashed(
+            crash = TrainerCrashed(
                 f"the trainer exited with {outcome} in round {task.pointer.round}{hint}"
             )
+            if status in _KILLED:
+                crash.state = SiteState.KILLED
+            elif hint:
+                crash.state = SiteState.DISK_FULL
+            raise crash
         return _collect(task, files)
 
 

@@ -1,5 +1,6 @@
 """Describe a round that is waiting for updates. No I/O."""
 
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from gradsharding.api.sections import UpdatesSpec
@@ -12,6 +13,7 @@ from gradsharding.rounds.collection.membership import (
     describe_members,
     too_few_members,
 )
+from gradsharding.rounds.collection.status_notices import describe_notices
 from gradsharding.rounds.state.rejections import MAX_CAUSE_CHARACTERS, RejectedUpdate
 from gradsharding.rounds.state.step import Counts, RoundPhase, Step
 
@@ -19,7 +21,7 @@ from gradsharding.rounds.state.step import Counts, RoundPhase, Step
 def waiting_step(
     limits: UpdatesSpec, collected: Collected, awaited: list[str], until: float, delay: float
 ) -> Step:
-    """Build the step of a round without a quorum. Its message changes only with the updates.
+    """Build the step of a round without a quorum. Its message changes only with the listing.
 
     ``awaited`` has the keys of updates that must be replaced, and ``until`` is the deadline.
     """
@@ -43,6 +45,9 @@ def waiting_step(
         message += f", {sitting_out} sitting out"
     if names:
         message += f"; waiting for {describe_members(names)}"
+    reported = attendance.reported if attendance else {}
+    if reported:
+        message += f"; last reported: {describe_notices(reported)}"
     if shortage:
         message += f"; {shortage}"
     # Show the end time: a countdown would change the status on every reconciliation.
@@ -89,9 +94,12 @@ def member_rejections(collected: Collected) -> tuple[RejectedUpdate, ...]:
 
 
 def listing_state(collected: Collected) -> object:
-    """Return a comparable snapshot of the listing, to detect changes."""
+    """Return a comparable snapshot of the updates, to detect changes."""
     accepted = [(found.update.key, found.update.etag) for found in collected.accepted]
-    return accepted, [(found.key, found.etag) for found in collected.rejected], collected.attendance
+    rejected = [(found.key, found.etag) for found in collected.rejected]
+    # A status notice must not make the round poll more quickly, as an update does.
+    attendance = collected.attendance and replace(collected.attendance, reported={})
+    return accepted, rejected, attendance
 
 
 def _first_rejection(collected: Collected) -> str:

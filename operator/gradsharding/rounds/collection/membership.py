@@ -1,6 +1,6 @@
 """Apply a list of members to a round's updates: whose count, and who has not delivered. No I/O."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -12,6 +12,8 @@ from gradsharding.formats.names import member_of
 from gradsharding.reason.rejection_code import NOT_A_MEMBER, RejectionCode
 from gradsharding.rounds.collection.candidates import Candidate
 from gradsharding.rounds.collection.collected import Attendance, Collected, Rejection, Update
+from gradsharding.rounds.collection.status_notices import find_notices
+from gradsharding.store import ObjectInfo
 
 _MAX_NAMED = 10
 
@@ -99,13 +101,15 @@ class RoundMembers:
         found = set(map(self._name, keys))
         return tuple(name for name in self.names if name not in found)
 
-    def attendance(self, collected: Collected) -> Attendance:
-        """Determine who has not delivered."""
+    def attendance(self, collected: Collected, listing: Mapping[str, ObjectInfo]) -> Attendance:
+        """Determine who has not delivered. ``listing`` has the objects of the round's own prefix."""
         accepted = [entry.update.key for entry in collected.accepted]
         absent = self.without([*accepted, *(rejection.key for rejection in collected.rejected)])
         with_notice = {self._name(notice.key) for notice in collected.notices}
         sitting_out = tuple(name for name in self.without(accepted) if name in with_notice)
-        return Attendance(self.names, self.without(collected.responses), absent, sitting_out)
+        awaited = self.without(collected.responses)
+        reported = find_notices(absent, self.prefixes[-1], listing)
+        return Attendance(self.names, awaited, absent, sitting_out, reported)
 
 
 def describe_members(names: Sequence[str]) -> str:

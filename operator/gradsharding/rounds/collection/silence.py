@@ -37,6 +37,8 @@ class Silence:
     """Whether enough sites for a quorum have responded, although not all with a usable update."""
     remedy: str = "lower minCount"
     """The edit that lets the series go on without the silent sites."""
+    ended: tuple[str, ...] = ()
+    """Those of ``names`` that have reported their end, so their route to the store works."""
 
     def blocker(self, progress: str, renewals_left: int) -> Blocker:
         """Explain a renewed deadline, given the round's usual status message."""
@@ -48,11 +50,19 @@ class Silence:
             left = f"renewals left: {renewals_left}"
             limit = f"Enough sites for a later round have responded ({left}). "
         message = (
-            f"the round keeps its updates and has a new deadline, because {who}. {limit}Check the "
-            f"sites and their route to the store. If they have left, {self.remedy}. To give the "
-            f"round up, set spec.onSilentMembers to Fail ({progress})"
+            f"the round keeps its updates and has a new deadline, because {who}. {limit}"
+            f"{self._advice()} If they have left, {self.remedy}. To give the round up, set "
+            f"spec.onSilentMembers to Fail ({progress})"
         )
         return Blocker(Reason.MEMBERS_SILENT, message)
+
+    def _advice(self) -> str:
+        if not self.ended:
+            return "Check the sites and their route to the store."
+        advice = f"Have the sites that exited started again: {describe_members(self.ended)}."
+        if len(self.ended) < len(self.names):
+            advice += " Check the others and their route to the store."
+        return advice
 
 
 def renewal_limit(spec: RoundSpec) -> int:
@@ -74,7 +84,11 @@ def find_silence(limits: UpdatesSpec, collected: Collected) -> Silence | None:
         awaited = RoundMembers(attendance.awaited, prefixes)
         names = awaited.without(answered)
         present = len(attendance.members) - len(awaited.without(finished))
-        return Silence(names, present >= limits.min_count) if len(names) >= missing else None
+        if len(names) < missing:
+            return None
+        reported = attendance.reported
+        ended = tuple(name for name in reported if reported[name].state.has_ended)
+        return Silence(names, present >= limits.min_count, ended=ended)
     responses = len(collected.accepted) + len(answered)
     if limits.max_count is None:  # any number of sites may exist, but at least minCount do
         return Silence() if responses < limits.min_count else None

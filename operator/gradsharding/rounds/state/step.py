@@ -130,7 +130,7 @@ class Step:
     rejections: tuple[RejectedUpdate, ...] | None = field(default=None, kw_only=True)
     """During collection, the members' rejected updates. None if the updates were not listed."""
     warnings: tuple[ModelWarning, ...] = field(default=(), kw_only=True)
-    """During collection, why the expected updates would not fit the functions."""
+    """During collection, which sites have ended, and why the updates would not fit the functions."""
     plan: Plan | None = None
     digest: str = ""
     missing: Mapping[int, tuple[PlannedPart, ...]] = field(default_factory=dict)

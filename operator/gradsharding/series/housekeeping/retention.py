@@ -19,13 +19,14 @@ from gradsharding.documents.config_limits import MAX_BYTES as MAX_CONFIG_BYTES
 from gradsharding.documents.evaluation import record_key
 from gradsharding.documents.keys import MANIFEST_SUFFIX, PATCH_SUFFIX, ROUND_STORE_SUFFIX
 from gradsharding.documents.manifest import Manifest, StoredObject
+from gradsharding.documents.status_notice import STATE_OF_SIZE, status_key
 from gradsharding.errors import ResourceError
 from gradsharding.evaluation.frozen import publishes_evaluations
-from gradsharding.formats.names import incomplete_reason, is_candidate, is_config_path
+from gradsharding.formats.names import incomplete_reason, is_candidate, is_config_path, member_of
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.secure.phases import FOLDER as SECURE_FOLDER
 from gradsharding.series.prefix_owner import PrefixOwners
-from gradsharding.store import Bucket
+from gradsharding.store import Bucket, ObjectInfo
 
 _log = logging.getLogger(__name__)
 
@@ -250,6 +251,7 @@ class Pruner:
         if spec.secure is not None:  # the protocol's objects expire with the updates
             messages = prefix + SECURE_FOLDER
             named |= {info.key: info.etag for info in listed if info.key.startswith(messages)}
+        named |= self._expired_notices(listed, prefix)
         expired = [
             info.key
             for info in listed
@@ -259,6 +261,17 @@ class Pruner:
             and not self._is_series_file(spec, info.key)
         ]
         return [] if expired and self._owners.is_shared(number) else expired
+
+    def _expired_notices(self, listed: list[ObjectInfo], prefix: str) -> dict[str, str]:
+        """Return the ETags of the status notices by key, apart from those that explain an absence."""
+        keys = {status_key(prefix, member.name) for member in self._series.members or ()}
+        senders = {member_of(info.key, prefix) for info in listed if _is_update(info.key)}
+        superseded = {status_key(prefix, name) for name in senders}
+        return {
+            info.key: info.etag
+            for info in listed
+            if info.key in keys and (info.key in superseded or info.size not in STATE_OF_SIZE)
+        }
 
     def _is_series_file(self, spec: RoundSpec, key: str) -> bool:
         """Return whether a key under the updates prefix has another role in the series."""

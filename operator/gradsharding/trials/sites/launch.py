@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 
+from gradsharding.documents.status_notice import OPT_OUT_VARIABLE
 from gradsharding.flower_apps.instructions import KEEPS_ARRAYS, REPLIES
 from gradsharding.flower_apps.project import SERVER_SCORES
 from gradsharding.parallel import usable_cores
@@ -51,6 +52,8 @@ def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:
     """Return the variables that differ between the sites."""
     # A pin in the user's own folder would outlast the trial, and could block a later one.
     variables = job.site_variables(name) | {"XDG_STATE_HOME": str(folder.site(name).state)}
+    # A trial reports its sites' failures itself, and a resumed one must not find old notices.
+    variables[OPT_OUT_VARIABLE] = "1"
     if job.strategy is None:
         return variables
     variables[REPLIES] = str(folder.strategy.absolute())

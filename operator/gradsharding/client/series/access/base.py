@@ -127,6 +127,10 @@ class SeriesAccess:
         """Return what the runner last said about the site's update for a round, if anything."""
         return None
 
+    def status_keys(self) -> dict[str, str]:
+        """Return the bucket of each status notice that the site may write, by key, in round order."""
+        return {}
+
     def require_open(self, pointer: Pointer) -> Pointer:
         """Return the latest pointer of this pointer's round, if an update can still count.
 

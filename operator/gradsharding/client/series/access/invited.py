@@ -115,6 +115,10 @@ class InvitedAccess(SeriesAccess):
         receipts = self._renewal.receipts
         return next((receipt for receipt in receipts if receipt.round == number), None)
 
+    def status_keys(self) -> dict[str, str]:
+        """Return those in the access document. A runner up to 0.10.0 offers none."""
+        return {notice.key: notice.bucket for notice in self._renewal.index.urls.status}
+
     def require_open(self, pointer: Pointer) -> Pointer:
         """Also raise TooLate if the runner has withdrawn the round's URLs."""
         latest = super().require_open(pointer)

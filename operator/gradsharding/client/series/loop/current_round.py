@@ -11,7 +11,9 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.client.series.assignment import Assignment, assignment_for
 from gradsharding.client.series.going_back import RestartRecord
 from gradsharding.client.series.rejections import is_about_notice, rejection_of
+from gradsharding.client.series.status_sender import StatusSender
 from gradsharding.client.series.transfers.choice import choose_transfer
+from gradsharding.documents.status_notice import SiteState
 
 if TYPE_CHECKING:
     from gradsharding.client.secure.pinned_site import PinnedSite
@@ -27,6 +29,7 @@ class CurrentRound:
         pointer: The pointer with which the site entered it, or None before the first round.
         assignment: Its description for the trainer.
         transfer: Decides what travels, as of the last ``transfer_for``.
+        status: Sends the site's status notices.
     """
 
     def __init__(
@@ -39,6 +42,7 @@ class CurrentRound:
         self.pointer: Pointer | None = None
         self.assignment: Assignment | None = None
         self.transfer = choose_transfer(setup, None, pinned)
+        self.status = StatusSender(setup.access, is_secure=pinned is not None)
         self._restart = RestartRecord(setup.access.identity, setup.state_dir)
 
     @property
@@ -71,6 +75,7 @@ class CurrentRound:
         previous = self.pointer
         self.pointer = pointer
         self._reader.begin_training()
+        self.status.announce(pointer, SiteState.STARTED)
         assignment = replace(
             assignment_for(pointer),
             deadline=federation.deadline,

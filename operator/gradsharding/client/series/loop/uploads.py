@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.series.loop.transfer_log import log_transfer
 from gradsharding.client.upload import Uploaded
+from gradsharding.documents.status_notice import SiteState
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.metrics import ranking_first
 
@@ -42,7 +43,13 @@ class UpdateSender:
         started = time.monotonic()
         assert self._current.assignment is not None
         transfer = self._current.transfer_for(pointer)
-        sent = transfer.upload(pointer, self._current.assignment, update, options)
+        status = self._current.status
+        status.announce(pointer, SiteState.UPLOADING)
+        try:
+            sent = transfer.upload(pointer, self._current.assignment, update, options)
+        finally:
+            status.cancel()
+        status.record_response()
         self._reader.schedule.record_upload()
         log_transfer(pointer, "uploaded", sent.bytes_sent, started)
         return sent
@@ -50,5 +57,6 @@ class UpdateSender:
     def sit_out(self, pointer: Pointer) -> None:
         """Tell the pointer's round not to wait for this site."""
         self._current.transfer_for(pointer).sit_out(pointer)
+        self._current.status.record_response()
         self._reader.schedule.record_upload()
         log.info("round %d: this site sits it out", pointer.round)
