@@ -35,6 +35,11 @@ from gradsharding.secure.phases import ProtocolError
 
 T = TypeVar("T")
 
+_SENT_AGAIN = (
+    "round {} no longer had the update that an earlier join uploaded, so that was sent again "
+    "without training. After changing the trainer for a new series, delete {} before joining"
+)
+
 
 class Outcome(Enum):
     """How a site's round ended."""
@@ -68,7 +73,7 @@ class SiteRound:
         self.connection = Connection(federation, options, on_event)
         """Pass its ``tell`` to ``wait``, because the client repeats a message to another callback."""
         self._preflight = preflight
-        self._record = UpdateRecord(workspace)
+        self._record = UpdateRecord(workspace, options.trainer_text)
         self._local = LocalTensors(
             workspace,
             on_event,
@@ -94,6 +99,7 @@ class SiteRound:
         if finished is not None and self._federation.rejection is None:
             # The model was downloaded and evaluated before that update was trained.
             self._on_event(events.UpdateReused(current.round, finished.path))
+            self._federation.participation.attempted_round = current.round
             return self._upload(current, finished)
         if self._preflight is not None:
             self._preflight.check_options(current)
@@ -256,6 +262,10 @@ class SiteRound:
         self._diverged_rounds.record_upload()
         self._local.confirm()
         self._record.save_etag(sent.etag)
+        if self._federation.participation.refused is not None:
+            self._record.forget()  # or a restart would take the stored update for this one
+        if update.was_stored and sent.bytes_sent:
+            self._on_event(Problem(_SENT_AGAIN.format(current.round, update.path)))
         for warning in sent.warnings:
             self._on_event(Problem(warning.message))
         self.bytes_sent += sent.bytes_sent

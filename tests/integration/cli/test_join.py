@@ -393,6 +393,36 @@ def test_restarted_join_trains_if_the_update_may_not_fit(series, change):
     assert runs(series) == 2
 
 
+@posix_only
+@pytest.mark.parametrize("is_fixed", [False, True])
+@pytest.mark.parametrize("is_new_series", [False, True])
+def test_restart_after_the_upload_tells_a_new_series_and_trainer_apart(
+    series, capsys, is_fixed, is_new_series
+):
+    trainer = series.folder / "train.py"
+    trainer.write_text("wrong")
+    script = f"test -f {trainer}"
+    series.issue(reads_updates=False)
+    interrupt(series, after_upload=True, script=script)
+    if is_new_series:
+        series.bucket.delete([update_key(1)])
+    if is_fixed:
+        trainer.write_text("fixed")
+        (series.folder / "trained").write_bytes(weights(7))
+    puts = []
+    series.bucket.store.after = lambda operation, _key: puts.append(operation == "http PUT")
+    series.on_poll((lambda: any(puts), lambda: series.commit(1, is_last=True)))
+    capsys.readouterr()
+    assert series.join(f"{COUNT_RUNS}\n{script}") == 0
+    printed = " ".join(capsys.readouterr().err.split())
+    stored = safetensors.numpy.load(series.bucket.get(update_key(1)))["w"][0]
+    is_dropped = is_fixed and not is_new_series
+    assert (runs(series), stored) == (1 + is_fixed, 7 if is_fixed and is_new_series else 9)
+    assert ("sent again without training" in printed) == (is_new_series and not is_fixed)
+    assert ("keeps that one" in printed) == is_dropped
+    assert f"used in {int(not is_dropped)} of 1 round" in printed
+
+
 def test_update_is_not_reused_in_a_secure_round(series):
     plain = Pointer.from_json(series.bucket.get(POINTER), POINTER)
     secure = replace(plain, roster="any roster")

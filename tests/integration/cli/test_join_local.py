@@ -13,7 +13,7 @@ import safetensors.numpy
 from support.memory_store import MemoryStore
 from support.secure_sites import BASE, Board
 from support.sharded_folders import save_shards
-from support.stepped_series import SteppedSeries, initial_tensors, model_key, update_key
+from support.stepped_series import SteppedSeries, initial_tensors, model_key, noise, update_key
 from support.sweeps import crossed
 
 from gradsharding.api.pointer import SeriesState, Validation
@@ -53,6 +53,10 @@ def head(number):
     return np.full(4, 10 * number, np.float32)
 
 
+def trained(number):
+    return initial_tensors() | {"w": noise(0, 1) + noise(number)}
+
+
 def options_for(folder, **changes):
     command = ["sh", "-ec", TRAINER, str(folder)]
     return replace(
@@ -83,7 +87,7 @@ class Series(SteppedSeries):
             self.prepare(number, b=head(number))
 
     def prepare(self, number, metadata=None, **tensors):
-        update = initial_tensors(number) | tensors
+        update = trained(number) | tensors
         safetensors.numpy.save_file(update, self.folder / f"trained-{number}", metadata)
 
     def publish(self, state=SeriesState.COLLECTING, **changes):
@@ -155,7 +159,7 @@ def stop():
 def test_local_values_reach_each_round_and_the_final_model(start, capsys, kind, shard_size):
     series = start(kind)
     (series.folder / "trained-2").unlink()
-    save_shards(series.folder / "trained-2", initial_tensors(2) | {"b": head(2)})
+    save_shards(series.folder / "trained-2", trained(2) | {"b": head(2)})
     series.join(until=3, shard_size=shard_size)
     series.join(shard_size=shard_size)
     models = [*map(series.seen, (1, 2, 3)), models_in(series.directory)]

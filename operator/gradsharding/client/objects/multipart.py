@@ -286,6 +286,7 @@ class MultipartUpload:
                 raise self._to.key_exists()
             self._abort(upload, self._journal(upload))
             return found.etag
+        self._to.may_be_written = True
         while True:
             try:
                 etag, code = operations.complete(

@@ -104,6 +104,7 @@ class SinglePut:
                 intended=md5,
             )
             response = self._writer.put(write, (0, target.content.size), md5)
+            target.may_be_written |= response.follows_ambiguous_attempt
             if response.status != 412:
                 break
         if response.status == 200:
@@ -127,7 +128,9 @@ class SinglePut:
             return None
         if stored is not None:
             self._damaged = None
-        raise target.key_exists()
+        error = target.key_exists()
+        error.refused_md5 = None if target.may_be_written else md5
+        raise error
 
     def _conditions(self) -> list[dict[str, str]]:
         """List the preconditions to try in turn while the store responds with 412."""

@@ -35,9 +35,11 @@ _ORIGIN = "gradsharding-origin"
 
 
 class KeyExists(StoreRefused):
-    """The key of a file or folder holds other content."""
+    """The key of a file or folder holds other content, or content that could not be compared."""
 
     has_other_origin = is_unreadable = False
+    refused_md5: str | None = None
+    """The MD5 of a single PUT, if no request of the upload can have written the key."""
 
 
 def key_exists(bucket: str, key: str, *, has_other_origin: bool, is_unreadable: bool) -> KeyExists:
@@ -85,6 +87,8 @@ class Destination:
         """Whether the key has held an upload from another machine or path."""
         self.is_unreadable = False
         """Whether the store has denied a read of the key."""
+        self.may_be_written = False
+        """Whether a request of this upload may have written the key, without a response."""
 
     def __str__(self) -> str:
         return f"{self.key!r} in bucket {self.store.bucket!r}"

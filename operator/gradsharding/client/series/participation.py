@@ -38,11 +38,15 @@ class RoundCounts:
         left_out: Rounds that received an update but did not use it.
         unknown: Rounds that received an update, and whose manifest the client could not read.
         sat_out_round: The round of the client's last notice, unless it has uploaded since.
+        attempted_round: The last round that may have stored the site's update without confirming it.
+        refused: The last upload, with its MD5 if known, if the store kept an earlier one instead.
     """
 
     def __init__(self, client: str, manifests: ManifestCache | None = None) -> None:
         self.rounds = self.used = self.left_out = self.unknown = 0
         self.sat_out_round: int | None = None
+        self.attempted_round: int | None = None
+        self.refused: SentUpdate | None = None
         self._client = client
         self._manifests = manifests or ManifestCache()
         self._contributors = 0
@@ -145,10 +149,19 @@ class RoundCounts:
                 return None
         self._pending = None
         if is_used:
-            self.used += self._is_counting
+            self._count_use(number, manifests)
             return None
         self.left_out += self._is_counting
         return not_included(name, str(reason))
+
+    def _count_use(self, number: int, manifests: list[Manifest]) -> None:
+        """Count a round that used the site's key, which may have held an earlier upload."""
+        refused = self.refused
+        etags = (used.etag for manifest in manifests for used in manifest.participants)
+        if refused is not None and refused.pointer.round == number and refused.etag not in etags:
+            self.left_out += self._is_counting
+        else:
+            self.used += self._is_counting
 
     def _count_contributors(self, manifest: Manifest) -> None:
         self._contributors = len(manifest.participants) + len(manifest.left_out)
@@ -176,7 +189,7 @@ class RoundCounts:
             return None
         self._count_contributors(manifest)
         if any(name_of(participant.key) == name for participant in manifest.participants):
-            self.used += 1
+            self._count_use(sent.round, [manifest])
             return None
         self.left_out += 1
         for entry in manifest.left_out:

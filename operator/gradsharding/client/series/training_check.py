@@ -7,11 +7,13 @@ dropout would tell the coordinator something about the site's data.
 from __future__ import annotations
 
 import math
+import zlib
 from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from gradsharding.formats import quoted
 from gradsharding.formats.precision import rounds_values
 from gradsharding.formats.tensor_roles import statistics
 from gradsharding.model_files import floats
@@ -22,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from gradsharding.api.pointer import Pointer
-    from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.series.local_update import LocalUpdate
+    from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.model_files.spans import Tensor
     from gradsharding_reducer.elements import Doubles
 
@@ -41,6 +43,25 @@ _WIDENED = (
     "error counts as training, and a server optimizer moves even frozen weights. Save them as "
     "{dtype}, which lets the site correct that error"
 )
+_DIVERGED = "in {name}, this site's update has {fault}: lower the learning rate, and check the data"
+_NOT_FINITE = "a value that is not finite, so no round can use it"
+_HUGE = "values over a million times the model's, which can ruin that model"
+_REPEATED = (
+    "this site's update repeats weights of an earlier one, although the round's model has "
+    "changed: check that the trainer loads that model, and saves its own result"
+)
+_UNRELATED = (
+    "this site's update does not resemble the round's model, and averaging unrelated weights "
+    "undoes the training: check that the trainer starts each round from that model"
+)
+_MAX_GROWTH = 1e6
+_MAX_FROM_ZERO = 1e12
+"""Zeros say nothing about a tensor's scale: a linear model may have to predict prices."""
+_MIN_CORRELATION = 0.2
+_MIN_CORRELATED_VALUES = 256
+"""Independent tensors of this size reach that correlation about once in a thousand."""
+_SCANNED_TILES = 256
+"""Divergence spreads, so a large model's upload need not wait for a pass over all its values."""
 _SAMPLED_TENSORS = 32
 _PROBED_VALUES = 16
 _MIN_ROUNDED_VALUES = 16
@@ -48,7 +69,7 @@ _MIN_ROUNDED_VALUES = 16
 
 
 def check_training(
-    update: LocalUpdate, base: Mapping[str, StoredTensor], pointer: Pointer, last_wait: LastWait
+    update: LocalUpdate, base: Mapping[str, StoredTensor], pointer: Pointer, setup: TransferSetup
 ) -> None:
     """Compare an update with ``base``, the tensors of the model that the round aggregates."""
     # A forward pass changes statistics and counters without any training.
@@ -62,8 +83,16 @@ def check_training(
         return
     is_delta = update.holds_deltas(pointer.content)
     has_base = pointer.validation is not None and pointer.validation.has_base
+    last_wait = setup.last_wait
     if _is_untrained(pairs, is_delta=is_delta):
         last_wait.warn_once(_UNTRAINED)
+    elif diverged := _diverged_tensor(pairs):
+        name, fault = diverged
+        # Encoding and masking fail on a value that is not finite, and say so themselves.
+        if fault == _HUGE or not pointer.takes_marked_deltas:
+            last_wait.warn_once(_DIVERGED.format(name=quoted(name), fault=fault))
+    elif not is_delta and (sign := _ignored_model(pairs, pointer.round, setup.checksums)):
+        last_wait.warn_once(sign)
     elif has_base and not is_delta and (dtype := _hidden_dtype(pairs)):
         last_wait.warn_once(_WIDENED.format(dtype=dtype))
 
@@ -88,6 +117,42 @@ def _changes(tensor: Tensor, original: StoredTensor, *, is_delta: bool) -> Itera
         return
     for values, start in zip(_tiles(tensor), original.tiles(), strict=True):
         yield not np.array_equal(values, floats.rounded(start, tensor.dtype))
+
+
+def _diverged_tensor(pairs: Pairs) -> tuple[str, str] | None:
+    """Return the name and fault of the first tensor with a huge value, or one that is not finite."""
+    tile_limit = math.ceil(_SCANNED_TILES / len(pairs))
+    for tensor, original in pairs:
+        for number, values in enumerate(islice(_tiles(tensor), tile_limit)):
+            largest = np.abs(values).max()
+            if largest <= _MAX_GROWTH:
+                continue
+            scale = np.abs(next(islice(original.tiles(), number, None))).max()
+            if math.isfinite(scale) and not math.isfinite(largest):
+                return original.name, _NOT_FINITE
+            if largest / _MAX_GROWTH > (scale or _MAX_FROM_ZERO / _MAX_GROWTH):
+                return original.name, _HUGE
+    return None
+
+
+def _ignored_model(pairs: Pairs, number: int, checksums: dict[int, int]) -> str | None:
+    """Describe weights that do not derive from the model of round ``number``."""
+    update_checksum = model_checksum = 0
+    correlations = []
+    for tensor, original in pairs[:: math.ceil(len(pairs) / _SAMPLED_TENSORS)]:
+        values = next(_tiles(tensor))
+        start = next(original.tiles())
+        update_checksum = zlib.crc32(values.tobytes(), update_checksum)
+        model_checksum = zlib.crc32(start.tobytes(), model_checksum)
+        with np.errstate(all="ignore"):  # constant and infinite values have no correlation
+            if values.size >= _MIN_CORRELATED_VALUES and values.std() * start.std() > 0:
+                correlations.append(np.corrcoef(values, start)[0, 1])
+    if checksums.setdefault(update_checksum, model_checksum) != model_checksum:
+        return _REPEATED
+    # In the first round, honest training can leave no trace of small initial values.
+    if number > 1 and correlations and np.median(correlations) < _MIN_CORRELATION:
+        return _UNRELATED
+    return None
 
 
 def _hidden_dtype(pairs: Pairs) -> str | None:

@@ -84,7 +84,8 @@ def test_steady_round_reads_only_the_patch_and_its_manifest(series, client, tmp_
     series.reads()
     seen = []
     done = series.download(client, config_folder=tmp_path, progress=lambda *both: seen.append(both))
-    sent = client.upload({**load(series.model), "w": noise(1)}, num_examples=1)
+    tensors = load(series.model)
+    sent = client.upload({**tensors, "w": tensors["w"] + noise(1)}, num_examples=1)
     assert (done.bytes_received, done.checked, done.config) == (size, "sha256", (CONFIG,))
     assert (seen[-1], series.messages) == ((size, size), [])
     assert max(size, sent.bytes_sent) < done.bytes / 7

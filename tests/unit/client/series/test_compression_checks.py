@@ -123,7 +123,9 @@ def take_part(series, client, values):
 
 
 def warnings_of(series):
-    return [code_and_tensor(message) for message in series.messages]
+    """Leave out the warnings about the trainer, since ``take_part`` does ignore the model."""
+    messages = [message for message in series.messages if "this site's update" not in message]
+    return [code_and_tensor(message) for message in messages]
 
 
 def test_site_that_missed_the_rounds_is_warned_from_their_patches(compressed, tmp_path):

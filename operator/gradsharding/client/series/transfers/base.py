@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -40,6 +40,7 @@ class TransferSetup:
         state_dir: The parent of the state folder, or None for the user's cache folder.
         shares_metrics: Whether a site of a secure series may send metrics, which are not masked.
         step_progress: Receives the progress of encoding, patching and masking.
+        checksums: For a sample of each update so far, that of the same values of its model.
     """
 
     access: SeriesAccess
@@ -48,6 +49,7 @@ class TransferSetup:
     state_dir: Path | None
     shares_metrics: bool
     step_progress: StepProgress
+    checksums: dict[int, int] = field(default_factory=dict)
 
     def state_folder(self) -> StateFolder:
         """Choose the site's state folder. The pointer must have been read."""

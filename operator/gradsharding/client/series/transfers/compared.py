@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from gradsharding.api.pointer import Pointer
     from gradsharding.client.objects.sending import Uploaded
-    from gradsharding.client.series.last_wait import LastWait
+    from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.client.series.transfers.delivery import Delivery
     from gradsharding.client.sources.content import Update
     from gradsharding.model_files.reading import StoredTensor
@@ -38,7 +38,7 @@ def send_compared(
     update: Update,
     base: Mapping[str, StoredTensor],
     options: dict[str, Any],
-    last_wait: LastWait,
+    setup: TransferSetup,
 ) -> Uploaded:
     """Warn if an update is untrained, restore what loading ``base`` has lost, and upload it."""
     has_base = pointer.validation is not None and pointer.validation.has_base
@@ -58,14 +58,14 @@ def send_compared(
         except UpdateError:
             # ``upload`` accepts more, such as a file of any name, and explains the rest itself.
             return delivery.send_selected(pointer, update, None, options)
-        check_training(local, base, pointer, last_wait)
+        check_training(local, base, pointer, setup)
         if has_base and not local.holds_deltas(pointer.content):
             opened = stack.enter_context(OpenFiles())
             restored = restored_weights(local, base, selection.takes, opened)
             if restored is not None:
                 if delivery.has_room_for(pointer, restored):
                     return delivery.send(pointer, restored, None, options, local.warnings)
-                last_wait.warn_once(_NO_ROOM)
+                setup.last_wait.warn_once(_NO_ROOM)
         if isinstance(update, str | os.PathLike) and needs_conversion(Path(update)):
             assert isinstance(local.weights, Path)  # send that, instead of converting again
             return delivery.send_selected(pointer, local.weights, None, options, local.warnings)

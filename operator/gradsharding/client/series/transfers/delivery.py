@@ -2,8 +2,8 @@
 
 A site with read permission asks the store. An invited site cannot read its own update, so it goes by
 its last upload, and after a restart learns from a failed precondition that the key is taken. Only
-this site writes that key, so the object there is its own. A stored update is replaced only if a
-round has rejected it, or could not use it in an earlier attempt.
+this member writes that key, but it may have done so with another update, or from another machine. A
+stored update is replaced only if a round has rejected it, or could not use it in an earlier attempt.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from gradsharding.client.objects import sending
 from gradsharding.client.objects.folder import stored_etag
 from gradsharding.client.objects.options import UploadOptions
 from gradsharding.client.objects.single_put import is_damaged
+from gradsharding.client.objects.stored import KeyExists
 from gradsharding.client.series.model_check import check_against_model, read_model_header
 from gradsharding.client.series.participation import UNREADABLE_ETAG, SentUpdate
 from gradsharding.client.series.rejections import rejection_of
@@ -25,7 +26,7 @@ from gradsharding.client.series.same_start import has_other_model
 from gradsharding.client.sources.content import MemoryContent
 from gradsharding.client.upload import Uploaded, suffix_of, upload
 from gradsharding.documents.sit_out import notice_for
-from gradsharding.errors import StoreRefused, UpdateError
+from gradsharding.errors import StoreError, StoreRefused, UpdateError
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.transfer_sizes import PART_BYTES
 from gradsharding.update_key import update_key
@@ -35,19 +36,24 @@ if TYPE_CHECKING:
 
     from gradsharding.api.pointer import Model, Pointer
     from gradsharding.client.connection.access import Access
-    from gradsharding.client.series.access.base import SeriesAccess
-    from gradsharding.client.series.participation import RoundCounts
+    from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.client.sources.content import Content, Update
     from gradsharding.errors import ModelWarning
     from gradsharding.formats import UpdateHeader
+
+_KEPT = (
+    "round {} already has an update from {}, and keeps that one. New training counts from the "
+    "next round. If this site did not send it, check that no other machine uses its invitation"
+)
 
 
 class Delivery:
     """The unmasked uploads of one site."""
 
-    def __init__(self, access: SeriesAccess, participation: RoundCounts) -> None:
-        self._access = access
-        self._participation = participation
+    def __init__(self, setup: TransferSetup) -> None:
+        self._access = setup.access
+        self._participation = setup.participation
+        self._last_wait = setup.last_wait
         self._served: Pointer | None = None
         """The last pointer under which an update of this site was found or uploaded."""
         self._last: SentUpdate | None = None
@@ -153,15 +159,31 @@ class Delivery:
         has_notice = self._participation.sat_out_round == pointer.round
         defaults = {"replace": self._replaces or is_rejected or has_notice, "owns_key": True}
         settings = defaults | options | {"check": check}
-        send = partial(upload, update, key=key, **settings)
+        refused_md5 = ""
+
+        def send(store: Access) -> Uploaded:
+            nonlocal refused_md5
+            try:
+                return upload(update, store, key=key, **settings)
+            except StoreError as error:
+                if isinstance(error, KeyExists) and error.refused_md5:
+                    refused_md5 = error.refused_md5
+                else:
+                    self._participation.attempted_round = pointer.round
+                raise
+
         try:
             sent = self._access.store_update(pointer, send, replaces=settings["replace"])
         except StoreRefused as error:
             if not (self._is_write_only and error.code == "KeyExists"):
                 raise
             sent = None
+        self._participation.refused = None
         if sent is None:
             sent = Uploaded(key, 0, UNREADABLE_ETAG, 0, tuple(found))
+            if self._participation.attempted_round != pointer.round:
+                self._participation.refused = SentUpdate(pointer, refused_md5)
+                self._last_wait.warn_once(_KEPT.format(pointer.round, self._access.client))
         elif sent.unconfirmed:
             sent = replace(sent, warnings=tuple(found))
         self._record(pointer, sent.etag)

@@ -37,7 +37,7 @@ class PlainTransfer(Transfer):
     def __init__(self, setup: TransferSetup) -> None:
         self._setup = setup
         self._access = setup.access
-        self._delivery = Delivery(setup.access, setup.participation)
+        self._delivery = Delivery(setup)
         self._downloaded: DownloadedBase | None = None
 
     def suits(self, pointer: Pointer) -> bool:
@@ -141,4 +141,4 @@ class PlainTransfer(Transfer):
         base = {} if self._downloaded is None else self._downloaded.tensors(pointer)
         if not base:
             return self._delivery.send_selected(pointer, update, None, options)
-        return send_compared(self._delivery, pointer, update, base, options, self._setup.last_wait)
+        return send_compared(self._delivery, pointer, update, base, options, self._setup)
