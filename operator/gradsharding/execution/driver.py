@@ -19,7 +19,7 @@ from math import inf
 from gradsharding.errors import GradsShardingError, ResourceError, StoreError, StoreNotWritable
 from gradsharding.execution.dispatcher import Dispatcher
 from gradsharding.execution.fit_check import FitCheck
-from gradsharding.execution.functions import function_spec, seen_by_functions, with_disk
+from gradsharding.execution.functions import CaPem, function_spec, seen_by_functions, with_disk
 from gradsharding.execution.retries import Limits, Pauses
 from gradsharding.execution.store_retries import STORE_TRIES, Sleep, retry_until_reachable
 from gradsharding.execution.task_builder import TaskBuilder
@@ -64,7 +64,7 @@ class RoundDriver:
         self,
         round_: Round,
         platform: Platform,
-        ca_pem: str | None = None,
+        ca_pem: CaPem = None,
         *,
         pauses: Pauses | None = None,
         sleep: Sleep = asyncio.sleep,
@@ -255,7 +255,7 @@ class RoundDriver:
 def make_dispatcher(
     round_: Round,
     platform: Platform,
-    ca_pem: str | None = None,
+    ca_pem: CaPem = None,
     pauses: Pauses | None = None,
     noise_secret: bytes | None = None,
     *,
@@ -292,9 +292,7 @@ def make_dispatcher(
     return Dispatcher(platform, function_of, build_task, limits)
 
 
-def _function_of(
-    context: Context, platform: Platform, ca_pem: str | None, plan: Plan
-) -> FunctionSpec:
+def _function_of(context: Context, platform: Platform, ca_pem: CaPem, plan: Plan) -> FunctionSpec:
     """Return a round's function. Waking and invoking must agree on it, since it names a Service."""
     updates = seen_by_functions(context.updates, context.spec, platform)
     output = seen_by_functions(context.output, context.spec, platform)

@@ -1,6 +1,7 @@
 """Derive what a round needs from its functions, and check a platform against it in advance."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -27,6 +28,9 @@ from gradsharding.rounds.collection.base_model import read_base_inputs
 from gradsharding.store import Bucket
 from gradsharding.threads import in_thread
 
+CaPem = str | Callable[[], str | None] | None
+"""CA certificates, or a function that reads them, since they may be rotated during a round."""
+
 CHECK_SECONDS = 15.0
 
 METHOD_CHECK_SECONDS = 60.0
@@ -44,7 +48,7 @@ def seen_by_functions(bucket: Bucket, spec: RoundSpec, platform: Platform) -> Bu
 
 
 def function_spec(
-    spec: RoundSpec, updates: Bucket, output: Bucket, ca_pem: str | None, shards: int
+    spec: RoundSpec, updates: Bucket, output: Bucket, ca_pem: CaPem, shards: int
 ) -> FunctionSpec:
     """Return the settings of a round's functions, apart from those that ``with_disk`` adds."""
     function = spec.function
@@ -54,7 +58,7 @@ def function_spec(
         max_concurrency=function.max_concurrency,
         at_once=min(shards, function.max_concurrency),
         origins=tuple(sorted({updates.origin, output.origin})),
-        ca_pem=ca_pem,
+        ca_pem=ca_pem() if callable(ca_pem) else ca_pem,
         custom=spec.aggregation.custom,
     )
 

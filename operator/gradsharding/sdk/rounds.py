@@ -7,13 +7,14 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.execution.driver import RoundDriver, Watch
-from gradsharding.execution.functions import function_spec
+from gradsharding.execution.functions import CaPem, function_spec
 from gradsharding.execution.store_retries import retry_until_reachable
 from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.platforms.base import Platform, StartsEarly
@@ -119,7 +120,7 @@ def execute_round(
             with_method_file(opened, spec, runtime),
             wait,
             observer.watch,
-            certificates(spec),
+            partial(certificates, spec),
             runtime.tuning,
             runtime.timing,
             noise_secret=noise_secret,
@@ -136,7 +137,7 @@ async def run_on_platform(
     platform: Platform,
     wait: bool,
     watch: Watch,
-    ca_pem: str | None = None,
+    ca_pem: CaPem = None,
     tuning: Tuning = DEFAULT,
     timing: Timing = DEFAULT_TIMING,
     unusable: Collection[str] = (),

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
@@ -155,7 +156,7 @@ def execute_series(
                 with_method_file(opened, spec, runtime, callbacks.notify),
                 True,
                 watch,
-                certificates(spec),
+                partial(certificates, spec),
                 runtime.tuning,
                 timing,
                 unusable,

@@ -15,9 +15,10 @@ from gradsharding.api.spec import parse_round
 from gradsharding.client import RetryPolicy, Store
 from gradsharding.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure, record_error
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
+from gradsharding.execution.functions import function_spec
 from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.reason import Reason
-from gradsharding.sdk.session.connections import open_buckets
+from gradsharding.sdk.session.connections import certificates, open_buckets
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.invocation.cancellation import Cancellation
@@ -202,3 +203,11 @@ def test_intermediate_ca_is_trusted_alone_and_its_sibling_is_not(store, site, op
         assert raised.value.code == "CertificateNotTrusted"
     with reducer_channel(store) as channel, pytest.raises(StoreFailure, match="not trusted"):
         read_as_reducer(store, channel)
+
+
+def test_reducers_get_the_bundle_as_it_is_when_they_start(store, monkeypatch):
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(store.bundle))
+    spec = parse_round(manifest())
+    bucket = S3Bucket.connect(store.endpoint, "bucket", "us-east-1", static("K", "S"))
+    store.bundle.write_text(ROOT.pem + OTHER.pem)
+    assert function_spec(spec, bucket, bucket, certificates, 1).ca_pem == ROOT.pem + OTHER.pem
