@@ -61,6 +61,7 @@ nav:
           - guides/cluster-integration.md
           - guides/backup.md
           - guides/rotate-keys.md
+          - guides/renew-certificate.md
           - guides/spot-nodes.md
       - Coordinate a federation:
           - guides/gateway.md
