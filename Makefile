@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CLUSTER :=
 ON_KIND = $(BIN)/python tests/e2e/kind/run.py $(if $(CLUSTER),--cluster $(CLUSTER))
 
-.PHONY: help demo bench bench-paper test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways distributed-minio windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
+.PHONY: help demo bench bench-paper test integration integration-slow integration-real integration-tools install-test install-test-large ceph gateways distributed-minio tls-minio windows benchmark-tests generate soak kernels kernels-sanitize kernels-arm64 docs torch torch-oldest training models jax flower flower-oldest nvflare tracking lint format lock images kind kind-demo e2e e2e-kind e2e-kind-all fuzz chaos node-test upgrade-test clean
 
 help:  ## List the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
@@ -71,6 +71,9 @@ gateways: .venv/ready $(KERNELS)  ## Run invited series through real nginx and T
 # These tests mostly wait for a server's restart.
 distributed-minio: .venv/ready $(KERNELS)  ## Run series on four MinIO servers that restart and fail (needs minio on PATH, Debian 12, micromamba and root)
 	$(BIN)/python tests/distributed_minio/run.py tests/distributed_minio -n 3 --dist worksteal $(ARGS)
+
+tls-minio: .venv/ready $(KERNELS) .venv-torch/ready  ## Run series on a MinIO with TLS, a region and a quota (needs minio on PATH)
+	TLS_MINIO_TORCH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/tls_minio $(ARGS)
 
 windows: .venv/ready $(KERNELS)  ## Run the sites' tests and a compressed series under Wine (needs Debian 12, micromamba and root; installs Wine)
 	$(BIN)/python tests/windows/run.py $(ARGS)

@@ -1,5 +1,6 @@
 """Sites from the chart gradsharding-site, under the restricted Pod Security Standard."""
 
+import io
 import json
 import os
 import time
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 import urllib3
+from support.authority import Authority
 from support.cluster import kubectl
 from support.e2e.chart_site import ChartSite
 from support.e2e.coordinator import Coordinator
@@ -18,6 +20,7 @@ from support.earlier_release import export
 from support.forward_proxy import CERTIFICATE, forward_proxy
 from support.member_scenario import MODEL, PATIENCE, STEPS
 from support.secure_kit import SERIES_ID, identity_of
+from support.tls_minio import TlsMinio
 
 from gradsharding import sdk
 from gradsharding.api.series import parse_series
@@ -246,6 +249,59 @@ def test_site_uses_its_proxy_and_needs_its_ca(runner, sites, place, proxy):
         north.release(1)
         assert_finishes(north, 1)
     assert set(gateway.requests) == {("CONNECT", endpoint.removeprefix("https://"))}
+
+
+@pytest.fixture
+def tls_minio(store, proxy, tmp_path):
+    with TlsMinio(tmp_path / "minio", address=proxy.host, keys=store.keys) as minio:
+        yield minio
+
+
+@pytest.mark.soak
+def test_series_outlasts_bad_certificates_and_a_new_ca(
+    tls_minio, own_operator, sites, place, tmp_path
+):
+    def trust(*authorities):
+        bundle = {"ca.crt": "".join(authority.pem for authority in authorities)}
+        head = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "store-ca"}}
+        place.apply(head | {"stringData": bundle})
+
+    def await_message(text):
+        north.wait_for(repr(text), lambda: text in " ".join(north.log().split()))
+
+    north = sites[0]
+    old = tls_minio.authority
+    new = Authority("new root")
+    federation = tls_minio.store.federation()
+    model = safetensors.numpy.save({"w": np.zeros(100, np.float32)})
+    tls_minio.store.minio.put_object(
+        federation.name, MODEL.format(round=0), io.BytesIO(model), len(model)
+    )
+    runner = Coordinator(place, lambda **_: own_operator, federation, tmp_path)
+    runner.store_changes = {"caSecretName": "store-ca"}
+    trust(old)
+    north.install(caSecretName="store-ca")
+    runner.apply([north.member], 2, minCount=1)
+    north.sync_secret()
+
+    # The Job fails if either the running pod or its successor counts as a crash.
+    north.wait_until_trained(1)
+    tls_minio.show(old, days=-1)
+    north.release(1)
+    await_message("certificate is not trusted: certificate has expired")
+    north.delete_pod()
+    await_message("starting again")
+    tls_minio.show(old)
+
+    north.wait_until_trained(1, 2)
+    tls_minio.show(new)
+    north.release(2)
+    await_message("certificate is not trusted: self-signed")
+    trust(old, new)
+    north.sync_secret()
+    assert_finishes(north, 2)
+    runner.wait_until_finished()
+    place.kubectl("delete", "aggseries", runner.name)
 
 
 @pytest.mark.soak

@@ -59,6 +59,8 @@ class GatedStudy:
         self.federation = store.federation()
         self.name = self.federation.name
         self.sites = {}
+        self.variables = {}
+        """Further environment variables of all processes."""
         self._stack = stack
         self._checkout = checkout or Path(__file__).parents[2]
         (folder / "train.py").write_text(_TRAINER)
@@ -69,6 +71,9 @@ class GatedStudy:
         save_file({"w": weights}, self.folder / "initial.safetensors")
         location = f"s3://{self.name}/training/ --endpoint {self.federation.endpoint}"
         self.command(f"init initial.safetensors {location} --name {self.name} {options}").succeed()
+        return self.load()
+
+    def load(self):
         return yaml.safe_load(self.file.read_text())
 
     def save(self, series):
@@ -90,6 +95,10 @@ class GatedStudy:
             self.sites[name] = self.command(f"join {access} {options}")
         return self.sites[name]
 
+    def train(self, name, script, libraries):
+        """Start a site that is a Python script, with a further folder of libraries."""
+        self.sites[name] = self._start(name, ["-c", script], {}, [libraries])
+
     def trained_rounds(self, name):
         """Return the round of each time that a site has started its trainer."""
         file = self.folder / f"{name}.trained"
@@ -105,13 +114,15 @@ class GatedStudy:
             (self.folder / f"{name}.gate-{number}").touch()
 
     def _spawn(self, arguments, keys):
-        environment = without_aws() | keys
-        environment["PYTHONPATH"] = os.pathsep.join(
-            str(self._checkout / package) for package in ("operator", "reducer_image")
-        )
-        environment["XDG_CACHE_HOME"] = str(self.folder / "cache")
         words = shlex.split(arguments)
+        return self._start(words[0], ["-m", "gradsharding", *words], keys)
+
+    def _start(self, name, arguments, keys, libraries=()):
+        environment = without_aws() | keys | self.variables
+        packages = [str(self._checkout / package) for package in ("operator", "reducer_image")]
+        environment["PYTHONPATH"] = os.pathsep.join([*packages, *libraries])
+        environment["XDG_CACHE_HOME"] = str(self.folder / "cache")
         number = len(list(self.folder.glob("*.log")))
-        log = self.folder / f"{number}-{words[0]}.log"
-        command = [sys.executable, "-m", "gradsharding", *words]
+        log = self.folder / f"{number}-{name}.log"
+        command = [sys.executable, *arguments]
         return self._stack.enter_context(Process(command, log, cwd=self.folder, env=environment))

@@ -1,0 +1,93 @@
+"""``run`` and its sites on a store with a private CA, a region, encryption and a quota."""
+
+import os
+
+import pytest
+from minio.sseconfig import Rule, SSEConfig
+from support.authority import Authority
+
+pytestmark = pytest.mark.timeout(900)
+
+_SITE = """
+import pathlib, time
+import torch
+from gradsharding.training import Site
+model = torch.nn.ParameterDict({"w": torch.zeros(256, 1024)})
+with Site(model, "west.json", state_dir="west") as site:
+    for round in site.rounds():
+        with open("west.trained", "a") as trained:
+            print(round.number, file=trained)
+        model["w"].data += 0.01
+        while not pathlib.Path(f"west.gate-{round.number}").exists():
+            time.sleep(0.05)
+        site.submit(num_examples=10)
+"""
+
+
+def begin(study, rounds, members="north,south"):
+    """Start ``run``, north with an invitation, and south with the store's keys."""
+    series = study.init(1, f"--members {members} --rounds {rounds}")
+    study.command("invite series.yaml --all").succeed()
+    runner = study.command("run series.yaml")
+    pointer = f"s3://{study.name}/{series['spec']['pointer']['key']}"
+    study.join("north")
+    study.join("south", f"{pointer} --endpoint {study.federation.endpoint} --client south")
+    return runner
+
+
+def assert_finishes(study, runner, rounds):
+    """Every site has trained each round once, and the last model has the updates of all."""
+    for number in range(1, rounds + 1):
+        study.release(number)
+    runner.succeed()
+    for name, site in study.sites.items():
+        site.succeed()
+        assert study.trained_rounds(name) == list(range(1, rounds + 1))
+    assert not runner.has_printed("skipped|overwritten")
+
+
+def test_series_outlasts_an_expiry_and_a_default_certificate(start):
+    minio, study = start()
+    runner = begin(study, 2, "north,south,west")
+    study.train("west", _SITE, os.environ["TLS_MINIO_TORCH"])
+    faults = [(minio.authority, -1, "expired"), (Authority("ingress"), 1, "self-signed")]
+    for number, (authority, days, reason) in enumerate(faults, start=1):
+        study.wait_until_training(number)
+        minio.show(authority, days)
+        study.release(number)
+        for process in (runner, *study.sites.values()):
+            process.wait_for(rf"certificate\s+is\s+not\s+trusted:[^)]*{reason}")
+        minio.show(minio.authority)
+    assert_finishes(study, runner, 2)
+
+
+def test_wrong_ca_fails_at_once(start):
+    minio, study = start()
+    study.init(1, "--members north,south --rounds 1")
+    study.command("invite series.yaml --all").succeed()
+    minio.bundle.write_text(Authority("other").pem)
+    for process in (study.command("run series.yaml"), study.join("north")):
+        assert process.child.wait(120) == 4
+        assert process.has_printed("AWS_CA_BUNDLE")
+
+
+def test_ca_is_rotated_within_a_round(start):
+    minio, study = start()
+    runner = begin(study, 2)
+    study.wait_until_training(1)
+    new = Authority("new root")
+    minio.bundle.write_text(minio.authority.pem + new.pem)
+    minio.show(new)
+    assert_finishes(study, runner, 2)
+
+
+def test_region_encryption_and_an_intermediate_ca_need_no_settings(start):
+    root = Authority("root")
+    minio, study = start(region="eu-hospital-1", authority=Authority("issuing", root))
+    minio.store.minio.set_bucket_encryption(study.name, SSEConfig(Rule.new_sse_s3_rule()))
+    assert_finishes(study, begin(study, 1), 1)
+
+    minio.show(Authority("sibling", root))
+    repeated = study.command("run series.yaml")
+    assert repeated.child.wait(120) == 4
+    assert repeated.has_printed("not trusted")
