@@ -14,6 +14,7 @@ NO_ROOM = "the round's updates have too many tensors in distinct layouts to acce
 OVERWRITTEN = "was overwritten during the round"
 OTHER_MODEL = "it describes another model"
 CHANGED_WHILE_READ = "it changed or was deleted while it was being read"
+OUTVOTED = "it has the model's own tensors and needs no change, but most updates have others"
 SAT_OUT = "its site sat the round out"
 
 _REPLACE_FLAG = "--replace"
@@ -36,6 +37,8 @@ class RejectionCode(Enum):
     """The update was replaced after planning. Its replacement is not at fault."""
     OTHER_MODEL = auto()
     """An earlier run of the round left this evaluation behind, so its site may still report."""
+    OUTVOTED = auto()
+    """The update fits the model, and lost the vote on the layout. The other sites are at fault."""
     SAT_OUT = auto()
     """The object is a site's notice that it sends no update. Nothing is at fault."""
     REPLACEABLE = auto()
@@ -49,6 +52,7 @@ _CODES = {
     CHANGED_WHILE_READ: RejectionCode.CHANGED_WHILE_READ,
     OVERWRITTEN: RejectionCode.OVERWRITTEN,
     OTHER_MODEL: RejectionCode.OTHER_MODEL,
+    OUTVOTED: RejectionCode.OUTVOTED,
     SAT_OUT: RejectionCode.SAT_OUT,
 }
 

@@ -67,6 +67,10 @@ _TRAINER_HAS_ROUNDS = (
     "Site.models() is for a member with the role Evaluator, and rounds wait for this one: loop "
     "over Site.rounds(), or ask the series' owner to change the role"
 )
+_STARTED_PER_ROUND = (
+    "--exec starts this script for one round, but Site and federate follow the whole series "
+    "themselves: run the script directly, with GRADSHARDING_INVITATION set, or with simulate --script"
+)
 _MERGES_LATE = (
     "with overlap=True, this loop merges each global model only at the end of the next round, "
     "which can ruin the accuracy: take several steps per round and call round.should_stop() after "
@@ -182,6 +186,8 @@ class Site:
 
         def connect() -> tuple[bool, list[str]]:
             is_secure = roster is not None
+            if os.environ.get("GRADSHARDING_UPDATE"):
+                tell(_STARTED_PER_ROUND)
             if urls is None and store is None:
                 raise SettingsError(
                     "no series is specified: pass the file from `gradsharding invite`, or set "
@@ -242,6 +248,12 @@ class Site:
         if self._is_closed:
             return
         self._should_interrupt = None
+        if self._offer is not None and not self._offer.is_final:
+            number = self._offer.round if self._round is None else self._round.number
+            self._tell(
+                f"this site leaves the series in round {number} of {self._offer.rounds}, and its "
+                "model is not the final global model"
+            )
         with self._ending_on_error():
             if self._is_exchanging:
                 # The last step is the wait for the next model, which is no longer needed.

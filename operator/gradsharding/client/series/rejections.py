@@ -64,6 +64,8 @@ def rejection_message(
         return None
     if pointer.roster is not None:
         remedy = "A masked update cannot be replaced."
+    elif rejection_code(cause) is RejectionCode.OUTVOTED:
+        remedy = "Tell the coordinator, so that the other sites correct theirs."
     elif pending is None:
         remedy = "The next upload replaces it."
     else:

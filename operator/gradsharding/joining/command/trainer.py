@@ -92,7 +92,7 @@ def _collect(task: Task, files: TrainingFiles) -> FinishedUpdate:
     if not written:
         raise TrainerFailed(
             f"the trainer did not write GRADSHARDING_UPDATE or {task.workspace.update} "
-            f"in round {task.pointer.round}"
+            f"in round {task.pointer.round}. If it uses Site or federate, run it without join"
         )
     if len(written) > 1:
         names = " and ".join(map(str, written))
