@@ -25,13 +25,13 @@ from support.strict_s3 import AWS, CEPH, StrictStore
 
 from gradsharding.client import Store as ClientStore
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.rounds.rules.stuck_uploads import is_stuck
 from gradsharding.store import Completion
 from gradsharding.store.checks import FACTS, Bench, Result, examine
 from gradsharding.store.checks.bench import md5
 from gradsharding.store.credentials import ambient, static
 from gradsharding.store.preflight import preflight
 from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.store.stuck_uploads import is_stuck
 from gradsharding.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
 
 ENDPOINT = os.environ.get("S3_CONTRACT_ENDPOINT")

@@ -18,11 +18,11 @@ from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding.rounds.options import RoundOptions
 from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.rules.stuck_uploads import is_stuck
 from gradsharding.rounds.state.step import Calls
 from gradsharding.rounds.wait_policy import WaitPolicy
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.store.stuck_uploads import is_stuck
 from gradsharding.verification.verify import verify
 
 MIB = 1 << 20
@@ -74,6 +74,25 @@ def test_series_finishes_although_its_sites_uploads_are_stuck(minio, study):
         key = f"{prefix.format(round=1)}{name}.safetensors"
         assert connect(minio.endpoint, study.name).stat(key)
         assert not connect(minio.endpoint_of(1), study.name).list_uploads(key)
+
+
+def test_runner_replaces_a_stuck_upload_that_no_put_can_replace(minio, study):
+    series = study.init(20, "--members north --rounds 1")
+    series["spec"]["maxRequestMiB"] = 8
+    series["spec"]["template"]["updates"]["deadlineSeconds"] = 30
+    study.save(series)
+    study.command("invite series.yaml --all").succeed()
+    minio.stop(4)
+    runner = study.command("run series.yaml")
+    site = study.join("north")
+    study.wait_until_training(1)
+    strand_uploads(minio)
+    study.release(1)
+    runner.succeed()
+    site.succeed()
+
+    assert runner.has_printed("'north' gets a new upload")
+    assert study.trained_rounds("north") == [1]
 
 
 class Interrupted(Exception):

@@ -19,6 +19,7 @@ class LostQuorum:
         self._list_uploads = bucket.list_uploads
         bucket.put_part = self._write_part
         bucket.list_uploads = self._list
+        bucket.lacks_write_quorum = lambda _key, upload: self.fails(upload)
         bucket.store.on_complete = self._complete
 
     def strand_open_uploads(self):

@@ -292,6 +292,10 @@ class MemoryBucket:
                 content, key, upload, etags, replaces=True
             )
 
+    def lacks_write_quorum(self, key: str, upload: str) -> bool:
+        with self._operation("lacks_write_quorum", key):
+            return False
+
     def _complete(
         self,
         content: Content,

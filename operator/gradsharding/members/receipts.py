@@ -16,8 +16,7 @@ would send their whole update again if they found an open upload, or fail if the
 A site whose update fits into a single PUT falls back to that if its upload has ended. The runner
 therefore spends no requests on watching such uploads, and issues receipts only for rejections.
 
-A round that aborts a stuck upload also moves its deadline, so that prompts a check of every upload.
-A round that merely waits moves it too, so those checks back off while they find nothing.
+An upload that is stuck counts as ended: see ``stuck_watch``.
 """
 
 import logging
@@ -32,10 +31,13 @@ from gradsharding.documents.invitation import Receipt
 from gradsharding.errors import StoreRefused
 from gradsharding.members.documents import Entry
 from gradsharding.members.grants import Grant
-from gradsharding.members.update_watch import WATCH_SECONDS, UpdateWatch
+from gradsharding.members.stuck_watch import StuckWatch
+from gradsharding.members.update_watch import UpdateWatch
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.store import Bucket
-from gradsharding.store.bucket import may_be_aliased, may_have_stuck_uploads
+from gradsharding.store.bucket import may_be_aliased
+from gradsharding.store.logs import outage_log
+from gradsharding.store.stuck_uploads import describe_stuck
 
 _log = logging.getLogger(__name__)
 
@@ -45,8 +47,6 @@ CHECK_SECONDS = 300.0
 Only such a check finds an upload that the store has removed. It takes up to three listings, and
 cannot serve several members, because MinIO lists uploads only by their exact key.
 """
-
-_MAX_DEADLINE_STEP_SECONDS = 900.0
 
 
 @dataclass(slots=True)
@@ -78,14 +78,6 @@ class _Finding(NamedTuple):
     """The unfinished uploads that are certainly not the one in the document."""
 
 
-class _DeadlineCheck(NamedTuple):
-    """A member's upload was open at this round's ``deadline``. Check it ``step`` seconds later."""
-
-    round: int
-    deadline: float
-    step: float
-
-
 class Receipts:
     """Follows the updates of one series. Threads may handle different members at the same time.
 
@@ -98,9 +90,7 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
-        self._deadlines: dict[str, _DeadlineCheck] = {}
-        self._ended: dict[str, str] = {}
-        """Each member's last upload that is known to have ended, whatever a listing says."""
+        self._stuck = StuckWatch(updates, clock, monotonic)
         self._started: dict[str, str] = {}
         """The last upload that this process started for each member."""
         self._has_warned = False
@@ -113,7 +103,7 @@ class Receipts:
         if pointer is None:
             return True
         rejected = self._rejected(entry, pointer, grant)
-        if self._needs_upload_for_new_deadline(entry, pointer, grant):
+        if self._must_replace_upload(entry, pointer, grant):
             return False
         has_rejections = rejected == _with_cause(entry.receipts)
         if not grant.needs_parts or not grant.writes:
@@ -133,31 +123,19 @@ class Receipts:
         self.watch.changed.difference_update(keys)
         return True
 
-    def _needs_upload_for_new_deadline(self, entry: Entry, pointer: Pointer, grant: Grant) -> bool:
+    def _must_replace_upload(self, entry: Entry, pointer: Pointer, grant: Grant) -> bool:
         location = dict(grant.writes).get(pointer.round)
-        if pointer.deadline is None or location is None or pointer.round not in entry.uploads:
+        upload = entry.uploads.get(pointer.round)
+        if location is None or upload is None or not self._stuck.is_overdue(pointer, grant):
             return False
-        last = self._deadlines.get(entry.member)
-        step = WATCH_SECONDS
-        if last is not None and last.round == pointer.round:
-            if pointer.deadline < last.deadline + last.step:
-                return False
-            with self.unless_optional(grant):
-                if self._has_lost_upload(entry, pointer, location.key):
-                    return True
-            step = min(2 * last.step, _MAX_DEADLINE_STEP_SECONDS)
-        self._deadlines[entry.member] = _DeadlineCheck(pointer.round, pointer.deadline, step)
-        return False
-
-    def _has_lost_upload(self, entry: Entry, pointer: Pointer, key: str) -> bool:
-        if not may_have_stuck_uploads(self._updates):
+        if not self._stuck.confirms(entry.member, location.key, upload):
             return False
-        upload = entry.uploads[pointer.round]
-        # Ask by ID, because a server that was down for an upload's abort still lists it.
-        if self._updates.list_parts(key, upload) is not None:
-            return False
-        self._ended[entry.member] = upload
-        return not self._list(entry, pointer, pointer.round, key, None).is_final
+        rejected = self._rejected(entry, pointer, grant).get(pointer.round)
+        if self._list(entry, pointer, pointer.round, location.key, rejected).is_final:
+            return False  # the site has sent one PUT instead
+        cause = describe_stuck(self._updates, location.key)
+        outage_log.warning("%r gets a new upload, because %s", entry.member, cause)
+        return True
 
     def next_check(self, member: str, signed: float, grant: Grant) -> float:
         """Return when to check the uploads of a document that was ``signed`` at this time."""
@@ -271,6 +249,8 @@ class Receipts:
         upload = entry.uploads.get(number)
         if upload is None or found.is_open or found.is_final:
             return found
+        if upload in self._stuck.given_up:
+            return found._replace(strays=(*found.strays, upload))
         # MinIO lists the drive of the server that responds, which may have missed the upload.
         if self._updates.list_parts(key, upload) is not None:
             return found._replace(is_open=True)
@@ -284,7 +264,7 @@ class Receipts:
         # The listing also precedes the write, so it cannot include the upload of a later document.
         upload = entry.uploads.get(number)
         is_listed, strays = self._find_upload(key, upload)
-        is_open = is_listed and upload != self._ended.get(entry.member)
+        is_open = is_listed and upload not in self._stuck.given_up
         is_new_round = entry.record.round is not None and entry.record.round < number
         has_receipt = any(receipt.round == number for receipt in entry.receipts)
         if (is_new_round or is_open) and not has_receipt and rejected is None:

@@ -140,6 +140,10 @@ class Bucket(Protocol):
         """Like ``complete_upload``, but replace any object under the key."""
         ...
 
+    def lacks_write_quorum(self, key: str, upload: str) -> bool:
+        """Return whether MinIO fails to write an upload with SlowDownWrite. Changes nothing."""
+        ...
+
     def abort_upload(self, key: str, upload: str) -> bool:
         """Abort an upload and delete its parts. Returns False if it did not exist."""
         ...
@@ -196,11 +200,6 @@ def too_many(bucket: str, prefix: str, limit: int) -> TooManyObjects:
         f"more than {limit:,} objects are under {bucket}/{prefix}: use a separate update prefix "
         "for each round, and delete old updates with a lifecycle rule"
     )
-
-
-def may_have_stuck_uploads(bucket: Bucket) -> bool:
-    """Check, without a request, whether the store may be a MinIO, which never heals an upload."""
-    return getattr(bucket, "may_be_minio", True)  # only an S3Bucket can tell
 
 
 def may_be_aliased(bucket: Bucket, key: str, upload: str, listed: Sequence[str]) -> bool:

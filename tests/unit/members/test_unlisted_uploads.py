@@ -12,7 +12,6 @@ from support.stepped_series import model_key, update_key
 from gradsharding.members.receipts import CHECK_SECONDS
 
 KEY = update_key(1, "north")
-FITS_ONE_PUT = replace(large(1).model, bytes=52 << 20)
 
 
 @pytest.fixture
@@ -70,34 +69,3 @@ def test_upload_of_an_update_that_arrived_in_parts_costs_no_abort(world, etag, a
     requests = world.record()
     keeper.announce(large(2, model=replace(large(1).model, key=model_key(1))))
     assert requests.count(("abort_upload", KEY)) == aborts
-
-
-@pytest.mark.parametrize("model", [large(1).model, FITS_ONE_PUT])
-def test_aborted_upload_is_reissued_when_the_deadline_moves(world, model):
-    pointer = large(1, model=model, deadline=world.clock.now)
-    keeper, aborted = open_round(world, pointer)
-    world.bucket.abort_upload(KEY, aborted)
-    keeper.announce(pointer)
-    assert open_uploads(world) == []
-    keeper.announce(replace(pointer, deadline=pointer.deadline + 60))
-    assert len(open_uploads(world)) == 1
-
-
-def test_aborted_upload_is_reissued_although_it_is_still_listed(world):
-    pointer = large(1, model=FITS_ONE_PUT, deadline=world.clock.now)
-    keeper, aborted = open_round(world, pointer)
-    world.bucket.abort_upload(KEY, aborted)
-    world.bucket.list_uploads = lambda _key: [aborted]
-    keeper.announce(replace(pointer, deadline=pointer.deadline + 60))
-    assert len(open_uploads(world)) == 1
-
-
-@pytest.mark.parametrize(("may_be_minio", "expected"), [(True, 7), (False, 0)])
-def test_hour_of_moving_deadlines_takes_few_checks(world, may_be_minio, expected):
-    world.bucket.may_be_minio = may_be_minio
-    pointer = large(1, model=FITS_ONE_PUT, deadline=world.clock.now)
-    keeper, _ = open_round(world, pointer)
-    requests = world.record()
-    for minute in range(1, 61):
-        keeper.announce(replace(pointer, deadline=pointer.deadline + 60 * minute))
-    assert [name for name, key in requests if key == KEY] == ["list_parts"] * expected

@@ -124,6 +124,10 @@ class Access(ABC):
         starts its own. Raises UpdateError if the update is too large.
         """
 
+    def has_write_quorum(self, key: str) -> bool | None:  # noqa: ARG002 - subclasses use it
+        """Check whether MinIO takes other writes than a failing upload's. None means unknown."""
+        return None
+
     def finest_cut(self, key: str, size: int) -> tuple[int, str | None]:
         """Like ``cut``, but with the smallest parts that are possible."""
         return self.cut(key, size, MIN_PART_BYTES)

@@ -9,7 +9,7 @@ from functools import partial
 
 from gradsharding.client.connection.access import Access
 from gradsharding.client.connection.parallel import is_cancelled
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import StoreError, StoreRefused
 from gradsharding.store.credentials import (
     Provider,
     ambient,
@@ -20,6 +20,7 @@ from gradsharding.store.credentials import (
 from gradsharding.store.endpoint import PATH, STYLES, aws_endpoint, is_aws
 from gradsharding.store.s3.multipart import MIN_PART_BYTES
 from gradsharding.store.s3.transport import REQUEST_LIFETIME, Transport
+from gradsharding.store.stuck_uploads import check_new_upload
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.gateway_limits import UploadLimits
 from gradsharding.store.wire.requests import Request, Sender
@@ -176,6 +177,16 @@ class Store(Access):
     def absence_policy(self) -> RetryPolicy:
         """The backoff for asking again if an object that should exist is reported missing."""
         return self._transport.sender.absence_policy
+
+    def has_write_quorum(self, key: str) -> bool:
+        """Check whether a new multipart upload of this key takes a part."""
+        from gradsharding.store.s3.s3_bucket import S3Bucket  # importing the client stays fast
+
+        try:
+            check_new_upload(S3Bucket(self._transport), key)
+        except StoreError:
+            return False
+        return True
 
     def presigned(
         self,

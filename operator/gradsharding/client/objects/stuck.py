@@ -8,12 +8,10 @@ cost the stored parts.
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from gradsharding.client.connection import operations
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.errors import StoreError, StoreRefused
+from gradsharding.errors import StoreRefused
+from gradsharding.store.stuck_uploads import PATIENCE_SECONDS
 from gradsharding.store.wire.error_mapping import NoWriteQuorum
 
 if TYPE_CHECKING:
@@ -21,9 +19,6 @@ if TYPE_CHECKING:
 
 STUCK = "SlowDownWrite"
 """The code of the error that ends such an upload."""
-
-_PATIENCE_SECONDS = 60.0
-"""A restarting server is usually back sooner. MinIO's Retry-After can make one failure this long."""
 
 
 class QuorumRetries:
@@ -46,13 +41,15 @@ class QuorumRetries:
         if stored_parts != self._stored_parts:
             self._stored_parts = stored_parts
             self._failures = 0
-        can_write = self._store_can_write()
+        destination = self._writer.destination
+        # A PUT is no test, because MinIO may hold it until the outage has ended.
+        can_write = destination.store.has_write_quorum(destination.key)
         if can_write is False:
             raise error
         self._failures += 1
         if self._failures == 1:
             self._first_failure = time.monotonic()
-        has_waited = time.monotonic() - self._first_failure >= _PATIENCE_SECONDS
+        has_waited = time.monotonic() - self._first_failure >= PATIENCE_SECONDS
         # Without a second failure, an outage may merely have ended just before the check.
         has_failed_again = self._failures > 1
         is_stuck = has_failed_again and (has_waited or not stored_parts)
@@ -62,30 +59,5 @@ class QuorumRetries:
             raise StoreRefused(str(error), STUCK) from None
         raise NoWriteQuorum(
             f"{error} The stored parts are kept. If other writes work, this upload is stuck: a "
-            "series replaces it after the round's deadline, and a URL file must be issued again."
+            "series replaces it once the round is overdue, but a URL file must be issued again."
         ) from None
-
-    def _store_can_write(self) -> bool | None:
-        """Return whether other writes work, or None if this site cannot find out."""
-        destination = self._writer.destination
-        if isinstance(destination.store, UrlAccess):
-            # It cannot start an upload. And MinIO may hold a PUT until the outage has ended, which
-            # would send the stored parts again.
-            return destination.store.has_write_quorum(destination.key)
-        return self._new_upload_works()
-
-    def _new_upload_works(self) -> bool:
-        store = self._writer.destination.store
-        key = self._writer.destination.key  # it selects MinIO's set of drives
-        try:
-            upload = operations.begin_upload(store, key, {})
-        except StoreError:
-            return False
-        try:
-            operations.put_part(store, key, upload, 1, operations.Payload(b"\0", 1))
-        except StoreError:
-            return False
-        finally:
-            with suppress(StoreError):
-                operations.abort(store, key, upload, until=0.0)
-        return True

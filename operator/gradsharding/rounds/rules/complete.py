@@ -14,11 +14,11 @@ from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.base_model import occupied_key
 from gradsharding.rounds.rules.context import Context, Observation, Revision, fail, state_exists
 from gradsharding.rounds.rules.revise import UPLOADS_LOST, call, given_up, revise, upload_lost
-from gradsharding.rounds.rules.stuck_uploads import check_new_upload
 from gradsharding.rounds.state.output import ExpectedOutput, expect_output, read_output
 from gradsharding.rounds.state.overlap import read_each
 from gradsharding.rounds.state.step import RoundPhase, Step
 from gradsharding.store import Completion
+from gradsharding.store.stuck_uploads import check_new_upload
 
 MAX_PART_REJECTIONS = 2
 """Rejections of parts that a revision tries to repair before its uploads are replaced."""

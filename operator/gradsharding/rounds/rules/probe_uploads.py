@@ -29,7 +29,7 @@ class ProbeUploads:
         self._may_have_leftovers = True  # an earlier process may have died during a probe
 
     @property
-    def may_abort(self) -> bool:
+    def _may_abort(self) -> bool:
         """False once the store has denied an abort. ``write`` then does nothing."""
         return self._identity() not in _denied_aborts
 
@@ -40,7 +40,7 @@ class ProbeUploads:
 
     def write(self, size: int) -> float:
         """Write and discard a part, and return the seconds that the part took."""
-        if not self.may_abort:
+        if not self._may_abort:
             return 0.0
         upload = self._bucket.create_upload(self._key)
         try:
@@ -65,7 +65,7 @@ class ProbeUploads:
             _denied_aborts.pop(identity, None)
 
     def _abort_leftovers(self) -> None:
-        if not self._may_have_leftovers or not self.may_abort:
+        if not self._may_have_leftovers or not self._may_abort:
             return
         self._may_have_leftovers = False
         with suppress(StoreError):

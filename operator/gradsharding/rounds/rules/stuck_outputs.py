@@ -4,9 +4,9 @@ from gradsharding.errors import RoundFailed
 from gradsharding.reason import Reason
 from gradsharding.rounds.rules.context import Context, Observation, Revision, decide, fail
 from gradsharding.rounds.rules.revise import UPLOADS_LOST
-from gradsharding.rounds.rules.stuck_uploads import Suspects, describe_stuck, is_stuck
 from gradsharding.rounds.state.outcome import Verdict
 from gradsharding.rounds.state.step import Step
+from gradsharding.store.stuck_uploads import PATIENCE_SECONDS, describe_stuck, is_stuck
 
 
 class StuckOutputs:
@@ -14,7 +14,8 @@ class StuckOutputs:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._suspects = Suspects(context.monotonic)
+        self._stuck: tuple[str, str] | None = None
+        self._stuck_since = 0.0
         self._finished_parts = 0
         self.cause: str | None = None
         """The status message of a waiting round, if the last test has found a stuck upload."""
@@ -26,9 +27,12 @@ class StuckOutputs:
         context = self._context
         if len(revision.state.reported) != self._finished_parts:  # the uploads have worked since
             self._finished_parts = len(revision.state.reported)
-            self._suspects.update([])
+            self._stuck = None
         stuck = self._find(observation, revision)
-        is_due = bool(self._suspects.update([stuck] if stuck else []))
+        now = context.monotonic()
+        if stuck != self._stuck:
+            self._stuck = stuck
+            self._stuck_since = now
         self.cause = None
         if stuck is None:
             return None
@@ -42,7 +46,7 @@ class StuckOutputs:
             why = RoundFailed(Reason.UPLOAD_LOST, self.cause)
             return None if may_wait else fail(context, observation, why)
         # A round that cannot wait would fail, which discards its finished shards too.
-        if is_due or not may_wait:
+        if now - self._stuck_since >= PATIENCE_SECONDS or not may_wait:
             return decide(context, observation, Verdict.NEXT, revision)
         self.cause = f"{cause}. If that lasts, the round replaces the upload"
         return None

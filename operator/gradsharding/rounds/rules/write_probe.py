@@ -16,7 +16,6 @@ from gradsharding.reason.blocker import Blocker
 from gradsharding.rounds.collection.collected import Collected
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.rules.probe_uploads import ProbeUploads
-from gradsharding.rounds.rules.stuck_updates import StuckUpdates
 from gradsharding.rounds.state.step import Step
 from gradsharding.store.wire.error_mapping import WriteFailed
 from gradsharding_reducer.task import stored_bytes
@@ -53,8 +52,6 @@ class WriteProbe:
         self._closing = inf
         """The Unix time from which a probe is the last one before the wait ends."""
         self._needs_last_probe = False
-        self._is_overdue = False
-        self._stuck_updates = StuckUpdates(context)
         self._blocker: Blocker | None = None
         # Not the output's own key: a round cannot finish before it has aborted the uploads there.
         key = f"{context.keys.folder}write-check"
@@ -104,11 +101,7 @@ class WriteProbe:
             self._updates.abort_earlier()
             size = self._update_bytes(collected) if expects_updates else _MESSAGE_BYTES
             self._probe(self._updates, size)
-            self._is_overdue |= self._context.clock() >= self._closing
-            if self._is_overdue and expects_updates and self._updates.may_abort:
-                self._stuck_updates.check(collected)
-        except (StoreNotWritable, StoreUnreachable):
-            self._stuck_updates.reset_backoff()
+        except StoreNotWritable:
             raise
         except StoreRefused:
             pass  # this process's permissions, or its gateway's limits, say nothing about the sites

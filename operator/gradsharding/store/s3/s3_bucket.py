@@ -25,12 +25,13 @@ from gradsharding.store.s3.transport import Transport
 from gradsharding.store.wire import xml as s3_xml
 from gradsharding.store.wire.absence import NO_SUCH_BUCKET, Doubt
 from gradsharding.store.wire.connections import Connections
-from gradsharding.store.wire.error_mapping import unreachable_error, without_token
+from gradsharding.store.wire.error_mapping import NoWriteQuorum, unreachable_error, without_token
 from gradsharding.store.wire.pinned_range import range_headers
 from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import UPLOAD_GONE_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
 from gradsharding.store.wire.tls import context_from_pem, following_file
+from gradsharding.transfer_sizes import PORTABLE_PARTS
 from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES, is_full
 
 if TYPE_CHECKING:
@@ -93,11 +94,6 @@ class S3Bucket:
     def clock_offset(self) -> timedelta:
         """The store's clock minus ours, as of the last response. Zero within a minute."""
         return self._transport.state.clock_offset
-
-    @property
-    def may_be_minio(self) -> bool:
-        """False once another store has identified itself."""
-        return self._transport.sender.connections.known_stores.may_be_minio
 
     @property
     def _known(self) -> KnownBucket:
@@ -367,6 +363,22 @@ class S3Bucket:
         if response.status == 200:
             return Completion.UNCLEAR
         raise response.error(self.name, action)
+
+    def lacks_write_quorum(self, key: str, upload: str) -> bool:
+        """Ask once to complete an upload with a part that it lacks, if the store may be MinIO.
+
+        MinIO checks the write quorum first. A test part could overwrite a real one.
+        """
+        if not self._transport.sender.connections.known_stores.may_be_minio:
+            return False
+        body = s3_xml.complete_request({PORTABLE_PARTS: "0" * 32})
+        action = f"test an upload of {key!r}"
+        request = Request(action, "POST", {}, body, _MAX_XML, until=0.0, idempotent=False)
+        try:
+            self._transport.send(request, key, multipart.upload_query(upload))
+        except NoWriteQuorum:
+            return True
+        return False
 
     def abort_upload(self, key: str, upload: str) -> bool:
         """Abort an upload. Returns False if the store reports it missing; SeaweedFS never does."""

@@ -1,7 +1,6 @@
 """A round replaces an upload that fails while new ones work, but keeps its parts in an outage."""
 
 import asyncio
-from contextlib import suppress
 from math import inf
 
 import pytest
@@ -26,10 +25,8 @@ from gradsharding.errors import StoreUnreachable
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.platforms.base import StoreFailed
 from gradsharding.reason import Reason
-from gradsharding.rounds.rules.stuck_uploads import PATIENCE_SECONDS
 from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.store import Completion
-from gradsharding.store.wire.error_mapping import WriteFailed
+from gradsharding.store.stuck_uploads import PATIENCE_SECONDS
 
 UPDATES = [(tensors(seed), 10) for seed in range(2)]
 
@@ -190,104 +187,13 @@ def test_deleted_round_aborts_an_upload_that_no_listing_shows(store, bucket, min
     assert store.content(bucket.name).uploads == {}
 
 
-class Overdue:
-    """A round of a series at its deadline, whose member b has stored one part."""
-
-    KEY = f"{PREFIX}b.safetensors"
-
-    def __init__(self, bucket, min_count=2):
-        upload(bucket, "a.safetensors", tensors(0))
-        self.upload = bucket.create_upload(self.KEY)
-        self._etag = bucket.put_part(self.KEY, self.upload, 1, b"part")
-        self._bucket = bucket
-        self.clock = Clock()
-        wanted = spec(members=[{"name": "a"}, {"name": "b"}], updates_minCount=min_count)
-        options = {"awaits_store": True, "keeps_deadline": True, "awaits_silent": lambda: True}
-        self.round = make_round(bucket, clock=self.clock, spec=wanted, **options)
-        self.clock.now = self.round.reconcile(Calls()).deadline
-
-    def reconcile(self, after=0):
-        self.clock.now += after
-        return self.round.reconcile(Calls())
-
-    @property
-    def has_part(self):
-        return self._bucket.list_parts(self.KEY, self.upload) == {1: [self._etag]}
-
-
-def test_overdue_round_names_and_then_aborts_a_sites_stuck_upload(store, bucket, minio):
-    overdue = Overdue(bucket)
-    minio.strand_open_uploads()
-    with pytest.raises(WriteFailed, match=overdue.KEY):
-        overdue.reconcile()
-    assert overdue.has_part
-    minio.unlisted.add(overdue.upload)
-    with pytest.raises(WriteFailed):
-        overdue.reconcile(after=PATIENCE_SECONDS)
-    assert store.content(bucket.name).uploads == {}
-    step = overdue.reconcile()
-    assert step.blocker is None
-    assert step.deadline >= overdue.clock.now + 59
-
-
-def test_upload_that_recovers_between_restarts_keeps_its_parts(bucket, minio):
-    overdue = Overdue(bucket)
-    for _ in range(3):
-        minio.strand_open_uploads()
-        with pytest.raises(WriteFailed):
-            overdue.reconcile()
-        minio.stuck.clear()
-        overdue.clock.now = overdue.reconcile(after=PATIENCE_SECONDS).deadline
-    assert overdue.has_part
-
-
-@pytest.mark.parametrize("cause", ["slow site", "outage", "outage of the key", "blocked POST"])
-def test_other_causes_cost_a_site_no_part(store, bucket, minio, cause):
-    overdue = Overdue(bucket)
-    minio.is_outage = cause == "outage"
-    if cause == "outage of the key":  # another set of drives serves the round's write check
-        create = bucket.create_upload
-
-        def create_stuck(key):
-            created = create(key)
-            minio.stuck |= {created, overdue.upload} if key == overdue.KEY else set()
-            return created
-
-        minio.strand_open_uploads()
-        bucket.create_upload = create_stuck
-    elif cause == "blocked POST":
-        store.on_complete = lambda _key, _upload: Completion.UNCLEAR
-    for _ in range(4):
-        with suppress(StoreUnreachable):
-            overdue.reconcile(after=PATIENCE_SECONDS)
-    assert overdue.has_part
-
-
-@pytest.mark.parametrize(("may_be_minio", "most"), [(True, 8), (False, 0)])
-def test_hour_of_waiting_for_a_slow_site_takes_few_tests(store, bucket, may_be_minio, most):
-    bucket.may_be_minio = may_be_minio
-    overdue = Overdue(bucket)
-    tests = []
-    store.on_complete = lambda key, _upload: tests.append(key)
-    for _ in range(60):
-        overdue.reconcile(after=60)
-    assert bool(tests) == may_be_minio
-    assert len(tests) <= most
-
-
-def test_upload_that_gets_stuck_after_hours_of_waiting_is_found(bucket, minio):
-    overdue = Overdue(bucket)
-    for _ in range(180):
-        overdue.reconcile(after=60)
-    minio.strand_open_uploads()
-    overdue.clock.now = overdue.reconcile().deadline
-    with pytest.raises(WriteFailed, match=overdue.KEY):
-        overdue.reconcile(after=900)
-
-
-def test_round_with_a_quorum_tests_no_upload(store, bucket):
-    overdue = Overdue(bucket, min_count=1)
+def test_overdue_round_makes_no_request_for_a_member(store, bucket):
+    clock = Clock()
+    wanted = spec(members=[{"name": "a"}, {"name": "b"}], updates_minCount=2)
+    round_ = make_round(bucket, clock=clock, spec=wanted, awaits_store=True, keeps_deadline=True)
+    clock.now = round_.reconcile(Calls()).deadline
     keys = []
     store.before = lambda _operation, key: keys.append(key)
-    assert overdue.reconcile().phase is RoundPhase.REDUCING
-    assert overdue.KEY not in keys
+    round_.reconcile(Calls())
+    assert round_.reconcile(Calls()).finished.reason is Reason.QUORUM_NOT_MET
+    assert f"{PREFIX}b.safetensors" not in keys

@@ -19,6 +19,7 @@ from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
 from gradsharding.store import Completion
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.store.stuck_uploads import is_stuck
 from gradsharding.store.wire import tls
 from gradsharding.store.wire.connections import clock_offset
 from gradsharding.store.wire.retry import RetryPolicy
@@ -627,3 +628,29 @@ class TestStat:
             pytest.raises(StoreUnreachable, match=r"GET.*HEAD"),
         ):
             bucket.stat("k")
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"),
+    [
+        ((503, error("SlowDownWrite")), True),
+        ((503, error("SlowDown")), False),
+        ((504, b""), False),
+        ((429, b""), False),
+        (HANG_UP, False),
+        ((400, error("InvalidPart")), False),
+    ],
+)
+def test_only_a_lost_write_quorum_shows_that_an_upload_is_stuck(response, expected):
+    begun = b"<InitiateMultipartUploadResult><UploadId>u</UploadId></InitiateMultipartUploadResult>"
+    responses = [response, (200, begun), (200, b""), (204, b""), response]
+    with scripted(*responses if expected else [response], headers=OBJECT) as bucket:
+        assert is_stuck(bucket, "k", "old") is expected
+        assert len(bucket.requests) == (5 if expected else 1)
+
+
+def test_upload_is_not_tested_on_another_store():
+    with scripted((200, b""), headers={"Server": "AmazonS3"}) as bucket:
+        bucket.put("k", b"")
+        assert not is_stuck(bucket, "k", "old")
+        assert len(bucket.requests) == 1
