@@ -24,7 +24,7 @@ RECONNECT_SECONDS = 15
 
 
 @contextmanager
-def denying(world, code, is_denied):
+def denying(world, code, is_denied, server="MinIO"):
     """Give the sites a 404 whenever ``is_denied(path)``. Yields the paths that got one."""
     denied = []
 
@@ -35,7 +35,7 @@ def denying(world, code, is_denied):
             return None
         denied.append(path)
         body = f"<Error><Code>{code}</Code></Error>".encode()
-        return Response(404, {}, body, world.store.origin)
+        return Response(404, {"Server": server}, body, world.store.origin)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(world.network, "intercept", deny)
@@ -106,6 +106,17 @@ def test_lasting_absence_ends_the_sites(start_real, kind, code, cause):
     ):
         world.settle()
     assert RECONNECT_SECONDS < time.monotonic() - deleted < 60
+
+
+def test_sites_do_not_doubt_a_deletion_from_another_store(start_real, caplog):
+    world = start_real(rounds=2, **SITES["invited"])
+    await_training(world)
+    with (
+        denying(world, "NoSuchKey", lambda _path: True, server="SeaweedFS"),
+        pytest.raises(Violation, match=r"join exits.*series was deleted"),
+    ):
+        world.settle()
+    assert "is missing" not in caplog.text
 
 
 @pytest.mark.parametrize("code", ["NoSuchKey", "NoSuchBucket"])
