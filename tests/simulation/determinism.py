@@ -80,6 +80,8 @@ def deterministic(scheduler, network, folder):
         patch.setattr("time.sleep", sleep)
         patch.setattr("random.uniform", entropy.uniform)
         patch.setattr("random.random", entropy.random)
+        # A reducer's real threads race until one gives up, so their number of retries varies.
+        patch.setattr("gradsharding_reducer.network.s3_client.random", random.Random(0))
         patch.setattr("secrets.token_hex", lambda size: entropy.randbytes(size).hex())
         # A pinned roster would otherwise outlast the world, and the next has the same invitations.
         patch.setenv("XDG_STATE_HOME", folder)

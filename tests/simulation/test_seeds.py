@@ -30,7 +30,7 @@ def test_outages_cost_no_round(seed):
 
 @pytest.mark.parametrize(
     ("run", "count", "flags"),
-    [(run_seed, 4, []), pytest.param(run_outage_seed, 5, ["--outages"], marks=pytest.mark.soak)],
+    [(run_seed, 4, []), pytest.param(run_outage_seed, 8, ["--outages"], marks=pytest.mark.soak)],
 )
 def test_seeds_replay_exactly_in_another_process(run, count, flags):
     command = [sys.executable, "-m", "simulation", "0", str(count), "--trace", *flags]
