@@ -177,6 +177,18 @@ def _latest_reason(name: str, status: str, rounds: list[RoundSummary]) -> str:
     return ""
 
 
+def _status_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Say what members last reported in the rounds that miss them. Work in progress is no news."""
+    rounds: dict[tuple[str, str], list[int]] = defaultdict(list)
+    for summary in report.rounds:
+        for name, notice in summary.status_notices.items():
+            is_news = notice.state.has_ended or summary.state != "Open"
+            if is_news and summary.clients[name] == ABSENT:
+                rounds[name, notice.state].append(summary.round)
+    for (name, state), numbers in rounds.items():
+        yield name, f"reported '{state}' in {format_rounds(numbers)}"
+
+
 def _evaluation_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
     model = evaluations.latest(report.evaluations)
     if model is not None and not evaluations.only_evaluator(report):
@@ -197,6 +209,7 @@ _NOTE_SOURCES = (
     _outlier_notes,
     _warning_notes,
     _unused_notes,
+    _status_notes,
     _evaluation_notes,
     _membership_notes,
 )

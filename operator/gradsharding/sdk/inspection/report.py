@@ -14,11 +14,13 @@ from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.shapes import DocumentError
 from gradsharding.documents.sit_out import NOTICE_BYTES
+from gradsharding.documents.status_notice import StatusNotice
 from gradsharding.errors import ResourceError, StoreRefused, TooManyObjects
 from gradsharding.formats.names import client_of, is_candidate
 from gradsharding.members.expiry import expiry_warning, read_marks
 from gradsharding.planning.estimates.traffic import ClientBytes, recorded_bytes
 from gradsharding.planning.inputs.metrics import MemberCoverage, member_coverage
+from gradsharding.rounds.collection.status_notices import find_notices
 from gradsharding.rounds.participation import ABSENT, SITTING_OUT, client_outcomes
 from gradsharding.rounds.participation import Participation as Participation
 from gradsharding.rounds.results import committed_manifest, ended_manifest, manifest_damage
@@ -119,6 +121,8 @@ class RoundSummary:
             and, if the round measured it, the update's `(norm)`. Empty without members, and with
             secure aggregation or noise.
         warnings: The message of each of the round's warnings, by code.
+        status_notices: What each member without an update last reported in this round: its
+            `state`, and the `time`.
     """
 
     round: int
@@ -144,6 +148,7 @@ class RoundSummary:
     reason: str = ""
     sites: Mapping[str, SiteMetric] = field(default_factory=dict)
     warnings: Mapping[str, str] = field(default_factory=dict)
+    status_notices: Mapping[str, StatusNotice] = field(default_factory=dict)
 
     @property
     def used(self) -> int:
@@ -739,17 +744,20 @@ class SeriesReader:
                 self._rounds[summary.round] = replace(summary, files="Pruned")
 
     def _with_stored_objects(self, summary: RoundSummary) -> RoundSummary:
-        """Add what no manifest records: later deletions, and late or waiting updates."""
+        """Add what no manifest records: later deletions, and late or waiting updates, and notices."""
         if summary.state == "Missing":
             return summary
         if summary.state == "Succeeded":
             if is_commit_pruned(self._output, summary.key, summary.ended):
-                return replace(summary, files="Pruned")
-            exists = self._output.stat(summary.key) is not None
-            summary = replace(summary, files="Kept" if exists else "Deleted")
+                summary = replace(summary, files="Pruned")
+                if ABSENT not in summary.clients.values():  # only their status notices are kept
+                    return summary
+            else:
+                exists = self._output.stat(summary.key) is not None
+                summary = replace(summary, files="Kept" if exists else "Deleted")
         prefix = self._series.updates_location(summary.round)[1]
         try:
-            sizes = {info.key: info.size for info in self._updates.list(prefix, self._limit)}
+            listing = {info.key: info for info in self._updates.list(prefix, self._limit)}
         except (StoreRefused, TooManyObjects) as error:
             self._warnings["listing"] = f"late and waiting updates may be missing: {error}"
             return summary
@@ -759,12 +767,14 @@ class SeriesReader:
             outcome = _ABANDONED
             members.update(self._members)
         clients = dict(summary.clients)
-        for key, size in sizes.items():
+        for key, info in listing.items():
             if is_candidate(key) and key != summary.key:
                 name = client_of(key, prefix, members)
                 if clients.get(name, ABSENT) == ABSENT:
-                    clients[name] = SITTING_OUT if size == NOTICE_BYTES else outcome
-        return replace(summary, clients=clients)
+                    clients[name] = SITTING_OUT if info.size == NOTICE_BYTES else outcome
+        absent = [name for name in summary.members if clients[name] == ABSENT]
+        notices = find_notices(absent, prefix, listing)
+        return replace(summary, clients=clients, status_notices=notices)
 
 
 def _elapsed(start: float | None, end: float | None) -> float | None:
