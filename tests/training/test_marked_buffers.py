@@ -28,6 +28,7 @@ METHODS = {
     "FedAdam": {"serverLearningRate": 0.03, "beta1": 0.9, "beta2": 0.99, "tau": 0.001},
     "FedAvgM": {"serverLearningRate": 0.7, "serverMomentum": 0.9, "nesterov": True},  # DiLoCo
 }
+DILOCO = {"method": "FedAvgM", **METHODS["FedAvgM"]}
 DIGITS = load_digits()
 PIXELS = torch.tensor(DIGITS.data / 16)
 LABELS = torch.tensor(DIGITS.target)
@@ -248,10 +249,40 @@ def test_mark_is_written_only_if_names_leave_a_doubt(tmp_path):
 
 
 def test_frozen_and_aliased_parameters_are_no_buffers(tmp_path):
-    model = nn.Linear(2, 2)
-    model.temperature = nn.Parameter(torch.ones(1), requires_grad=False)
+    model = nn.Linear(2, 2).requires_grad_(False)
+    model.temperature = nn.Parameter(torch.ones(1))
     model.register_buffer("alias", model.weight.detach())
     assert mark_of(model, tmp_path) == []
+
+
+def test_round_asks_about_a_codebook_in_frozen_parameters(start_series):
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    model.cluster_size = nn.Parameter(torch.ones(4), requires_grad=False)
+    series = start_series(model, ["north"], 1, aggregation=DILOCO)
+    with Site(model, **series.arguments("north")) as site:
+        for _ in site.rounds():
+            model[0].weight.data.add_(0.1)
+            model.cluster_size.fill_(0.05)
+            site.submit(num_examples=1)
+    series.wait()
+
+    (warning,) = series.results[0].warnings
+    assert warning.code == "BuffersUnmatched"
+    assert "any of 'cluster_size'" in warning.message
+
+
+def test_frozen_parameter_leaves_the_mark_of_real_buffers(tmp_path):
+    model = network("pruned")
+    model.temperature = nn.Parameter(torch.ones(1), requires_grad=False)
+    assert mark_of(model, tmp_path) == ["*.weight_mask"]
+
+
+def test_wrapper_need_not_take_remove_duplicate(tmp_path):
+    class Wrapper(nn.Sequential):
+        def named_buffers(self, prefix="", recurse=True):
+            return super().named_buffers(prefix, recurse)
+
+    assert mark_of(Wrapper(network("pruned")), tmp_path) == ["*.weight_mask"]
 
 
 def test_buffer_is_found_if_the_state_dict_copies_it(tmp_path):

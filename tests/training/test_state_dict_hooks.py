@@ -1,5 +1,7 @@
 """A model whose state dict holds copies is loaded through ``load_state_dict``."""
 
+import pickle
+
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -70,3 +72,39 @@ def test_site_trains_a_split_matrix_from_the_global_model(start_series):
                 model[0].weight.add_(1)
             site.submit(num_examples=1)
     assert starts == [[3], [4]]
+
+
+class Scaled(torch.nn.Linear):
+    """Keeps a number in its extra state: pickled, as Transformer Engine does, or as a tensor."""
+
+    def __init__(self, factor, *, is_pickled):
+        super().__init__(2, 2)
+        self.factor = factor
+        self.is_pickled = is_pickled
+
+    def get_extra_state(self):
+        if self.is_pickled:
+            return torch.tensor(list(pickle.dumps(self.factor)), dtype=torch.uint8)
+        return torch.tensor(self.factor)
+
+    def set_extra_state(self, state):
+        self.factor = pickle.loads(bytes(state.tolist())) if self.is_pickled else state.item()
+
+
+def test_site_never_unpickles_the_global_models_extra_state(start_series):
+    series = start_series(Scaled(2.1, is_pickled=True), ["north"], 1)
+    model = Scaled(0.9, is_pickled=True)
+    with (
+        pytest.warns(ModelWarning, match="'_extra_state'"),
+        Site(model, **series.arguments("north")) as site,
+    ):
+        next(site.rounds())
+    assert model.factor == 0.9
+    assert model.weight.equal(series.model(0)["weight"])
+
+
+def test_extra_state_that_is_a_number_is_loaded(tmp_path):
+    save_file(Scaled(2.5, is_pickled=False).state_dict(), tmp_path / "model.safetensors")
+    model = Scaled(0.9, is_pickled=False)
+    load_aggregate(model, tmp_path / "model.safetensors")
+    assert model.factor == 2.5

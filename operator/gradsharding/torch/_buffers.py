@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.buffers import buffers_mark
+from gradsharding.formats.tensor_roles import statistics, unusual
 from gradsharding.torch._tensors import Converted, dtype_of, identity
 from gradsharding.torch.state import ALL, State
 from gradsharding_reducer.task import has_state
@@ -19,11 +20,14 @@ if TYPE_CHECKING:
 def module_mark(state: State, tensors: Mapping[str, torch.Tensor | Converted]) -> dict[str, str]:
     """Return the metadata for a file with these tensors of ``state``, under any names.
 
-    A frozen parameter is no buffer: it may be trained later, and no step moves it until then.
+    A frozen parameter is no buffer, because it may be trained later.
     """
     if state.module is None:
         return {}
-    buffers = dict(state.module.named_buffers(remove_duplicate=False))
+    try:
+        buffers = dict(state.module.named_buffers(remove_duplicate=False))
+    except TypeError:  # a wrapper's override may lack that argument
+        buffers = dict(state.module.named_buffers())
     # A state dict may hold copies, as FSDP's does, and a hook may rename its entries.
     named = [state.tensors[name] for name in ALL.strip(buffers).values() if name in state.tensors]
     try:
@@ -32,6 +36,9 @@ def module_mark(state: State, tensors: Mapping[str, torch.Tensor | Converted]) -
         if memory:  # a buffer may be another name for a parameter
             memory.difference_update(map(identity, state.module.parameters()))
         found = {name for name in floats if memory and identity(tensors[name]) in memory}
+        frozen = {identity(each) for each in state.module.parameters() if not each.requires_grad}
+        # An EMA codebook keeps statistics in frozen parameters. Without a mark, a round asks.
+        is_unsure = any(identity(tensors[name]) in frozen for name in unusual(floats))
     except UpdateError:  # without addresses, nothing can be said
         return {}
-    return buffers_mark(found, floats)
+    return {} if is_unsure and found <= statistics(floats) else buffers_mark(found, floats)

@@ -200,7 +200,10 @@ def write_back(
     if not copies:
         return []
     entries = model.state_dict()  # all of them, because a hook may need a tensor's neighbors
-    entries.update({before.spellings[name][0]: tensor for name, tensor in copies.items()})
+    for name, tensor in copies.items():
+        # Transformer Engine unpickles such bytes. Their mean is garbage, or code from another site.
+        if tensor.itemsize > 1 or not name.endswith("_extra_state"):
+            entries[before.spellings[name][0]] = tensor
     with suppress(RuntimeError, KeyError):  # the comparison below finds what was not loaded
         model.load_state_dict(entries, strict=False)
     after = state_of(model).tensors
@@ -214,7 +217,8 @@ def write_back(
         warn(
             WarningCode.PARTIAL_LOAD,
             f"{listed(ignored)} of {path} cannot be loaded: the model's state_dict holds only "
-            "copies, and its load_state_dict does not restore them. Add a hook that does.",
+            "copies. Add a hook to load_state_dict that restores them. The bytes of an "
+            "_extra_state are never loaded: exclude those from the updates.",
         )
     return ignored
 
