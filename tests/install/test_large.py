@@ -67,6 +67,7 @@ def test_trainer_guide_trains(install, series, recipe, saving, training):
     with callers_proxy():
         site.python(TINY_MODEL + trainer_block(saving))
     with series("initial"):
+        site.shell(block(TRAINER, "gradsharding download"))
         site.python(trainer_block(training))
     (final,) = Path("final").glob("*.safetensors")
     initial = load_file(f"initial/{final.name}")

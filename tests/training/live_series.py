@@ -7,6 +7,7 @@ import threading
 import uuid
 from concurrent.futures import Future, as_completed
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 
 import safetensors.torch
@@ -17,6 +18,7 @@ from support.secure_kit import SERIES_ID, identity_of
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import parse_series
+from gradsharding.client.sources.model_folder import config_metadata
 from gradsharding.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
 from gradsharding.rounds.state.timing import Timing
 from gradsharding.sdk.series import SeriesCallbacks, execute_series
@@ -49,7 +51,7 @@ class LiveSeries:
     """A running series in a bucket of its own. A round closes when all members have delivered.
 
     Args:
-        initial: The initial model: a module, or tensors by name.
+        initial: The initial model: a module, tensors by name, or a library's folder.
         members: The sites' names.
         evaluators: The names of further members, which only score.
         secure: Use secure aggregation, in which every member has the weight 1.
@@ -94,6 +96,13 @@ class LiveSeries:
         spec["template"]["updates"] |= {"minCount": len(entries), **(updates or {})}
         spec["members"] += [{"name": name, "role": "Evaluator"} for name in evaluators]
         self.members += evaluators
+        metadata = None
+        if isinstance(initial, Path):
+            spec["template"]["output"]["configFrom"] = "sites/0/"
+            for path in initial.glob("*.json"):
+                self.bucket.put(f"sites/0/{path.name}", path.read_bytes())
+            metadata = config_metadata(initial)
+            initial = safetensors.torch.load_file(initial / "model.safetensors")
         self._resource = {
             "apiVersion": "gradsharding.dev/v1alpha1",
             "kind": "AggregationSeries",
@@ -104,7 +113,7 @@ class LiveSeries:
 
         tensors = initial.state_dict() if isinstance(initial, torch.nn.Module) else initial
         copies = {name: tensor.detach().clone().contiguous() for name, tensor in tensors.items()}
-        self.bucket.put(MODEL.format(round=0), safetensors.torch.save(copies))
+        self.bucket.put(MODEL.format(round=0), safetensors.torch.save(copies, metadata))
         for name in self.members:
             (folder / name).mkdir()
             self.invite(name)

@@ -426,6 +426,7 @@ class ScriptedSite:
         self._numbers = numbers
         self._trainer = trainer
         self._stops = stops
+        self._weights = SimpleNamespace()
 
     def __enter__(self):
         return self

@@ -13,6 +13,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from training.trainers import VOCABULARY, tiny_gpt2
 from transformers import PreTrainedTokenizerFast
 
+from gradsharding.cli import main
+
 pytestmark = pytest.mark.filterwarnings("ignore:'pin_memory' argument is set:UserWarning")
 
 SCALED_DOWN = {
@@ -59,7 +61,7 @@ def assert_saved_final_model(series, file):
     assert not any(torch.equal(final[name], tensor) for name, tensor in series.model(0).items())
 
 
-def test_script_trains_and_resumes(start_series, seaweedfs, tmp_path):
+def test_script_trains_resumes_and_generates(start_series, seaweedfs, tmp_path, capsys):
     run(*blocks("Coordinator: start the series"))
     desk = Desk(seaweedfs, tmp_path)
     (command,) = blocks("Coordinator: start the series", "sh")
@@ -68,8 +70,11 @@ def test_script_trains_and_resumes(start_series, seaweedfs, tmp_path):
     seaweedfs.remove_bucket(desk.name)
     assert status == 0, error
 
-    initial = safetensors.torch.load_file("initial/model.safetensors")
-    series = start_series(initial, ["north"], 2, evaluation={})
+    series = start_series(Path("initial"), ["north"], 2, evaluation={})
+    download, _ = blocks("Site: add two lines", "sh")
+    assert (
+        main(shlex.split(download.replace("north.json", str(series.invitation("north"))))[1:]) == 0
+    )
     (script,) = blocks("Site: add two lines")
     crash_in_round_2 = "trainer.callback_handler.on_save = lambda *_: 1 / 0\ntrainer.train()\n"
     with pytest.raises(ZeroDivisionError):
@@ -80,6 +85,12 @@ def test_script_trains_and_resumes(start_series, seaweedfs, tmp_path):
     assert {int(state["step"]) for state in trainer.optimizer.state.values()} == {4}
     assert_saved_final_model(series, "model.safetensors")
     assert series.evaluation(2, "north").metrics["loss"] > 0
+    series.wait()
+    assert [result.warnings for result in series.results] == [(), ()]
+
+    capsys.readouterr()
+    run(*blocks("Generate text"))
+    assert re.fullmatch(r"The ?w[0-9]+( w[0-9]+)*\n", capsys.readouterr().out)
 
 
 def test_lora_script_exchanges_only_the_adapter(start_series):

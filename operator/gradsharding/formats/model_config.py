@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import quoted
 from gradsharding.formats.json_text import json_fields
+from gradsharding.formats.metadata.preparation import label_order, labels_mark
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -138,14 +139,17 @@ def config_mark(meaning: Mapping[str, Any]) -> dict[str, str]:
 
 def marked_meaning(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the meaning in a file's metadata, or None if it has none. Raises UpdateError."""
-    adapter = diffusers_meaning(metadata)
+    others = diffusers_meaning(metadata) | label_order(metadata)
     text = metadata.get(CONFIG)
     if text is None:
-        return adapter or None
+        return others or None
     try:
         document = json.loads(text) if len(text) <= MAX_ENCODED else None
         if isinstance(document, dict) and len(document) <= MAX_FIELDS:
-            return _normalized(iter(document.items())) | adapter
+            # A folder's mark has its labels in full, unless there are many.
+            if isinstance(labels := document.get("id2label"), dict):
+                others = label_order(labels_mark(labels)) | others
+            return _normalized(iter(document.items())) | others
     except (ValueError, RecursionError):
         pass
     raise UpdateError(

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import listed
+from gradsharding.formats.metadata.preparation import label_order
 from gradsharding.formats.model_config import difference, marked_meaning, meaning_of
 from gradsharding.model_files.deltas import added_tensors
 from gradsharding.model_files.left_out import warn
@@ -24,7 +25,7 @@ from gradsharding.model_files.reading import Part, stored_tensors, whole
 from gradsharding.reason import WarningCode
 from gradsharding.torch._blocks import is_sharded, own_blocks, split_part
 from gradsharding.torch._frozen import note_adapter
-from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, library_model
+from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, head_mark, library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
 from gradsharding.torch._sharded import local_parts
 from gradsharding.torch._tensors import (
@@ -141,6 +142,10 @@ def plan_load(
             "create the same model as the series has"
         )
     _warn_about_ties(path, found, targets)
+    labels = label_order(head_mark(state, found))
+    if labels and (cause := difference(labels, marked_meaning(located.metadata) or {})):
+        advice = "so its classes are mixed up. Create the model with that id2label."
+        warn(WarningCode.CONFIG_MISMATCH, f"the model's {cause}, the value of {path}, {advice}")
     if naming.is_adapter:
         _warn_about_config(path, located, state)
         note_adapter(state, located.metadata)

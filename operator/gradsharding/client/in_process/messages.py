@@ -13,8 +13,10 @@ def tell(message: str) -> None:
     """Log a warning, which goes to standard error unless logging is configured."""
     if _IN_TRIAL:
         _tell_simulate(message)
-    if log.hasHandlers() or not _IN_TRIAL:
+    if log.hasHandlers():
         log.warning(message)
+    elif not _IN_TRIAL:  # Python's fallback handler shows no level
+        log.warning("gradsharding: warning: %s", message.removeprefix("warning: "))
 
 
 def report(message: str) -> None:
@@ -32,10 +34,12 @@ def _tell_simulate(message: str) -> None:
     sys.stderr.write(f"\nwarning: {text}\n")
 
 
-class _SimulateHandler(logging.Handler):
+class _ClientHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        _tell_simulate(record.getMessage())
+        if _IN_TRIAL:
+            _tell_simulate(record.getMessage())
+        elif not logging.getLogger("gradsharding").hasHandlers():
+            tell(record.getMessage())
 
 
-if _IN_TRIAL:
-    logging.getLogger("gradsharding.client").addHandler(_SimulateHandler(logging.WARNING))
+logging.getLogger("gradsharding.client").addHandler(_ClientHandler(logging.WARNING))

@@ -53,6 +53,10 @@ class ManifestCache:
             self._manifests[location] = manifest
         return manifest
 
+    def warnings(self) -> list[tuple[str, str]]:
+        """List the code and message of each warning in these manifests."""
+        return [warning for manifest in self._manifests.values() for warning in manifest.warnings]
+
     def clear(self) -> None:
         """Forget all manifests, because a round that runs again writes another to the same key."""
         self._manifests = {}

@@ -143,8 +143,8 @@ def _warnings(
     if differs := model_config.difference(ours, theirs):
         yield ModelWarning(
             WarningCode.CONFIG_MISMATCH,
-            f"compared with the model of round {pointer.round}, {differs}. The round rejects the "
-            "update unless most clients agree with it: train with the model's config",
+            f"compared with the model of round {pointer.round}, {differs}. The round may reject "
+            "the update, or its output may not fit that config: train with the model's config",
         )
 
 

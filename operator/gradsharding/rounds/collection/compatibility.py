@@ -24,7 +24,7 @@ from gradsharding.rounds.collection.collected import Accepted, Collected, Reject
 from gradsharding.rounds.collection.folders import CHECKPOINT
 from gradsharding.rounds.collection.frozen_weights import frozen_warnings
 from gradsharding.rounds.collection.rounded import rounding_warnings
-from gradsharding.rounds.collection.site_settings import settings_warnings
+from gradsharding.rounds.collection.site_settings import mark_warnings, settings_warnings
 
 if TYPE_CHECKING:
     from gradsharding.rounds.collection.expected_model import ExpectedModel
@@ -134,12 +134,14 @@ def match_updates(
         for update in updates
         if not isinstance(fit := fits[update.key], str)
     )
+    settings = {wanted.name(update.key): update.settings for update in updates}
     warnings = (
         *content_warnings(updates, content, dropped),
         *expected.warnings(layout, updates),
         *frozen_warnings(updates, wanted.name),
         *rounding_warnings(layout, updates, content),
         *settings_warnings((wanted.name(update.key), update.settings) for update in updates),
+        *mark_warnings(settings, weighs_counts=wanted.weighting == "NumExamples"),
     )
     return Collected(
         len(checked),

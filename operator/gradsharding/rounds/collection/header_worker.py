@@ -32,6 +32,7 @@ from gradsharding.formats.metadata.buffers import BUFFERS
 from gradsharding.formats.metadata.encoding import as_update
 from gradsharding.formats.metadata.frozen import FROZEN
 from gradsharding.formats.metadata.masked import MASKED
+from gradsharding.formats.metadata.preparation import PREPARATION
 from gradsharding.formats.model_config import meaning_of
 from gradsharding.planning.inputs.layout import passthrough
 
@@ -51,8 +52,8 @@ Otherwise both processes would hold the memory for a large header at the same ti
 _MAX_MARK = 2 * IN_PLACE_BYTES
 """The values of the ``_KEPT`` keys are cut to this many characters. That changes no result, because
 a round rejects or ignores a value of this length anyway."""
-_KEPT = (*INTERPRETED, MASKED, FROZEN, BUFFERS)
-"""The metadata keys that a round reads. The last three occur in headers, but not in indexes."""
+_KEPT = (*INTERPRETED, MASKED, FROZEN, BUFFERS, *PREPARATION)
+"""The metadata keys that a round reads. Only the ``INTERPRETED`` ones also occur in indexes."""
 _READERS = dict(FORMATS)
 """Formats registered at import time, which the subprocess also knows. Formats registered later
 are parsed in process."""

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import ModelWarning
 from gradsharding.formats import quoted
+from gradsharding.formats.header import listed
+from gradsharding.formats.metadata import preparation
 from gradsharding.formats.metadata.loaders import kohya_settings, setting_text
 from gradsharding.formats.model_config import POOLING
 from gradsharding.planning.inputs.layout import placed
@@ -16,7 +18,7 @@ from gradsharding.reason import WarningCode
 from gradsharding_reducer.task import Extent
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from gradsharding.formats import TensorEntry, UpdateHeader
     from gradsharding.rounds.collection.update_reader import UpdateReader
@@ -26,6 +28,15 @@ Settings = tuple[tuple[str, str], ...]
 
 SAMPLED_ALPHAS = 4
 """An adapter has an alpha for each of hundreds of layers, and each takes a request to read."""
+
+_MARKS = {
+    preparation.LABELS: "label names differ: {}. Unless they are synonyms, use one id2label",
+    preparation.VOCABULARY: "tokenizers differ: {}. Use one, so that token IDs mean the same",
+    preparation.CHAT_TEMPLATE: "chat templates differ: {}. Use one for training and serving",
+    preparation.COUNT_UNIT: "weights count different things: {}. Pass num_examples in one unit",
+}
+_MAX_VALUES = 3
+_MAX_SITES = 10
 
 _ALPHA = ".alpha"
 _FACTORS = (".lora_down.weight", ".lora_A.weight", ".hada_w1_b", ".lokr_w2_b")
@@ -38,6 +49,7 @@ _ROUNDING = 0.01
 def read_settings(header: UpdateHeader, reader: UpdateReader, max_alphas: int | None) -> Settings:
     """Read an update's settings from its metadata and its alphas. Raises what ``reader`` raises."""
     settings = kohya_settings(header.metadata)
+    settings |= {key: header.metadata[key][:80] for key in _MARKS if key in header.metadata}
     if pooling := header.metadata.get(POOLING):
         settings["pooling"] = setting_text(pooling)
     for tensor in _alphas(header.tensors)[:max_alphas]:
@@ -67,13 +79,31 @@ def _alphas(tensors: Sequence[TensorEntry]) -> list[TensorEntry]:
     return [tensor for _, tensor in sorted(ranked)]
 
 
+def mark_warnings(sites: Mapping[str, Settings], *, weighs_counts: bool) -> Iterator[ModelWarning]:
+    """Name the sites that prepare their data differently. A majority has nothing to fix."""
+    for key, message in _MARKS.items():
+        groups: dict[str, list[str]] = {}
+        for site, settings in sites.items():
+            if value := dict(settings).get(key):
+                groups.setdefault(value, []).append(site)
+        if len(groups) < 2 or (key == preparation.COUNT_UNIT and not weighs_counts):
+            continue
+        half = sum(map(len, groups.values())) / 2
+        values = [
+            f"{quoted(value)} at {'most sites' if len(names) > half else listed(names, _MAX_SITES)}"
+            for value, names in sorted(groups.items(), key=lambda group: -len(group[1]))
+        ]
+        found = message.format("; ".join(values[:_MAX_VALUES]))
+        yield ModelWarning(WarningCode.CONFIG_MISMATCH, f"the sites' {found}")
+
+
 def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWarning]:
     """Name the first setting in which two sites differ, given each site's name and settings."""
     first: dict[str, tuple[str, str]] = {}
     for site, settings in sites:
         for name, value in settings:
             first_site, expected = first.setdefault(name, (site, value))
-            if not _agree(value, expected):
+            if name not in _MARKS and not _agree(value, expected):
                 yield ModelWarning(
                     WarningCode.CONFIG_MISMATCH,
                     f"{quoted(name)} is {quoted(expected)} in {quoted(first_site)}, but "

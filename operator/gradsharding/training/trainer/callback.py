@@ -8,7 +8,7 @@ that event, so a checkpoint of that step holds the next global model.
 from __future__ import annotations
 
 import copy
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -20,6 +20,7 @@ from gradsharding.api.fields import describe_value
 from gradsharding.client.in_process.messages import tell
 from gradsharding.documents.site_failure import recording_usage_errors
 from gradsharding.errors import SettingsError
+from gradsharding.formats.metadata import preparation
 from gradsharding.training.exchange import Interrupted
 from gradsharding.training.trainer.learning_rate import LearningRateFollower
 from gradsharding.training.trainer.preemption import Preemption
@@ -161,6 +162,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._site = self._open_site.enter_context(site)
         if site.is_secure:
             _validate_for_secure_series(trainer)
+        site._weights.marks = _preparation_marks(trainer, self._num_examples)
         site._should_interrupt = self._preemption.is_requested
         self._rounds = site.rounds()
         try:
@@ -173,6 +175,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             raise _NothingToTrain(
                 "the series has already finished: its final model is loaded, without training"
             )
+        self._check_warmup(self._round)
         if self._round.number > 1 and trainer.state.global_step == 0:
             self._warn(
                 f"the Trainer joins round {self._round.number} at step 0, so its optimizer, learning "
@@ -293,6 +296,17 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
                 f"each): set max_steps={needed}, or this site will stop training early"
             )
 
+    def _check_warmup(self, current: Round) -> None:
+        """Ask the schedule itself, because it may be the user's own or ignore ``warmup_steps``."""
+        factor = getattr(self._trainer.lr_scheduler, "lr_lambdas", [None])[0]
+        warmup = getattr(factor, "keywords", {}).get("num_warmup_steps") or 0
+        last = self._trainer.state.global_step + (current.rounds - current.number + 1) * self._steps
+        if last <= warmup:
+            self._warn(
+                f"the series ends by step {last}, within the {warmup} steps of warmup, so the "
+                f"learning rate never reaches its peak: shorten the warmup, and set max_steps={last}"
+            )
+
     def _submit_evaluation(self) -> None:
         dataset = self._trainer.eval_dataset
         if dataset is None:
@@ -319,6 +333,23 @@ def size_of(dataset: Any) -> int | None:
         return sum(len(part) for part in parts)
     except TypeError:
         return None
+
+
+def _preparation_marks(trainer: Trainer, num_examples: int) -> dict[str, str]:
+    """Describe how the Trainer prepares its texts, so that a round can warn if sites differ."""
+    marks = {}
+    processor = trainer.processing_class
+    if processor is None:
+        processor = getattr(trainer.data_collator, "tokenizer", None)
+    with suppress(AttributeError, NotImplementedError):  # not every processor has a vocabulary
+        vocabulary = getattr(processor, "tokenizer", processor).get_vocab()
+        marks[preparation.VOCABULARY] = preparation.short_digest(vocabulary)
+    if template := getattr(processor, "chat_template", None):
+        marks[preparation.CHAT_TEMPLATE] = preparation.short_digest(template)
+    if hasattr(trainer.args, "packing") and num_examples == size_of(trainer.train_dataset):
+        packed = f"packed sequences of {getattr(trainer.args, 'max_length', None)} tokens"
+        marks[preparation.COUNT_UNIT] = packed if trainer.args.packing else "texts"
+    return marks
 
 
 def _evaluate(trainer: Trainer, ignored_keys: list[str] | None) -> dict[str, Any]:

@@ -167,6 +167,10 @@ class ModelDownloads:
             is_own = is_of(self._access.client, key, pointer.prefix)
             if is_own and not is_about_notice(reason, last_ended, self._participation):
                 self._last_wait.report(not_included(key, reason), tell)
+        # A site that has restarted may have fixed the cause, so wait for a round with its update.
+        for code, message in self._access.manifests.warnings() if self._participation.used else ():
+            if repr(self._access.client) in message:
+                self._last_wait.warn_once(f"{code}: {message}")
 
 
 def best_model(pointer: Pointer | None) -> tuple[Model, tuple[str, ...]]:

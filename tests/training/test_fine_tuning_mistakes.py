@@ -1,0 +1,259 @@
+"""Ordinary mistakes in fine-tuning with transformers are named, and honest setups stay quiet."""
+
+import json
+import logging
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+from datasets import Dataset
+from peft import LoraConfig, get_peft_model, get_peft_model_state_dict
+from safetensors import safe_open
+from support.e2e.waiting import wait_for
+from tokenizers import Tokenizer, models, pre_tokenizers
+from training.live_series import PATIENCE, in_thread
+from training.trainers import SETTINGS, VOCABULARY, make_trainer, tiny_gpt2
+from transformers import BertConfig, BertForSequenceClassification, PreTrainedTokenizerFast
+from trl import SFTConfig, SFTTrainer
+
+from gradsharding.client import Federation
+from gradsharding.client.in_process.messages import tell
+from gradsharding.errors import ModelWarning
+from gradsharding.formats.metadata.preparation import LABELS
+from gradsharding.torch import load_aggregate, save_update
+from gradsharding.training import Site, federate
+
+SITES = ["north", "south", "west"]
+USUAL = ("bad", "good")
+SWAPPED = ("good", "bad")
+TEMPLATE = "{% for message in messages %}{{ message.content }}{% endfor %}"
+TRANSFERS = pytest.mark.parametrize("options", [{}, {"compression": "Int8"}], ids=["plain", "int8"])
+
+
+def classifier(labels=USUAL):
+    """Return a model whose token type embeddings have as many rows as its head."""
+    config = BertConfig(
+        vocab_size=VOCABULARY,
+        hidden_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+        intermediate_size=8,
+        id2label=dict(enumerate(labels)),
+    )
+    return BertForSequenceClassification(config)
+
+
+def tokenizer(added=("<a>", "<b>"), template=TEMPLATE):
+    words = {f"w{number}": number for number in range(VOCABULARY - len(added))}
+    plain = Tokenizer(models.WordLevel(words, unk_token="w0"))
+    plain.pre_tokenizer = pre_tokenizers.Whitespace()
+    result = PreTrainedTokenizerFast(tokenizer_object=plain, eos_token="w0", chat_template=template)
+    result.add_tokens(list(added))
+    return result
+
+
+def sft_trainer(folder, processor=None, **settings):
+    return SFTTrainer(
+        tiny_gpt2(),
+        SFTConfig(str(folder), **SETTINGS, max_steps=1, bf16=False, max_length=64, **settings),
+        train_dataset=Dataset.from_dict({"text": ["w1 w2 w3"] * 64}),
+        processing_class=processor or tokenizer(),
+    )
+
+
+def take_part(series, name, model):
+    """Run a site, and return what it was told."""
+    told = []
+    with Federation(**series.arguments(name)) as site:
+        while not site.wait(poll_seconds=0.1, tell=told.append).has_ended:
+            site.download(series.folder / name / "global.safetensors", tell=told.append)
+            model.classifier.bias.data.add_(0.1)
+            update = series.folder / name / "update.safetensors"
+            site.upload(save_update(model, update, num_examples=1))
+        site.download(series.folder / name / "global.safetensors", tell=told.append)
+    return [message for message in told if message.startswith("warning")]
+
+
+def run_trainers(series, trainers, **options):
+    """Train one at a time, since accelerate's state is global. Returns the round's warnings."""
+    sites = []
+    for name, trainer in zip(series.members, trainers, strict=True):
+        federate(trainer, steps=1, **options, **series.arguments(name))
+        stepped = threading.Event()
+        trainer.optimizer = torch.optim.SGD(trainer.model.parameters(), 0.1)
+        trainer.optimizer.register_step_post_hook(lambda *_, event=stepped: event.set())
+        sites.append(in_thread(trainer.train))
+        wait_for("a step", lambda event=stepped: event.is_set() or sites[-1].done(), PATIENCE)
+    for site in sites:
+        site.result(PATIENCE)
+    series.wait()
+    return [warning.message for warning in series.results[0].warnings]
+
+
+def site_warnings(caplog):
+    records = [record for record in caplog.records if record.name == "gradsharding.training"]
+    told = [record.getMessage() for record in records if record.levelno == logging.WARNING]
+    # These two come with any tiny compressed model, and with any secure Trainer.
+    return [text for text in told if not text.startswith(("downloading the full", "this secure"))]
+
+
+@TRANSFERS
+def test_labels_in_another_order_are_rejected(start_series, options):
+    series = start_series(classifier(), SITES, 1, updates={"minCount": 2}, **options)
+    sites = {"north": classifier(), "south": classifier(), "west": classifier(SWAPPED)}
+
+    def stop(message):
+        raise InterruptedError(message)
+
+    for name, model in sites.items():
+        with Federation(**series.arguments(name)) as site:
+            site.wait(poll_seconds=0.1)
+            site.upload(save_update(model, series.folder / "update.safetensors", num_examples=1))
+            if name == "west":
+                with pytest.raises(InterruptedError, match=r'rejected.*is "good, bad'):
+                    site.wait(timeout_seconds=PATIENCE, poll_seconds=0.1, tell=stop)
+    series.end_round()
+    series.wait()
+
+    manifest = json.loads(series.bucket.get("sites/1/model.safetensors.manifest.json"))
+    assert [Path(row["key"]).stem for row in manifest["participants"]] == ["north", "south"]
+
+
+def test_other_label_names_warn_their_site_once(start_series):
+    series = start_series(classifier(), SITES, 2)
+    sites = {"north": classifier(), "south": classifier(), "west": classifier(("neg", "pos"))}
+    told = series.run_sites(lambda name: take_part(series, name, sites[name]))
+    series.wait()
+
+    (warning,) = series.results[0].warnings
+    assert warning.code == "ConfigMismatch"
+    assert [name for name in SITES if repr(name) in warning.message] == ["west"]
+    assert told == {"north": [], "south": [], "west": [f"warning: ConfigMismatch: {warning}"]}
+
+
+def test_secure_site_compares_its_labels_with_the_initial_model(start_series, tmp_path):
+    classifier().save_pretrained(tmp_path / "initial")
+    series = start_series(tmp_path / "initial", SITES, 1, secure=True)
+    sites = {"north": classifier(), "south": classifier(), "west": classifier(SWAPPED)}
+
+    def train(name):
+        with Site(sites[name], **series.arguments(name)) as site:
+            for _ in site.rounds():
+                sites[name].classifier.bias.data.add_(0.1)
+                site.submit(num_examples=1)
+
+    with pytest.warns(ModelWarning) as found:
+        series.run_sites(train)
+    (warning,) = found
+    assert 'is "good, bad' in str(warning.message)
+
+
+def labels_of(model, folder, **options):
+    path = save_update(model, folder / "update.safetensors", num_examples=1, **options)
+    with safe_open(path, "pt") as file:
+        return file.metadata().get(LABELS, "")
+
+
+def test_labels_are_marked_only_with_their_head(tmp_path):
+    assert labels_of(classifier(), tmp_path).startswith("bad, good")
+    assert labels_of(torch.nn.DataParallel(classifier()), tmp_path).startswith("bad, good")
+    assert labels_of(classifier(), tmp_path, exclude=["*.LayerNorm.*"]).startswith("bad, good")
+    assert not labels_of(classifier(), tmp_path, exclude=["classifier.*"])
+    assert not labels_of(classifier().bert, tmp_path)
+    assert not labels_of(classifier(("LABEL_0", "LABEL_1")), tmp_path)
+
+
+def test_labels_of_an_adapter_are_marked(tmp_path):
+    model = get_peft_model(classifier(), LoraConfig(task_type="SEQ_CLS"))
+    model.save_pretrained(tmp_path / "adapter")
+    load_aggregate(model, tmp_path / "adapter")
+    assert labels_of(model, tmp_path).startswith("bad, good")
+    assert not labels_of(model, tmp_path, exclude=["*.classifier.*"])
+
+
+@TRANSFERS
+def test_tokenizer_template_and_packing_name_their_sites(start_series, tmp_path, caplog, options):
+    series = start_series(tiny_gpt2(), SITES, 1, **options)
+    trainers = [
+        sft_trainer(tmp_path, tokenizer(added=("<b>", "<a>"))),
+        sft_trainer(tmp_path, tokenizer(template=f"w1 {TEMPLATE}")),
+        sft_trainer(tmp_path, packing=True, packing_strategy="wrapped"),
+    ]
+    (message,) = run_trainers(series, trainers)
+
+    _, *parts = message.split("the sites' ")
+    named = {part.split()[0]: [name for name in SITES if repr(name) in part] for part in parts}
+    assert named == {"tokenizers": ["north"], "chat": ["south"], "weights": ["west"]}
+    assert site_warnings(caplog) == [f"warning: ConfigMismatch: {message}"] * 3
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"compression": "Int8"}, {"secure": True}], ids=["plain", "int8", "secure"]
+)
+def test_sites_that_agree_are_not_warned(start_series, tmp_path, caplog, options):
+    series = start_series(tiny_gpt2(), SITES, 1, **options)
+    tokenizer().save_pretrained(tmp_path / "saved")
+    reloaded = PreTrainedTokenizerFast.from_pretrained(tmp_path / "saved")
+    unmarked = make_trainer(tmp_path, max_steps=1)  # like a site of 0.10.0
+    trainers = [sft_trainer(tmp_path), sft_trainer(tmp_path, reloaded), unmarked]
+
+    assert run_trainers(series, trainers) == []
+    assert site_warnings(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("weighting", "num_examples"), [("NumExamples", 1000), ("Uniform", None)], ids=str
+)
+def test_packing_is_harmless_without_the_default_count(
+    start_series, tmp_path, weighting, num_examples
+):
+    aggregation = {"method": "FedAvgM", "serverMomentum": 0.9, "weighting": weighting}
+    series = start_series(tiny_gpt2(), SITES[:2], 1, aggregation=aggregation)
+    packed = sft_trainer(tmp_path, packing=True, packing_strategy="wrapped")
+    assert run_trainers(series, [sft_trainer(tmp_path), packed], num_examples=num_examples) == []
+
+
+@pytest.mark.parametrize(("targets", "count"), [(["c_attn"], 0), (["c_attn", "c_fc"], 1)])
+def test_further_lora_targets_are_missing_from_the_published_model(
+    start_series, tmp_path, caplog, targets, count
+):
+    def adapted(modules):
+        return get_peft_model(tiny_gpt2(), LoraConfig(target_modules=modules, fan_in_fan_out=True))
+
+    series = start_series(get_peft_model_state_dict(adapted(["c_attn"])), ["north"], 1)
+    run_trainers(series, [make_trainer(tmp_path, adapted(targets), max_steps=1)])
+
+    told = site_warnings(caplog)
+    assert len(told) == count
+    assert all("c_fc.lora_A" in message and "published model" in message for message in told)
+
+
+def test_warnings_are_labelled_once_if_logging_is_not_configured(monkeypatch, capsys):
+    monkeypatch.setattr(logging.getLogger("gradsharding"), "propagate", False)
+    monkeypatch.setattr(logging.getLogger("gradsharding"), "handlers", [])
+    tell("first")
+    tell("warning: second")
+    logging.getLogger("gradsharding.client.download").warning("third")
+
+    lines = capsys.readouterr().err.splitlines()
+    assert lines == [f"gradsharding: warning: {word}" for word in ("first", "second", "third")]
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"),
+    [
+        ({"warmup_steps": 10}, 1),
+        ({"warmup_steps": 3}, 0),
+        ({"warmup_steps": 10, "lr_scheduler_type": "constant"}, 0),
+    ],
+)
+def test_series_that_ends_within_the_warmup_warns(start_series, tmp_path, caplog, settings, count):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = make_trainer(tmp_path, max_steps=100, **settings)
+    federate(trainer, steps=2, **series.arguments("north"))
+    trainer.train()
+
+    told = site_warnings(caplog)
+    assert len(told) == count
+    assert all("step 4" in message and "10 steps of warmup" in message for message in told)
