@@ -62,6 +62,7 @@ def _kept_keys(rounds):
         keys.update(round_keys(number))
         keys.add(model_key(number) + MANIFEST_SUFFIX)
         keys.add(model_key(number) + ".series.json")
+        keys.add(model_key(number) + ".sites.series.json")
         keys.add(f"training/{number}/updates.owner.series.json")
     return keys
 

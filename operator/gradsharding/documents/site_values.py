@@ -6,11 +6,11 @@ Members read manifests, so it is a separate object, for which none of them gets 
 import json
 from collections.abc import Mapping
 
-from gradsharding.documents.keys import ROUND_STORE_SUFFIX
-from gradsharding.documents.shapes import load, number, record, text
+from gradsharding.documents.keys import SERIES_SUFFIX
+from gradsharding.documents.shapes import load, number, record, scalar, text
 
-SITES_SUFFIX = f"{ROUND_STORE_SUFFIX}sites.json"
-"""Appended to the output key. Neither cleanup nor retention deletes that folder's own files."""
+SITES_SUFFIX = f".sites{SERIES_SUFFIX}"
+"""Appended to the output key. With this ending, no release copies it as a model's config file."""
 
 SECONDS = "(seconds)"
 NORM = "(norm)"
@@ -19,12 +19,19 @@ NORM = "(norm)"
 Values = Mapping[str, Mapping[str, float]]
 """Maps each name to its values by member."""
 
-_SHAPE = record({"model_etag": text, "values": record(others=record(others=number))})
+_VERSION = 1
+_SHAPE = record(
+    {
+        "version": scalar(str(_VERSION), lambda value: value == _VERSION),
+        "model_etag": text,
+        "values": record(others=record(others=number)),
+    }
+)
 
 
 def site_values_json(model_etag: str, values: Values) -> bytes:
     """Serialize the record of the round that wrote this model."""
-    return json.dumps({"version": 1, "model_etag": model_etag, "values": values}).encode()
+    return json.dumps({"version": _VERSION, "model_etag": model_etag, "values": values}).encode()
 
 
 def parse_site_values(body: bytes, model_etag: str | None) -> Values:

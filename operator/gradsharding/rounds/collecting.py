@@ -42,6 +42,7 @@ from gradsharding.rounds.rules.revise import put_plan
 from gradsharding.rounds.rules.stored import StoredRound
 from gradsharding.rounds.rules.write_probe import WriteProbe
 from gradsharding.rounds.secure.exchange import Poll, SecureCollection
+from gradsharding.rounds.site_record import SiteRecord
 from gradsharding.rounds.state.overlap import read_both
 from gradsharding.rounds.state.step import Intent, RoundPhase, Step
 from gradsharding.rounds.state.timing import Cadence
@@ -88,6 +89,7 @@ class Collection:
         )
         self.collected: Collected | None = None
         """The updates that the last ``step`` has seen."""
+        self.sites = SiteRecord(context)
         self.peek_delay = inf
         """Seconds from the last reconciliation or ``peek`` until the next ``peek`` is due."""
         self._options = options
@@ -187,7 +189,10 @@ class Collection:
 
     def _list_updates(self) -> Collected:
         base = self._base_inputs
-        return self._collector.collect(base.layout if base else None, self._listed_members)
+        collected = self._collector.collect(base.layout if base else None, self._listed_members)
+        if self._options.policy.times_updates:
+            self.sites.note_listing(collected, started=min(self.started, self.timer.started))
+        return collected
 
     def _list_early(self) -> ListedUpdates | None:
         """List the updates against the known base. Return None if that has changed."""

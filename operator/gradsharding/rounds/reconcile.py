@@ -71,7 +71,7 @@ from gradsharding.rounds.secure.board import mark_failed
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.output import Output
-from gradsharding.rounds.state.overlap import read_each
+from gradsharding.rounds.state.overlap import read_both, read_each
 from gradsharding.rounds.state.progress import Progress, fully_uploaded, progress
 from gradsharding.rounds.state.round_store import RoundStore
 from gradsharding.rounds.state.step import Calls, Finished, Intent, RoundPhase, Step
@@ -286,7 +286,10 @@ class Round:
             attempts, written, config, now, warnings, self.context.describe_secure(plan)
         )
         body = manifest(plan, state, commit, self.context.price)
-        self.context.output.put(self.context.keys.manifest, body)
+        read_both(  # two writes, in one round trip
+            partial(self.context.output.put, self.context.keys.manifest, body),
+            partial(self.collection.sites.store, plan, out.info.etag),
+        )
         self._written_manifest = Manifest(json.loads(body))
         counts = Revision(plan, digest, state).counts
         return Step(RoundPhase.ENDING, plan=plan, counts=counts, committed=out.info)

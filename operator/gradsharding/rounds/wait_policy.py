@@ -17,6 +17,7 @@ class WaitPolicy:
         awaits_store: Wait while the functions cannot use the store, or it takes no updates.
         awaits_silent: Returns whether to renew the deadline if only silent sites keep the round
             from its quorum. It is a function, because the user may edit that during the round.
+        times_updates: Record how long the round waited for each member.
     """
 
     keeps_deadline: bool = False
@@ -24,12 +25,20 @@ class WaitPolicy:
     awaits_platform: bool = False
     awaits_store: bool = False
     awaits_silent: Callable[[], bool] = lambda: False
+    times_updates: bool = False
 
 
 SINGLE_ROUND = WaitPolicy()
 
 TRIAL = WaitPolicy(keeps_deadline=True, keeps_result=True, awaits_platform=True)
-"""Nobody would repair the store of a trial, or bring its sites back."""
+"""Nobody would repair the store of a trial, or bring its sites back. They queue for workers, so the
+time until an update arrives says nothing about its site."""
 
-SERIES = WaitPolicy(keeps_deadline=True, keeps_result=True, awaits_platform=True, awaits_store=True)
+SERIES = WaitPolicy(
+    keeps_deadline=True,
+    keeps_result=True,
+    awaits_platform=True,
+    awaits_store=True,
+    times_updates=True,
+)
 """An outage may cost a series time, but never a round. Its spec supplies ``awaits_silent``."""

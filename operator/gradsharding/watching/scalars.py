@@ -5,13 +5,17 @@ import re
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple, Protocol, TypeVar
 
+from gradsharding.documents.site_values import NORM, SECONDS
 from gradsharding.errors import GradsShardingError
-from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
 
 # MLflow rejects "@", and its file store cannot hold both "a" and "a/b".
 _ESCAPES = str.maketrans({"@": " at ", "/": " - "})
 _REJECTED = re.compile(r"[^\w.: -]")
 _LIKE_AN_ESCAPE = re.compile(r" (at|-)[ @/]")
+_MEASURED = {SECONDS: "round/site seconds", NORM: "round/site norm"}
+_MAX_SITES = 100
+"""A larger round exports only its means, because a tracker draws a chart for each tag."""
 
 
 Run = TypeVar("Run")
@@ -61,6 +65,7 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
     for summary in report.rounds:
         if summary.state == "Succeeded":
             values = {f"training/{_tag_part(name)}": x for name, x in summary.metrics.items()}
+            values |= _site_values(summary)
             values["round/updates"] = summary.used
             if summary.discarded:
                 # Trackers cannot take back the round's other values, so this one marks them.
@@ -78,6 +83,15 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
             for suffix, value in values.items():
                 tag = f"evaluation/{_tag_part(name)}/{suffix}"
                 yield Scalar(tag, model.round, round(model.frozen_at * 1000), value)
+
+
+def _site_values(summary: RoundSummary) -> dict[str, float]:
+    values: dict[str, float] = {}
+    for name, metric in summary.sites.items() if summary.used <= _MAX_SITES else ():
+        # Not under training/NAME, which MLflow's file store already has as a file.
+        folder = _MEASURED.get(name) or f"sites/{_tag_part(name)}"
+        values |= {f"{folder}/{site}": value for site, value in metric.sites.items()}
+    return values
 
 
 def _tag_part(name: str) -> str:

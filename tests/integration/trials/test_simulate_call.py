@@ -61,6 +61,10 @@ def test_failed_trial_resumes_inside_an_event_loop(tmp_path, monkeypatch):
         {"round": 2, "state": "Succeeded", "sites": 3, "train_loss": 2, "test_value": 8},
     ]
     assert histories[-1] == trial.history
+    assert [row for row in trial.site_history if row["site"] == "site-2"] == [
+        {"round": 1, "site": "site-2", "train_loss": 1},
+        {"round": 2, "site": "site-2", "train_loss": 2},
+    ]
 
 
 def test_missing_package_names_the_extra():

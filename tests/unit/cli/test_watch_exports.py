@@ -18,6 +18,8 @@ pytestmark = [
 METRIC = "val/accuracy@1"
 EXPECTED = {
     "training/loss": [(1, 1.0), (2, 0.5)],
+    "sites/loss/east": [(1, 1.0), (2, 0.5)],
+    "sites/loss/west": [(1, 1.0), (2, 0.5)],
     "round/updates": [(1, 2), (2, 2)],
     "evaluation/val - accuracy at 1/mean": [(0, 0.25), (2, 0.625)],
     "evaluation/val - accuracy at 1/worst": [(0, 0.25), (2, 0.5)],

@@ -1,5 +1,6 @@
 """Flatten the report of a trial into rows."""
 
+from gradsharding.documents.site_values import NORM
 from gradsharding.sdk.inspection.report import SeriesReport
 
 Row = dict[str, int | float | str]
@@ -20,3 +21,16 @@ def history_rows(report: SeriesReport) -> list[Row]:
         for name, metric in evaluation.metrics.items():
             row[f"test_{name}"] = metric.mean
     return [rows[number] for number in sorted(rows)]
+
+
+def site_rows(report: SeriesReport) -> list[Row]:
+    """Return one row per round and site, with the names of ``history_rows``."""
+    training = [(one.round, "train", one.sites) for one in report.rounds if not one.discarded]
+    scores = [(one.round, "test", one.metrics) for one in report.evaluations if not one.discarded]
+    rows: dict[tuple[int, str], Row] = {}
+    for number, kind, metrics in training + scores:
+        for name, metric in metrics.items():
+            column = "norm" if name == NORM else f"{kind}_{name}"
+            for site, value in metric.sites.items():
+                rows.setdefault((number, site), {"round": number, "site": site})[column] = value
+    return [rows[key] for key in sorted(rows)]
