@@ -134,6 +134,28 @@ def test_sites_outlast_deletion_and_upgrades_until_removed(runner, own_operator,
     assert_no_invitation_is_shown(runner, own_operator, [north, south])
 
 
+def test_operator_shows_a_trainer_that_exceeds_its_memory(runner, sites, place):
+    north = sites[0]
+    runner.apply([north.member], 1, minCount=1)
+    greedy = "python3 -S -c bytearray(1).__mul__(1<<30)"
+    north.install(join={"exec": greedy}, resources={"limits": {"memory": "256Mi"}})
+    north.sync_secret()
+    north.failure("BackoffLimitExceeded")
+    (pod,) = north.pods()
+    assert pod["status"]["containerStatuses"][0]["state"]["terminated"]["reason"] == "OOMKilled"
+
+    def events():
+        return place.kubectl("get", "events", "--field-selector=reason=SiteEnded").stdout
+
+    assert "killed (north)" in wait_for("the Event", events, PATIENCE, every=0.5)
+    assert "last reported: killed (north)" in runner.describe("aggseries", runner.name)
+
+    north.upgrade(join={"exec": "python3 -S /data/train.py 1"})
+    north.release(1)
+    runner.wait_until_finished()
+    assert "SiteEnded" not in json.dumps(runner.get()["status"])
+
+
 @pytest.mark.soak
 def test_secure_sites_finish_with_durable_records(runner, own_operator, sites, place):
     runner.changes = {"secureAggregation": {"id": SERIES_ID, "range": 8}}

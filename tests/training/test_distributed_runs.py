@@ -23,6 +23,7 @@ from training.regression import (
 )
 from training.torchrun import Torchrun
 
+from gradsharding.documents.status_notice import SiteState, status_key
 from gradsharding.training import Site
 
 SITES = ("north", "south")
@@ -217,8 +218,10 @@ def test_killed_site_resumes_from_its_checkpoint(start_series, sites):
 
 @pytest.mark.parametrize("failing_rank", [0, 1])
 def test_error_of_one_rank_ends_the_other_with_the_cause(start_series, north, failing_rank):
-    north.start("end_early", start_series(Counter(), SITES, 1), failing_rank=failing_rank)
+    series = start_series(Counter(), SITES, 1)
+    north.start("end_early", series, failing_rank=failing_rank)
     errors = results_of(north)
+    assert series.bucket.get(status_key("sites/1/updates/", "north")) == SiteState.FAILED.body
     assert errors.pop(failing_rank) == ["ValueError", "the batch is corrupt"]
     cause = f"rank {failing_rank} failed with ValueError: the batch is corrupt"
     assert errors == [["RankFailed", cause]]
