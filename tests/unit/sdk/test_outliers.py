@@ -21,16 +21,16 @@ def series(*changes, **options):
 def test_diverged_site_does_not_hide_another():
     rounds = series({}, {"e": 2}, {"e": 2, "a": 1e308})
     assert find_outliers(rounds) == (
-        Outlier("e", "loss", 2, 3, is_current=True),
         Outlier("a", "loss", 3, 3, is_current=True),
+        Outlier("e", "loss", 2, 3, is_current=True),
     )
 
 
 def test_ruined_model_does_not_erase_who_stood_out_before():
     rounds = series({}, {"e": 2}, {"e": 2, "a": 1e9}, dict.fromkeys(HEALTHY, 1e8))
     assert find_outliers(rounds) == (
-        Outlier("e", "loss", 2, 3, is_current=False),
         Outlier("a", "loss", 3, 3, is_current=False),
+        Outlier("e", "loss", 2, 3, is_current=False),
     )
 
 

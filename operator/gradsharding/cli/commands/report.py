@@ -190,7 +190,7 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
         first_rows,
         newest_rows,
     )
-    from gradsharding.cli.ui.members import MARKED, member_table, member_warnings
+    from gradsharding.cli.ui.members import MARKED, member_table, member_warnings, outlier_rows
     from gradsharding.cli.ui.series_page import series_page
     from gradsharding.cli.ui.series_table import WHICH_MEMBERS, WHICH_MODEL, overview, round_table
     from gradsharding.cli.ui.terminal import console, print_json_pieces, print_table
@@ -209,7 +209,7 @@ def _show_series(history: "SeriesReport", html: Path | None, as_json: bool) -> N
     members = member_table(history) or ancestry.client_table(history)
     _print_columns(first_rows(members, max_members))
     _print_lines(list(ancestry.terminal_lines(history, limit)))
-    rows = [*overview(history), *member_warnings(history)]
+    rows = [*overview(history), *member_warnings(history), *outlier_rows(history)]
     if any(cell.endswith(" !") for row in members for cell in row):
         rows.append(("members", MARKED))
     if any(summary.metrics for summary in history.rounds):

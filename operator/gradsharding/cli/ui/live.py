@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING
 from rich.live import Live
 from rich.text import Text
 
-from gradsharding.abbreviation import abbreviate
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.ui import evaluations
 from gradsharding.cli.ui.long_history import TERMINAL_MEMBERS, TERMINAL_ROUNDS
-from gradsharding.cli.ui.members import describe_outliers, training_columns
+from gradsharding.cli.ui.members import outlier_rows, training_columns
 from gradsharding.cli.ui.series_table import (
     aligned,
     best_rows,
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
 _STATES = {"Waiting": "delivered", "Absent": "awaited"}
 """The words for the members of a round that has not ended."""
 _AGGREGATING = "aggregating"
-_MAX_OUTLIERS = 5
 _TRAINING_COLUMNS = 2
 """Further ones appear only with a mark, so that the table fits the screen."""
 _MESSAGE_LINES = 6
@@ -180,7 +178,7 @@ def facts(
             yield subject, "; ".join(notes) or "no scores"
     restarts = list(restart_rows(report))
     yield from restarts
-    yield from _outlier_rows(report)
+    yield from outlier_rows(report)
     # Going back may have left no best model, and the last line must not name a discarded one.
     if report.best is not None or restarts:
         yield from best_rows(report)
@@ -229,7 +227,7 @@ def view(snapshot: Snapshot, now: float) -> Text:
     if ended is not None:
         rows.append((f"round {ended.round}", _outcome(ended)))
     rows += [*restart_rows(report), *evaluations.evaluation_rows(report), *best_rows(report)]
-    rows += _outlier_rows(report)
+    rows += outlier_rows(report)
     rows += [("rejected", f"{name}: {cause}") for name, cause in snapshot.rejections.items()]
     rows += [("warning", warning) for warning in report.warnings]
     text = Text.assemble((printable(title), "bold"), "\n")
@@ -246,12 +244,6 @@ def view(snapshot: Snapshot, now: float) -> Text:
 def _reason_rows(report: SeriesReport) -> list[tuple[str, str]]:
     """Explain an early finish or a pause. A failure is in its round's row already."""
     return [] if report.state == "Failed" else list(stop_rows(report))
-
-
-def _outlier_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
-    periods = describe_outliers(outlier for outlier in report.outliers if outlier.is_current)
-    if texts := [f"{name} {when}" for name, when in periods.items()]:
-        yield "differing", abbreviate(texts, _MAX_OUTLIERS)
 
 
 def _member_table(

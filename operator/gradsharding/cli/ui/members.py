@@ -32,6 +32,8 @@ Column = dict[str, str]
 """The cells of one column, by member."""
 
 MARKED = "The mark ! means far from the median site. Different data can cause that, as can a fault."
+_MEASURED = {NORM: "norm", SECONDS: "seconds"}
+_MAX_OUTLIERS = 5
 _MAX_PERIODS = 3
 _MAX_REASON = 100
 _QUOTED = re.compile(r"(?<!\w)'([^' ]+)'")
@@ -70,7 +72,7 @@ def training_names(report: SeriesReport) -> list[str]:
     """List the main metrics and the runner's measurements, if any member has a value of them."""
     stored = {name for summary in report.rounds if not summary.discarded for name in summary.sites}
     metrics = [name for name in metric_names(report) if name in stored]
-    return metrics[:MAX_METRIC_COLUMNS] + [name for name in (NORM, SECONDS) if name in stored]
+    return metrics[:MAX_METRIC_COLUMNS] + [name for name in _MEASURED if name in stored]
 
 
 def training_columns(report: SeriesReport) -> dict[str, Column]:
@@ -79,7 +81,7 @@ def training_columns(report: SeriesReport) -> dict[str, Column]:
     marked = {(one.member, one.metric) for one in report.outliers if one.is_current}
     columns: dict[str, Column] = {}
     for name in training_names(report):
-        cells = columns[_title(name)] = {}
+        cells = columns[_MEASURED.get(name, f"train {name}")] = {}
         for member, summary in latest.items():
             if name in summary.sites and member in summary.sites[name].sites:
                 mark = " !" if (member, name) in marked else ""
@@ -96,18 +98,25 @@ def score_columns(report: SeriesReport) -> dict[str, Column]:
     return {name: evaluations.site_values(model, name) for name in names}
 
 
-def describe_outliers(outliers: Iterable[Outlier]) -> dict[str, str]:
+def _describe(outliers: Iterable[Outlier]) -> dict[str, str]:
     """Say for each member when it stood out, such as ``since round 5 (accuracy, loss)``."""
     periods: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for outlier in outliers:
         period = f"in {format_rounds(range(outlier.first_round, outlier.last_round + 1))}"
         if outlier.is_current:
             period = f"since round {outlier.first_round}"
-        periods[outlier.member][period].append(outlier.metric.strip("()"))
+        periods[outlier.member][period].append(_MEASURED.get(outlier.metric, outlier.metric))
     return {
         member: abbreviate([f"{when} ({', '.join(own[when])})" for when in own], _MAX_PERIODS)
         for member, own in periods.items()
     }
+
+
+def outlier_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Yield a (name, value) row with the members that differ most in their latest rounds."""
+    periods = _describe(outlier for outlier in report.outliers if outlier.is_current)
+    if texts := [f"{name} {when}" for name, when in periods.items()]:
+        yield "differing", abbreviate(texts, _MAX_OUTLIERS)
 
 
 def member_warnings(report: SeriesReport) -> Iterator[tuple[str, str]]:
@@ -115,10 +124,6 @@ def member_warnings(report: SeriesReport) -> Iterator[tuple[str, str]]:
     latest = {code: summary for summary, code, _ in _named_members(report)}
     for code, summary in latest.items():
         yield "warning", f"{code} in round {summary.round}: {summary.warnings[code]}"
-
-
-def _title(name: str) -> str:
-    return name.strip("()") if name in (NORM, SECONDS) else f"train {name}"
 
 
 def _attendance(report: SeriesReport) -> dict[str, list[RoundSummary]]:
@@ -143,7 +148,7 @@ def _named_members(report: SeriesReport) -> Iterator[tuple[RoundSummary, str, st
 
 
 def _outlier_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
-    for name, periods in describe_outliers(report.outliers).items():
+    for name, periods in _describe(report.outliers).items():
         yield name, f"differs {periods}"
 
 
@@ -206,11 +211,12 @@ def _membership_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
 
 
 _NOTE_SOURCES = (
-    _outlier_notes,
     _warning_notes,
     _unused_notes,
     _status_notes,
+    _outlier_notes,
     _evaluation_notes,
     _membership_notes,
 )
-"""Each yields (member, note) pairs. Their order is also that of the rows."""
+"""Each yields (member, note) pairs. Their order is also that of the rows: facts come before
+outliers, because uneven data can make a third of the members outliers."""

@@ -269,7 +269,7 @@ def _by_site(
             for (site, curve), label in zip(curves.items(), placed[1:], strict=True)
         ],
         charts.labelled_view(placed),
-        caption=f"values up to {max(values):.5g} are cut off" if max(values) > ceiling else "",
+        caption=f"(cut off; the largest is {max(values):.5g})" if max(values) > ceiling else "",
     )
 
 

@@ -48,16 +48,17 @@ class Outlier:
 
 
 def find_outliers(rounds: Sequence[RoundSummary]) -> tuple[Outlier, ...]:
-    """List the outliers in the rounds that count. The earliest is first: it may cause the others."""
+    """List the outliers in the rounds that count, the furthest first."""
     counted = [summary for summary in rounds if not summary.discarded]
     latest = latest_rounds(counted)
-    names = {name for summary in counted for name in summary.sites}
-    found = [
-        Outlier(member, name, min(streak), max(streak), max(streak) == latest[member].round)
-        for name in names
-        for member, streak in _streaks(name, counted)
-    ]
-    return tuple(sorted(found, key=lambda one: (one.first_round, one.member, one.metric)))
+    peaks: dict[Outlier, float] = {}
+    for name in {name for summary in counted for name in summary.sites}:
+        for member, streak in _streaks(name, counted):
+            is_current = max(streak) == latest[member].round
+            peaks[Outlier(member, name, min(streak), max(streak), is_current)] = max(
+                streak.values()
+            )
+    return tuple(sorted(peaks, key=lambda one: (-peaks[one], one.member, one.metric)))
 
 
 def latest_rounds(rounds: Sequence[RoundSummary]) -> dict[str, RoundSummary]:

@@ -182,7 +182,7 @@ class SeriesReport:
         trial: The folder of a trial, as it was given to the command. None for any other series.
         sample: The `count` in `spec.sampling`, or None if every member trains in every round.
         evaluators: The `members` that score the models and never train.
-        outliers: The members whose values in `sites` stand out, the earliest first.
+        outliers: The members whose values in `sites` stand out, the furthest first.
     """
 
     name: str

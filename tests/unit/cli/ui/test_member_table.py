@@ -42,9 +42,10 @@ def test_warning_is_in_the_row_of_the_member_that_it_quotes(quoted):
 
 def test_rejection_comes_first_and_stays_text():
     rejected = Participation("Rejected", "<img src=x>\x1b[2J")
-    history = report(summary(1), summary(2, clients={"west": rejected}))
+    losses = {"east": 1, "north": 9, "west": 1}
+    history = report(summary(1, losses=losses), summary(2, clients={"west": rejected}))
     table = member_table(history)
-    assert [row[0] for row in table[1:]] == ["west", "east", "north"]
+    assert [row[0] for row in table[1:]] == ["west", "north", "east"]
     assert table[1][-1] == f"1 rejected (round 2: {rejected.reason})"
     assert "\x1b" not in "".join(aligned(table))
     assert "img" not in Page(series_page(history)).tags
@@ -52,7 +53,7 @@ def test_rejection_comes_first_and_stays_text():
 
 def test_thousand_members_start_with_the_outlier_and_have_few_curves():
     sites = tuple(f"site-{index}" for index in range(1000))
-    losses = dict.fromkeys(sites, 1.0)
+    losses = dict.fromkeys(sites, 1.0) | dict.fromkeys(sites[:300], 1.5)  # uneven data
     history = report(summary(1, sites, losses), summary(2, sites, losses | {"site-700": 1e300}))
     table = member_table(history)
     assert (len(table), table[1][0], table[1][-2]) == (1001, "site-700", "1e+300 !")
