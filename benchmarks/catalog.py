@@ -65,7 +65,7 @@ SUITES = {
     "shard_speedup": Suite(
         "suites.scaling.shard_speedup",
         "How much faster is a round with more shards?",
-        "13 minutes, or 5 with --rate 8; 4 GB of disk",
+        "5 minutes; 4 GB of disk",
     ),
     "many_series": Suite(
         "suites.many_series.main",
@@ -109,8 +109,8 @@ SUITES = {
     ),
     "reducer": Suite(
         "suites.micro.reducer",
-        "How fast is one reducer?",
-        "Minutes; 6 GB of disk",
+        "How much CPU time does a reducer need, beside a C client that only reads?",
+        "A minute; needs OpenSSL's headers",
     ),
     "methods": Suite(
         "suites.micro.methods",

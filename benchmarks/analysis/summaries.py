@@ -1,8 +1,8 @@
-"""Reduce the results of the scaling and slow-site benchmarks to table rows."""
+"""Reduce the results of the smaller benchmarks to the figures that pages show."""
 
 from __future__ import annotations
 
-from statistics import mean, median
+from statistics import median
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -20,16 +20,6 @@ def scaling(rows: Sequence[Mapping[str, float]]) -> list[dict[str, float]]:
     ]
 
 
-def learning(curve: Sequence[Sequence[float]], seconds: float) -> dict[str, float | None]:
-    """Summarize the time and accuracy of each model, from the initial one to ``seconds``.
-
-    The final accuracy is the mean of the last minute's models, because late updates make it oscillate.
-    """
-    last = [accuracy for time, accuracy in curve if time >= seconds - 60] or [curve[-1][1]]
-    return {
-        "seconds_to_first": next((time for time, value in curve if value != curve[0][1]), None),
-        "seconds_to_90": next((time for time, accuracy in curve if accuracy >= 0.9), None),
-        "final": mean(last),
-        "low": min(last),
-        "high": max(last),
-    }
+def paired_ratios(values: Sequence[float], references: Sequence[float]) -> list[float]:
+    """Divide each value by the reference that was measured beside it."""
+    return [value / reference for value, reference in zip(values, references, strict=True)]

@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
     from harness.layouts import Layout
 
+SMALL_READS = 4
+"""The reads of one site in a round that transfer neither its update nor the model."""
+
 
 class Row(NamedTuple):
     """Medians over a cell's rounds. Costs are for 1,000 rounds, and ``usd`` is the aggregation's."""
@@ -183,6 +186,16 @@ def least_one_shard_usd(model: str) -> float:
         "puts": 1,
     }
     return 1000 * (_aggregation_usd(usage) + clients_usd(model, cell))
+
+
+def transfer_requests(counted: Mapping[str, int]) -> dict[str, int]:
+    """Return the requests that a site was seen to make, without those that no table prices."""
+    return {"gets": counted["gets"] - SMALL_READS, "puts": counted["puts"]}
+
+
+def small_reads_usd() -> float:
+    """Return the price of all sites' small reads in 1,000 rounds."""
+    return 1000 * CLIENTS * SMALL_READS * PRICES.get
 
 
 def with_counted_requests(row: Row, site: Mapping[str, int]) -> Row:

@@ -1,4 +1,4 @@
-/* A minimal range reader that measures the maximum throughput of a store on this machine.
+/* A minimal range reader that shows the least CPU time that reading from a store over HTTPS takes.
  *
  *   raw_client THREADS < jobs
  *
@@ -7,8 +7,8 @@
  * throw the bodies away in one buffer of a range's size each. Prints `{"bytes": …, "seconds": …, "requests": …}`;
  * seconds run from the first connect to the last byte. Any response other than the expected 206 exits with status 1.
  *
- * Compiled with -DWITH_TLS and OpenSSL it does the same over TLS, with whatever certificate the store shows: it is for
- * measuring a store of one's own, and sends nothing worth hiding.
+ * It accepts whatever certificate the store shows: it is for measuring a store of one's own, and sends nothing worth
+ * hiding.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -24,9 +24,7 @@
 #include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
-#ifdef WITH_TLS
 #include <openssl/ssl.h>
-#endif
 
 typedef struct {
     char *host, *port, *etag, *path;
@@ -52,12 +50,9 @@ static double now(void) {
 
 typedef struct {
     int fd;
-#ifdef WITH_TLS
     SSL *ssl;
-#endif
 } Connection;
 
-#ifdef WITH_TLS
 static SSL_CTX *tls;
 
 static void wrap(Connection *c) {
@@ -76,14 +71,6 @@ static void hang_up(Connection *c) {
     SSL_free(c->ssl);
     close(c->fd);
 }
-#else
-static void wrap(Connection *c) { (void)c; }
-static ssize_t receive(Connection *c, char *data, size_t length) { return recv(c->fd, data, length, 0); }
-static ssize_t transmit(Connection *c, const char *data, size_t length) {
-    return send(c->fd, data, length, MSG_NOSIGNAL);
-}
-static void hang_up(Connection *c) { close(c->fd); }
-#endif
 
 static int connect_to(const char *host, const char *port) {
     struct addrinfo hints = {.ai_socktype = SOCK_STREAM}, *found;
@@ -194,9 +181,7 @@ int main(int argc, char **argv) {
     int threads = argc == 2 ? atoi(argv[1]) : 0;
     if (threads < 1 || threads > 256) die("usage: raw_client THREADS < jobs", NULL);
     read_jobs();
-#ifdef WITH_TLS
     if (!(tls = SSL_CTX_new(TLS_client_method()))) die("cannot begin TLS", NULL);
-#endif
     pthread_t thread[256];
     double start = now();
     for (int i = 0; i < threads; i++)

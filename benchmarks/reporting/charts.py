@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from analysis.table_cells import DEFAULT_MIB, MAX_MIB, TREES
@@ -79,6 +80,23 @@ def _plain_ticks(axes: Any) -> None:
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_locator(LogLocator(subs=(1, 2, 3, 5)))
         axis.set_major_formatter("{x:g}")
+
+
+def time_by_shards(file: Path, rounds: Sequence[Mapping[str, Any]]) -> None:
+    """Plot a round's time for each number of shards, beside that of a perfect speedup."""
+    shards = [row["shards"] for row in rounds]
+    seconds = [median(row["seconds"]) for row in rounds]
+    perfect = [seconds[0] / count for count in shards]
+    axes = _figure(3.5).subplots()
+    axes.plot(shards, seconds, label="Measured, on throttled links", color=_HIGHLIGHT, marker="o")
+    axes.plot(shards, perfect, label="Perfect speedup", color=_BASELINE, linestyle="--")
+    for point in zip(shards, seconds, strict=True):
+        axes.annotate(f"{point[1]:.3g} s", point, (5, 5), textcoords="offset points", size=8)
+    axes.set(xscale="log", yscale="log", xlabel="Shards", ylabel="Seconds per round")
+    _plain_ticks(axes)
+    axes.set_xticks(shards)
+    axes.margins(0.1)
+    _save(axes, file)
 
 
 def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:

@@ -64,6 +64,8 @@ def write_pages(directory: Path = DOCS) -> None:
     if runs := values["micro"].get("compressed_series"):
         curves = {name: points for run in runs for name, points in run["results"]["curves"].items()}
         charts.loss_by_bytes(directory / "compression.png", curves)
+    for run in values["micro"].get("shard_speedup", ()):
+        charts.time_by_shards(directory / "shard-speedup.png", run["results"]["rounds"])
     for run in values["micro"].get("niid_bench", ()):
         charts.accuracy_beside_published(directory / "niid-bench.png", run["results"])
 

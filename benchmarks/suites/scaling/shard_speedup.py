@@ -1,7 +1,6 @@
 """Measure the wall-clock time of a round with 1, 2, 4 and more shards, when bandwidth limits each function.
 
-    python -m benchmarks shard_speedup    # 13 minutes, and 4 GB of disk
-    python -m benchmarks shard_speedup --rate 8    # the other published rate: five minutes
+    python -m benchmarks shard_speedup    # five minutes, and 4 GB of disk
     python -m benchmarks shard_speedup --shards 4 --clients 2 --rate 100    # seconds
 
 Every function reaches the store through its own throttling proxy, whose rate is so low that two cores can serve all
@@ -42,8 +41,8 @@ if TYPE_CHECKING:
 
     from harness.backend import LocalBackend
 
-DEFAULT = {"shards": 32, "clients": 11, "rate": 3}
-"""One shard takes ten minutes. At a much lower rate it would need a second invocation."""
+DEFAULT = {"shards": 32, "clients": 11, "rate": 8}
+"""One shard takes four minutes. Below 3 MB/s, it would need a second invocation."""
 MEMORY_MIB = 256
 REPEATS = 3
 """Rounds with the most shards. The others are long enough to be measured once."""

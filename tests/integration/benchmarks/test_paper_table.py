@@ -11,7 +11,7 @@ from harness import layouts
 from harness.backend import CallCost
 from harness.functions import Functions
 from harness.native import Native
-from harness.results import read_json, write_json
+from harness.results import MICRO_RESULTS, read_json, write_json
 from suites.micro.recording import record
 from suites.paper import main, one_shard, site_requests
 from suites.paper.measure import Bench, Measurement, critical_path
@@ -106,9 +106,18 @@ def test_one_shard_is_timed_beside_the_cheapest_settings(render_run):
     model = analyzed("resnet18", (ours, 5, 1), (paper, 9, 1), (Cell("paper", 8, 128), 3, 2))
     cells = one_shard.cells_of(model)
     assert cells == [ours, paper, Cell("paper", 1, 224), Cell("paper", 1, 512)]
-    rounds = [saved_round("resnet18", cell, 12.5, 3) for cell in cells]
+    rounds = [saved_round("resnet18", cell, 12.5, 3) | {"functions": cell.limit} for cell in cells]
     text = render_run("one_shard", record({"resnet18": rounds}))
-    assert "224 | 12.5 | 3.00 |" in text
+    assert "it cost 1.00 times as much" in text
+
+
+def test_default_transfers_have_one_price_in_all_tables():
+    table = table_rows.models(read_json(main.TABLE_RESULTS))
+    (run,) = read_json(MICRO_RESULTS / "site_requests.json")
+    for name, counted in run["results"].items():
+        row = table[name].cheapest("ours")
+        site = table_rows.transfer_requests(counted["default"])
+        assert table_rows.with_counted_requests(row, site).total_usd == pytest.approx(row.total_usd)
 
 
 def test_bound_for_one_shard_bills_only_the_reads():

@@ -1,7 +1,6 @@
 """Run the benchmark of shards at small sizes."""
 
 import pytest
-from reporting import pages
 from suites.micro.recording import record
 from suites.scaling import shard_speedup
 
@@ -17,15 +16,6 @@ def test_rounds_are_throttled(backend, render_run):
     assert len(two["seconds"]) == shard_speedup.REPEATS
     assert one["seconds"][0] > 0.9 * 2 * results["model_bytes"] / 50e6
     assert "50 MB/s" in render_run("shard_speedup", record(results, **options))
-
-
-def test_page_shows_the_speedup_at_both_rates():
-    results = {"model_bytes": 1 << 20, "rounds": [{"shards": 1, "seconds": [9], "speedup": 1}]}
-    values = pages.context()
-    values["micro"]["shard_speedup"] = [record(results, clients=2, rate=rate) for rate in (3, 8)]
-    page = pages.render("aggregation.md", **values)
-    assert "| 3 MB/s | Wall-clock seconds |" in page
-    assert "| 8 MB/s | Wall-clock seconds |" in page
 
 
 def test_unsupported_size_is_rejected(launch):

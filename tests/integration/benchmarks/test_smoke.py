@@ -14,14 +14,13 @@ from harness import layouts
 from harness.functions import Size
 from harness.measured_store import requests_in_flight
 from harness.native import Native
-from harness.reducer_runs import ReducerRunner
 from harness.results import COST, SPEED, UPLOAD, ResultFile
 from harness.updates import URL_LIFETIME, Workload, download
 from suites.comparison.experiments import Experiment
 from suites.comparison.runner import Bench, measure
-from suites.micro import figures, peaks, reducer
+from suites.micro import peaks, reducer
+from suites.micro.recording import record
 from suites.scaling import rounds
-from support.sweeps import soak
 
 pytestmark = [pytest.mark.server, pytest.mark.xdist_group("benchmarks")]
 
@@ -180,15 +179,12 @@ def test_scaling_suite(backend):
     assert [(row.clients, row.model_bytes // MIB) for row in rows] == [(2, 1)]
 
 
-@pytest.mark.parametrize("dtype", ["F32", soak("BF16")])
-def test_reducer_suite(backend, native, dtype):
-    runner = ReducerRunner.on(backend.store.access(backend.bucket_name))
-    updates = [runner.upload("reducer.npy", 17 * MIB, dtype)] * 2
-    assert runner.bucket.stat("reducer.npy").size == updates[0].offset + 17 * MIB
-    assert runner.reduce(updates, reducer.DEFAULT).bytes_read == 34 * MIB
-    assert native.read(runner.ranges(updates, reducer.DEFAULT), 2) > 0
-    if dtype == "F32":
-        assert runner.paper(updates).bytes_read == 2 * (updates[0].offset + 17 * MIB)
+def test_reducer_suite(backend, native, render_run):
+    workload = {"sources": 20, "mib": 17, "repeats": 1}
+    results = reducer.measure(backend.store, native, **workload)
+    assert [len(values) for values in results.values()] == [1, 1]
+    assert results["client"][0] > 0
+    assert "20 F32 sources of 17 MiB" in render_run("reducer", record(results, **workload))
 
 
 def test_peaks_suite(backend):
@@ -196,17 +192,6 @@ def test_peaks_suite(backend):
     work.upload_updates(backend.bucket(), dtype="U32")
     peak = peaks.peak(backend.store.server, backend.bucket(), work, "ModularSum", 256)
     assert all(10_000_000 < size < 256 * MIB for size in peak)
-
-
-@pytest.mark.soak  # test_reducer_suite is the short run.
-def test_reducer_run_compares_with_the_paper_and_over_tls(backend, native):
-    work, tls = (
-        ReducerRunner.on(backend.store.access(backend.bucket_name, endpoint))
-        for endpoint in (None, f"https://127.0.0.1:{backend.store.https_port}")
-    )
-    bench = reducer.Bench(work, native, reducer.Scale(1, 1, 1, (), 0), tls, 0)
-    for name in ("rate", "paper", "tls"):
-        assert figures.as_results(list(reducer.FIGURES[name](bench))), name
 
 
 @pytest.mark.soak  # test_peaks_suite is the short run.
