@@ -82,10 +82,15 @@ def copy_chart(root: Path, registry: str, destination: Path) -> None:
     (destination / "values.yaml").write_text(values, encoding="utf-8")
 
 
-def make_links_absolute(page: Path, base_url: str) -> None:
-    """Prefix the relative links of a Markdown file, which a package index cannot resolve."""
+def make_links_absolute(page: Path, pages_url: str, files_url: str) -> None:
+    """Prefix the relative links of a Markdown file, which a package index cannot resolve.
+
+    An image needs the address of the file itself, not that of the web page that shows it.
+    """
+    relative = r"\]\((?![a-z]+:|#)"
     text = page.read_text(encoding="utf-8")
-    text = re.sub(r"\]\((?![a-z]+:|#)", lambda _: f"]({base_url.rstrip('/')}/", text)
+    text = re.sub(rf"!\[[^\]]*{relative}", lambda link: f"{link[0]}{files_url.rstrip('/')}/", text)
+    text = re.sub(relative, lambda link: f"{link[0]}{pages_url.rstrip('/')}/", text)
     page.write_text(text, encoding="utf-8")
 
 
@@ -99,7 +104,9 @@ def main() -> int:
     chart = commands.add_parser("chart", help="copy the chart with default image repositories")
     chart.add_argument("registry")
     chart.add_argument("destination", type=Path)
-    commands.add_parser("readme", help="make the links in README.md absolute").add_argument("url")
+    readme = commands.add_parser("readme", help="make the links in README.md absolute")
+    readme.add_argument("pages_url")
+    readme.add_argument("files_url")
     arguments, root = parser.parse_args(), Path()
     try:
         if arguments.command == "check":
@@ -109,7 +116,7 @@ def main() -> int:
         elif arguments.command == "chart":
             copy_chart(root, arguments.registry, arguments.destination)
         else:
-            make_links_absolute(root / "README.md", arguments.url)
+            make_links_absolute(root / "README.md", arguments.pages_url, arguments.files_url)
     except (ReleaseError, OSError, zipfile.BadZipFile) as error:
         sys.stderr.write(f"error: {error}\n")
         return 1

@@ -103,7 +103,9 @@ jobs:
           python-version: "3.11"
       - run: make .venv/ready
       - name: Make the links of the package description absolute
-        run: python scripts/release.py readme "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_SHA"
+        run: >-
+          python scripts/release.py readme "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_SHA"
+          "https://raw.githubusercontent.com/$GITHUB_REPOSITORY/$GITHUB_SHA"
       - name: Build the sdist, and the wheel from it, with the locked build backend
         run: .venv/bin/uv build --no-build-isolation --python .venv/bin/python
       - name: Fail if the wheel lacks the kernels, which its build only warns about

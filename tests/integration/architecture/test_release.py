@@ -96,9 +96,10 @@ def test_chart_rejects_values_without_empty_repository(checkout):
 
 def test_readme_links_become_absolute(tmp_path):
     others = "[b](https://b.example) [c](#c)"
-    (tmp_path / "README.md").write_text(f"[a](docs/a.md#x) {others}")
-    assert release(tmp_path, "readme", "https://a.example/v1") == (0, "")
-    expected = f"[a](https://a.example/v1/docs/a.md#x) {others}"
+    (tmp_path / "README.md").write_text(f"[a](docs/a.md#x) ![d, e.](d.png) {others}")
+    assert release(tmp_path, "readme", "https://a.example/v1", "https://raw.example/") == (0, "")
+    links = "[a](https://a.example/v1/docs/a.md#x) ![d, e.](https://raw.example/d.png)"
+    expected = f"{links} {others}"
     assert (tmp_path / "README.md").read_text() == expected
 
 
