@@ -1,5 +1,6 @@
-"""Run the guides' recipes for settings per site and for a site that runs as Slurm jobs."""
+"""Run the guides' recipes for settings and weights per site, and for a site that runs as Slurm jobs."""
 
+import json
 import re
 
 import pytest
@@ -94,3 +95,47 @@ def test_slurm_site_submits_jobs_until_the_series_ends(tmp_path):
     assert (tmp_path / "trainings").read_text().count("started") == 3
     assert "used in 2 of 2 rounds" in (tmp_path / "third.log").read_text()
     assert load(tmp_path / "hospital-7/model.safetensors")["w"].tolist() == [6.0] * 4
+
+
+# A site waits for the edit after the previous round, as one that trains for long would.
+SITE_WITH_A_LOSS = """\
+import pathlib, time
+def train(weights, site):
+    limit = time.monotonic() + 120
+    while site.round > 1 and "south: 25" not in pathlib.Path("series.yaml").read_text():
+        assert time.monotonic() < limit
+        time.sleep(0.05)
+    value, loss = {"north": (0, 1), "south": (10, 4)}[site.name]
+    return {"w": weights["w"] * 0 + value}, 100, {"loss": loss}
+"""
+
+REWEIGHTED_SERIES = """\
+gradsharding init initial.npz s3://federation/record/ --members north,south --rounds 3
+python - <<'END'
+import yaml
+series = yaml.safe_load(open("series.yaml"))
+weights = {"weighting": "Explicit", "weights": {"north": 1, "south": 1}}
+series["spec"]["template"].setdefault("aggregation", {}).update(weights)
+with open("series.yaml", "w") as file:
+    yaml.safe_dump(series, file)
+END
+gradsharding invite series.yaml --all
+gradsharding join --urls north.json --function losses.py:train --dir north & north=$!
+gradsharding join --urls south.json --function losses.py:train --dir south & south=$!
+python reweight.py
+wait $north $south
+gradsharding report series.yaml --json > report.json
+kill $store
+"""
+
+
+def test_edited_weights_apply_two_rounds_later(tmp_path):
+    recipe = section("guides/steering.md", "Weight sites by their record")
+    (tmp_path / "reweight.py").write_text(block(recipe, "python"))
+    (tmp_path / "losses.py").write_text(SITE_WITH_A_LOSS)
+
+    run_markdown(f"{STORE}\n{TOY_TRAINER}\n```sh\n{REWEIGHTED_SERIES}```\n", tmp_path)
+
+    rounds = json.loads((tmp_path / "report.json").read_text())["rounds"]
+    assert [summary["metrics"]["loss"] for summary in rounds] == pytest.approx([2.5, 2.5, 1.6])
+    assert load(tmp_path / "north/model.safetensors")["w"].tolist() == [2.0] * 4

@@ -267,3 +267,7 @@ def test_guide_runs_as_written(bucket, tmp_path, monkeypatch):
     final = safetensors.numpy.load(bucket.get("python/2/model.safetensors"))
     assert np.array_equal(final["weight"], np.full(1000, 3))
     assert names["report"].failures == ()
+    ages = np.concatenate(names["data"])
+    for name, expected in names["statistics"](ages).items():
+        assert names["pooled"][name] == pytest.approx(expected, abs=1e-10)
+    assert names["variance"] == pytest.approx(ages.var(), abs=1e-10)
