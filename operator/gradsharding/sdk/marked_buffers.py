@@ -62,17 +62,17 @@ def may_have_buffers(settings: SeriesTemplate, file: Path, store: Access) -> boo
         if file.is_file():
             series = read_series(file)
             return series.round(series.first_round, None).aggregation.buffers == settings.buffers
-    pointer = _read_document(store, settings.pointer_key)
+    pointer = read_document(store, settings.pointer_key)
     if not pointer:
         return True
     # Retention may have deleted the first round, but never that of the latest model.
     output_keys = (settings.model_key(1), _field(pointer, "model", "key"))
-    records = (_read_document(store, f"{key}{SERIES_SUFFIX}") for key in output_keys)
+    records = (read_document(store, f"{key}{SERIES_SUFFIX}") for key in output_keys)
     recorded = (_field(record, "immutable", "template.aggregation.buffers") for record in records)
     return list(settings.buffers or ()) in recorded
 
 
-def _read_document(store: Access, key: str) -> dict[str, Any]:
+def read_document(store: Access, key: str) -> dict[str, Any]:
     """Read a JSON object, if it exists. Without ListBucket, AWS denies requests for missing keys."""
     try:
         response = read_if_exists(store, key, f"read {key!r}", limit=_MAX_DOCUMENT_BYTES)

@@ -67,11 +67,6 @@ def _describe_history(
         for warning in standing.warnings:
             if warning.code not in muted:
                 yield f"warning: {warning.code}: {warning.message}"
-    if position.number is not None and position.number > series.last_round:
-        yield (
-            f"warning: spec.rounds ends the series with round {series.last_round}, so round "
-            f"{position.number}, which has started, will not count: raise it to keep that round"
-        )
     if progress.stop is not None:
         yield progress.stop.describe()
 

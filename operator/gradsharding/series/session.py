@@ -25,6 +25,7 @@ from gradsharding.series.going_back.obsolete_updates import ObsoleteUpdates
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.maintenance import Maintenance, SeriesStanding
 from gradsharding.series.outcomes import RoundOutcomes
+from gradsharding.series.outdated_spec import cut_off_rounds, lost_protections
 from gradsharding.series.patience import decide_stop
 from gradsharding.series.pinned_model import check_model_digest, unpinned_warnings
 from gradsharding.series.pointer.contents import ContentsReader, model_after
@@ -37,7 +38,7 @@ from gradsharding.series.read_ahead.prediction import reads_to_open
 from gradsharding.series.read_ahead.snapshot import Snapshot
 from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import read_restarts
-from gradsharding.series.skipped_rounds import announced_round, unrepeated_warnings
+from gradsharding.series.skipped_rounds import announced_round, skip_warnings
 from gradsharding.series.spec_warnings import spec_warnings
 from gradsharding.series.starts import ignored_model_warnings, initial_model_warnings, start_round
 from gradsharding.store import Bucket
@@ -50,6 +51,8 @@ _log = logging.getLogger(__name__)
 
 RIVAL_GRACE_SECONDS = 60.0
 """The time after a round's deadline in which its runner must write the pointer again."""
+
+_FINAL_MODEL_DELETED = "spec.rounds ends the series with the deleted model of round {}: raise it"
 
 
 class SeriesBlocked(ResourceError):
@@ -93,8 +96,7 @@ class SeriesSession:
         self.clock = clock
         self.monotonic = monotonic_for(clock)
         self.pointer = PointerWriter(series, pointer)
-        self.standing: SeriesStanding | None = None
-        """The result of the last ``maintain``."""
+        self._standing: SeriesStanding | None = None
         self.has_housekeeping = False
         """Whether a ``maintain`` since the last ``observe`` has left work that can follow at once."""
         self.has_rival = False
@@ -146,6 +148,8 @@ class SeriesSession:
         """Does not reflect ``_stop``, so that it can advance again once that is lifted."""
         self._ignored_model: tuple[ModelWarning, ...] | None = None
         """The warning about the rounds that this session found, or None until it has looked."""
+        self._outdated: tuple[ModelWarning, ...] | None = None
+        """The warnings about what this spec takes back, or None until ``observe`` has looked."""
         self._contents = ContentsReader(series, self.view)
         self._ranker = Ranker(series, self.view, home, self._limits)
         self._maintenance = Maintenance(
@@ -268,7 +272,18 @@ class SeriesSession:
             missing = self._discards.missing_model(self.series, progress)
             self._progress = replace(progress, missing_model=missing)
             self._stop = decide_stop(self.series, self.view, self._progress, self._count_unimproved)
+        if self._outdated is None and progress.current is None:
+            self._outdated = cut_off_rounds(self.series, self.view)
+        elif self._outdated is None:
+            self._outdated = lost_protections(self.series, self.view, progress)
         return self.progress
+
+    @property
+    def standing(self) -> SeriesStanding | None:
+        """The result of the last ``maintain``, with the warnings about any edit since."""
+        if self._standing is None or not self._outdated:
+            return self._standing
+        return replace(self._standing, warnings=self._standing.warnings + self._outdated)
 
     def _open_round(self, running: Collection[int]) -> int | None:
         """Return the latest round that is running or announced, if any."""
@@ -454,6 +469,9 @@ class SeriesSession:
             try:
                 contents = self._contents.read(announcement, stored, before, best_round, obsolete)
             except ResourceError:
+                is_final = announcement.state is SeriesState.FINISHED
+                if is_final and cut_off_rounds(self.series, self.view):
+                    raise ResourceError(_FINAL_MODEL_DELETED.format(before)) from None
                 if stored is None or announcement.state is not SeriesState.AGGREGATING:
                     raise
                 # A round must close even if the model is missing. No site starts on the old one
@@ -514,14 +532,14 @@ class SeriesSession:
         own = self._initial_model[1] + (self._ignored_model or ())
         own += self._discards.maintain(self.series, self.progress)
         own += self._state_warnings
-        own += unrepeated_warnings(self.series, self.progress)
+        own += skip_warnings(self.series, self.progress)
         own += access + unpinned_warnings(self.series)
         own += spec_warnings(self.series)
         own += skew_warnings(self.output)
         if not self._fills_secrets:
             own += ignored_secret_warnings(self.series)
-        self.standing = replace(standing, warnings=standing.warnings + own)
-        return self.standing
+        self._standing = replace(standing, warnings=standing.warnings + own)
+        return self._standing
 
 
 @contextmanager

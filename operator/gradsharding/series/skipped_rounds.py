@@ -18,6 +18,7 @@ from gradsharding.series.records import RoundRecord, read_record
 from gradsharding.store import Bucket
 
 _MAX_NAMED = 5
+_FAILURES_IN_A_ROW = 3
 
 
 def announced_round(series: SeriesSpec, pointer: Pointer | None) -> int | None:
@@ -64,16 +65,17 @@ def rounds_that_passed(
         yield later, record
 
 
-def unrepeated_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWarning, ...]:
-    """Explain why rounds stay skipped although the policy asks to run them again. No requests."""
-    if series.on_round_failure == SKIP or series.secure is not None or progress.current is None:
-        return ()
+def skip_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWarning, ...]:
+    """Warn about the rounds that were skipped since the last success or restart. No requests."""
     last = progress.last_successful_round
     earliest = series.first_round if last is None else last + 1
     if series.restarts.latest is not None:
         earliest = max(earliest, series.restarts.latest.round)
     kept = [number for number in progress.skipped if number >= earliest]
-    if not kept:
+    if series.on_round_failure == SKIP and len(kept) >= _FAILURES_IN_A_ROW:
+        return (_failing_warning(earliest, last),)
+    may_repeat = series.on_round_failure != SKIP and series.secure is None
+    if not kept or not may_repeat or progress.current is None:
         return ()
     message = (
         f"spec.onRoundFailure applies from round {progress.current} on. Repeating the skipped "
@@ -81,3 +83,17 @@ def unrepeated_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[M
         "round: raise spec.rounds to make up for them"
     )
     return (ModelWarning(WarningCode.ROUND_NOT_REPEATED, message),)
+
+
+def _failing_warning(first: int, last_success: int | None) -> ModelWarning:
+    """Only advise, because an outage fails rounds too, and then the series recovers by itself."""
+    message = (
+        f"every round from round {first} on has failed, and each uses up spec.rounds. "
+        "gradsharding report says why. If the sites' training diverges, lower their learning rate"
+    )
+    if last_success is not None:
+        message += (
+            f". The last model, that of round {last_success}, may then be ruined: to go back, add "
+            f"{last_success} or an earlier round to spec.discardedRounds, and raise spec.rounds"
+        )
+    return ModelWarning(WarningCode.ROUNDS_FAILING, message)

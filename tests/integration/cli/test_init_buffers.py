@@ -92,3 +92,19 @@ def test_series_keeps_its_roles_when_init_is_repeated(init, store, first_mark):
     init(MARK, *options)
 
     assert FILE.read_text() == text
+
+
+def test_repeated_init_does_not_lose_edits_in_silence(init, store, command):
+    init(None, "--rounds", "1")
+    FILE.unlink()
+    assert init(None, "--rounds", "1") == (None, [])  # no series has begun
+    FILE.write_text(FILE.read_text() + "# edited\n")
+    store.put("s/1/updates/a.safetensors", model())
+    sdk.run_series(FILE)
+
+    status, _, err = command("init", "first.safetensors", f"s3://{store.name}/s/", "--clients", "1")
+    assert status == 2
+    assert "delete" not in err.lower()
+    FILE.unlink()
+    _, (warning,) = init(None)
+    assert warning["code"] == "SeriesExists"

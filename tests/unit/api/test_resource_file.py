@@ -126,6 +126,12 @@ def test_pasted_character_is_named(text, keyword):
         load_round(text, "round.yaml")
 
 
+@pytest.mark.parametrize("value", ["[*.running_var]", "\n- *_var", "[a, *lora_*]"])
+def test_unquoted_pattern_gets_the_advice_to_quote_it(value):
+    with pytest.raises(ResourceError, match=r"line \d.*quotes"):
+        load_round(f"buffers: {value}\n", "round.yaml")
+
+
 @pytest.mark.usefixtures("no_credentials")
 def test_unnamed_secret_is_pointed_out():
     with pytest.raises(StoreRefused, match="credentialsSecretName"):

@@ -81,6 +81,14 @@ def test_absent_members_come_first_when_every_round_failed(bucket):
     assert "south, west (absent); north (delivered" in warning
 
 
+@pytest.mark.parametrize(("delivered", "is_advised"), [(NAMES[:2], True), (NAMES, False)])
+def test_longer_deadline_is_advised_only_for_an_absent_member(bucket, delivered, is_advised):
+    history = History(bucket)
+    *_, warning = (history.end(delivered, failed=True) for _ in range(3))
+    assert "north" in warning
+    assert ("deadlineSeconds" in warning) is is_advised
+
+
 def test_only_rounds_of_membership_count(bucket):
     history = History(bucket)
     assert (history.end(members=NAMES[:2]), history.end(), history.end()) == ("", "", "")

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any
 
 import yaml
+from yaml.composer import ComposerError
 from yaml.constructor import ConstructorError
 from yaml.scanner import ScannerError
 
@@ -100,6 +101,10 @@ class YamlFile:
             mark = error.problem_mark or error.context_mark
             if mark is not None and isinstance(error, ScannerError):
                 problem = _pasted_character(self._text, mark.index) or problem
+            start = error.context_mark or mark
+            is_alias = start is not None and self._text.startswith("*", start.index)
+            if is_alias and isinstance(error, ScannerError | ComposerError):
+                problem = "YAML reads a value that starts with * as an alias: put it in quotes"
             raise ResourceError(f"{self._where}{_position(mark)}: {problem}") from None
 
 

@@ -122,6 +122,9 @@ def _set_standing(status: Json, standing: SeriesStanding) -> None:
 _TRANSIENT_WITH_EVENT = (
     WarningCode.DISCARD_IGNORED,
     WarningCode.ROUND_NOT_REPEATED,
+    WarningCode.PROTECTION_REMOVED,
+    WarningCode.ROUNDS_CUT_OFF,
+    WarningCode.ROUNDS_FAILING,
     WarningCode.MEMBER_UNUSED,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,

@@ -1,4 +1,4 @@
-"""Warn once if a server optimizer may step tensors that are not trained."""
+"""Warn if a server optimizer or noise may change tensors that are not trained."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -6,14 +6,14 @@ from collections.abc import Iterator, Sequence
 from gradsharding.errors import ModelWarning
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.buffers import exact_patterns, marked_buffers
-from gradsharding.formats.tensor_roles import spectral_vectors, unusual
+from gradsharding.formats.tensor_roles import spectral_vectors, statistics, unusual
 from gradsharding.planning.plan import Plan
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.state.warnings import MAX_BUFFERS, changes_parameters
 from gradsharding_reducer.task import has_state
 
 _STATEMENT = (
-    "{names} are buffers of the sites' model, but the server optimizer treats them as parameters. "
+    "{names} are buffers of the sites' model, but the round treats them as parameters. "
     "Unless they are constant, that can ruin the model: start again with aggregation.buffers or "
     "--buffers set to {patterns}"
 )
@@ -25,24 +25,27 @@ _QUESTION = (
 
 
 def stepped_buffers(plan: Plan, marks: Sequence[str]) -> Iterator[ModelWarning]:
-    """Warn from the updates' ``marks``, or else from names, if the round starts the state."""
+    """Warn from the updates' ``marks``, or else from names.
+
+    After the round that starts the state, only the usual names that ``buffers`` omits count.
+    """
     vectors = plan.base_model.vectors if plan.base_model else ()
     starts_state = bool(vectors) and not any(vector.before for vector in vectors)
     # A custom method may be meant to get buffers, and an empty list is a decision.
     is_intended = plan.method.custom is not None or plan.buffers == ()
-    if not starts_state or is_intended or not changes_parameters(plan):
+    if not (starts_state or plan.buffers) or is_intended or not changes_parameters(plan):
         return
     layout = plan.layout
     floats = {tensor.name for tensor in layout.combined if has_state(tensor.dtype)}
     # The warning about spectral norm has its own patterns.
     stepped = floats - layout.statistics - layout.quantized - spectral_vectors(floats)
     marked = marked_buffers(_agreed_mark(plan, marks), floats)
-    if marked is not None:
+    if marked is not None and starts_state:
         found, message = marked & stepped, _STATEMENT
     elif plan.buffers is None:
         found, message = unusual(floats) & stepped, _QUESTION
     else:
-        return
+        found, message = statistics(floats) & stepped, _STATEMENT
     if found:
         names = [tensor.name for tensor in layout.tensors]
         patterns = listed(exact_patterns(found | layout.statistics, names), MAX_BUFFERS)

@@ -92,12 +92,16 @@ class AbsenceTracker:
         latest = self._unused()
         if unused := [name for name in names if name in latest]:
             rounds = "rounds" if series.sampling is None else "rounds that sampled them"
-            yield ModelWarning(
-                WarningCode.MEMBER_UNUSED,
+            message = (
                 f"the last {self._span} {rounds} used no update of {_named(unused, latest)}. "
-                "Run gradsharding report for the reasons. If a site is too slow, raise "
-                "spec.template.updates.deadlineSeconds; if it has left, remove it from spec.members",
+                "Run gradsharding report for the reasons"
             )
+            if any(latest[name] == "Absent" for name in unused):
+                message += (
+                    ". If a site is too slow, raise spec.template.updates.deadlineSeconds; if it "
+                    "has left, remove it from spec.members"
+                )
+            yield ModelWarning(WarningCode.MEMBER_UNUSED, message)
 
 
 def _named(names: list[str], statuses: dict[str, str]) -> str:
