@@ -52,6 +52,7 @@ def overview(report: SeriesReport) -> Iterator[tuple[str, str]]:
     if report.method is not None:
         yield "method", describe_method(report)
     yield "rounds", ", ".join(counts)
+    yield from _noise_rows(report)
     yield from sample_rows(report)
     yield from restart_rows(report)
     yield from stop_rows(report)
@@ -106,6 +107,15 @@ def method_words(made: SeriesReport | Manifest) -> tuple[str, str]:
         method = f"{custom.get('function')} in {custom.get('file')}"
         parameters = custom.get("parameters", {})
     return method, ", ".join(f"{name} {value}" for name, value in parameters.items())
+
+
+def _noise_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
+    """Count discarded rounds too, because their models were published."""
+    published = [summary for summary in report.rounds if summary.state == "Succeeded"]
+    plain = [summary.round for summary in published if summary.noise_multiplier is None]
+    if noisy := [summary.round for summary in published if summary.noise_multiplier is not None]:
+        lacking = f", but not in {format_rounds(plain)}" if plain else ""
+        yield "noise", f"added in {format_rounds(noisy)}{lacking}"
 
 
 def sample_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:

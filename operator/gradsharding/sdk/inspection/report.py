@@ -123,6 +123,7 @@ class RoundSummary:
         warnings: The message of each of the round's warnings, by code.
         status_notices: What each member without an update last reported in this round: its
             `state`, and the `time`.
+        noise_multiplier: The multiplier of the noise that the round added, or None without noise.
     """
 
     round: int
@@ -149,6 +150,7 @@ class RoundSummary:
     sites: Mapping[str, SiteMetric] = field(default_factory=dict)
     warnings: Mapping[str, str] = field(default_factory=dict)
     status_notices: Mapping[str, StatusNotice] = field(default_factory=dict)
+    noise_multiplier: float | None = None
 
     @property
     def used(self) -> int:
@@ -630,6 +632,7 @@ class SeriesReader:
                 started_from=manifest.base.key if manifest.base else self._model,
                 clients={intern(name): outcome for name, outcome in clients.items()},
                 warnings={code: intern(message) for code, message in manifest.warnings},
+                noise_multiplier=manifest.noise_multiplier,
                 ended=ended,
                 seconds=_elapsed(previous.ended if previous else None, ended),
                 aggregation_seconds=_elapsed(started, ended),
