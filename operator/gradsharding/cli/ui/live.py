@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import contextmanager, nullcontext
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from rich.live import Live
@@ -276,7 +276,7 @@ def _member_table(
         return []
     if len(rows) > TERMINAL_MEMBERS:
         # The screen may cut the table off, so those who hold up the round come first.
-        rows.sort(key=lambda row: row[1] not in ("rejected", _STATES["Absent"]))
+        rows.sort(key=lambda row: not row[1].startswith(("rejected", _STATES["Absent"])))
     title = "member" if current.members else "client"
     return [[title, *columns], *rows]
 
@@ -310,7 +310,10 @@ def _state(summary: RoundSummary, name: str) -> str:
     has_masks = secure is not None and secure.phase not in (Phase.KEYS, Phase.SHARES)
     if secure is not None and has_masks and status == "Absent" and name not in secure.awaited:
         return "absent"
-    return (_STATES.get(status) if summary.state == "Open" else None) or status_words(status)
+    state = (_STATES.get(status) if summary.state == "Open" else None) or status_words(status)
+    if status == "Absent" and (notice := summary.status_notices.get(name)):
+        state += f" ({notice.state} at {datetime.fromisoformat(notice.time).astimezone():%X})"
+    return state
 
 
 def _outcome(summary: RoundSummary) -> str:

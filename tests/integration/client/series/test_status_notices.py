@@ -17,6 +17,7 @@ from support.stepped_series import initial_tensors
 
 from gradsharding.api.series import parse_series
 from gradsharding.cli import main
+from gradsharding.cli.ui.live import facts
 from gradsharding.cli.ui.members import member_table
 from gradsharding.client import Federation
 from gradsharding.client.series import status_sender
@@ -124,6 +125,7 @@ def test_function_reports_its_end(study, tmp_path, statement, state):
 def test_notice_is_shown_until_the_site_delivers(study):
     study.join(*shell("kill -9 $$"))
     snapshot = study.snapshot()
+    assert dict(facts(snapshot))["round 1, north"].startswith("awaited (killed at ")
     _, first, _ = member_table(snapshot.report)
     assert (first[0], first[-1]) == ("north", "reported 'killed' in round 1")
 
