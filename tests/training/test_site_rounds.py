@@ -231,7 +231,7 @@ def test_name_and_rounds_reach_the_screen_without_logging(start_series, monkeypa
     series = start_series(Counter(), ["north"], 1)
     with Site(Counter(), **series.arguments("north")) as site:
         next(site.rounds())
-    joined, first_round = capsys.readouterr().err.splitlines()
+        joined, first_round = capsys.readouterr().err.splitlines()
     assert "'north'" in joined
     assert "round 1 of 1" in first_round
 

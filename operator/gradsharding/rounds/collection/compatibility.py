@@ -13,6 +13,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats.names import has_library_name, name_of
 from gradsharding.planning.inputs.layout import Located, TensorLayout, locate, placed
 from gradsharding.planning.inputs.vote import Disagreement, canonical_layout
+from gradsharding.reason.rejection_code import OUTVOTED
 from gradsharding.rounds.collection.agreement import (
     ContentRules,
     content_warnings,
@@ -121,7 +122,9 @@ def match_updates(
         return Collected(len(checked), None, (), rejections(), layout)
     fits = _fits(layout, updates)
     updates = without(
-        Rejection(update.key, update.etag, f"compared with the base, {fit}" if given else fit)
+        Rejection(update.key, update.etag, f"compared with the base, {fit}")
+        if given
+        else _outvoted(update, fit, expected.layout())
         for update in updates
         if isinstance(fit := fits[update.key], str)
     )
@@ -151,6 +154,13 @@ def match_updates(
         warnings=warnings,
         model_metadata=expected.metadata,
     )
+
+
+def _outvoted(update: Update, difference: str, model: TensorLayout | None) -> Rejection:
+    """Reject an update that lost the vote, but do not blame one that fits the model."""
+    if model is None or isinstance(_fits(model, [update])[update.key], str):
+        return Rejection(update.key, update.etag, difference)
+    return Rejection(update.key, update.etag, f"{OUTVOTED}: {difference}", OUTVOTED)
 
 
 def _weighted(

@@ -202,16 +202,10 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._postpone_secure_checkpoint()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
-        """Handle a stop between two steps, such as early stopping, and say if the series goes on."""
+        """Handle a stop between two steps, such as early stopping."""
         if self._round is not None and self._steps_taken and not self._has_left:
             with self._leaving_if_interrupted():
                 self._end_round(self._round, is_leaving=True)
-        if self._round is not None:
-            self._warn(
-                f"the Trainer stopped at step {self._trainer.state.global_step}, so this site leaves "
-                f"the series in round {self._round.number} of {self._round.rounds}, and its "
-                "model is not the final global model"
-            )
 
     @contextmanager
     def _leaving_if_interrupted(self) -> Iterator[None]:

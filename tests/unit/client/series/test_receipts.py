@@ -15,6 +15,7 @@ from gradsharding.client import TooLate
 from gradsharding.documents.invitation import Receipt
 from gradsharding.documents.urls import Multipart
 from gradsharding.errors import ModelWarning
+from gradsharding.reason.rejection_code import OUTVOTED
 
 CAUSE = "tensor 'b' is missing"
 
@@ -59,6 +60,17 @@ def test_running_site_is_told_once_and_a_restarted_one_replaces_its_update(serie
     series.messages.clear()
     keeps_waiting(series, restarted)  # the document still has the receipt of the first update
     assert (restarted.rejection, series.messages) == (None, [])
+
+
+@pytest.mark.parametrize("cause", [CAUSE, OUTVOTED])
+def test_only_a_site_at_fault_is_told_to_fix_it(series, cause):
+    client = series.client()
+    sent = client.upload(initial_tensors(1), num_examples=1)
+    series.receipts = (Receipt(1, sent.etag, cause),)
+    series.renew()
+    while not series.messages:
+        keeps_waiting(series, client, 0.05)
+    assert ("fix the cause" in series.messages[0]) == (cause == CAUSE)
 
 
 def test_receipt_without_a_rejection_replaces_nothing(series):

@@ -2,10 +2,15 @@
 
 from dataclasses import replace
 
+import numpy as np
+import pytest
+import safetensors.numpy
 from support.memory_store import MemoryStore
-from support.round_kit import PREFIX, tensors, upload
+from support.round_kit import PREFIX, manifest, tensors, upload
 
 from gradsharding.api.members import Member
+from gradsharding.api.spec import parse_round
+from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.collected import Rejection
 from gradsharding.rounds.collection.collection_status import member_rejections
@@ -30,6 +35,24 @@ def test_cause_describes_no_other_members_update():
     assert "1 of 2 updates" in south.cause
     assert not [word for word in ("north", "private.head") if word in south.cause]
     assert north.cause == south.cause
+
+
+@pytest.mark.parametrize(("model_classes", "is_blamed"), [(10, False), (9, True), (8, True)])
+def test_update_that_loses_the_vote_is_blamed_unless_it_fits_the_model(model_classes, is_blamed):
+    def weights(classes):
+        return {"coef": np.ones((classes, 4), np.float32)}
+
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+        bucket.put("model.safetensors", safetensors.numpy.save(weights(model_classes)))
+        classes = {"north": 10, "south": 9, "west": 9}
+        for name, count in classes.items():
+            upload(bucket, f"{name}.safetensors", weights(count))
+        spec = parse_round(manifest(updates_model={"key": "model.safetensors"}))
+        collected = Collector.of(bucket, spec).collect(None, [*map(Member, classes)])
+    [north] = member_rejections(collected)
+    assert (rejection_code(north.cause) is RejectionCode.OUTVOTED) != is_blamed
+    assert "coef" in collected.rejected[0].reason
 
 
 def test_cause_is_bounded():
