@@ -11,7 +11,7 @@ import pytest
 import torch
 from support.e2e.waiting import wait_for
 from support.sweeps import soak
-from training.live_series import PATIENCE, in_thread
+from training.live_series import MODEL, PATIENCE, in_thread
 from training.regression import (
     DILOCO,
     Counter,
@@ -157,6 +157,8 @@ def test_ddp_run_matches_plain_pytorch(start_series, sites):
     series = start_series(initial, SITES, 2)
     models = train(series, sites, 2, wrapper="ddp", dtype="float64")
     torch.testing.assert_close(models, simulate(initial, SITES, 2), rtol=0, atol=1e-10)
+    record = json.loads(series.bucket.get(MODEL.format(round=1) + ".sites.series.json"))
+    assert set(record["values"]["loss"]) == set(SITES)
 
 
 def test_overlapping_ranks_train_during_the_exchange_and_merge_at_one_step(start_series, sites):

@@ -26,6 +26,11 @@ def test_diverged_site_does_not_hide_another():
     )
 
 
+def test_divergence_of_a_site_with_different_data_has_its_own_date():
+    rounds = series({"a": 1.3}, {"a": 1.3}, {"a": 50}, {"a": 1e9})
+    assert find_outliers(rounds) == (Outlier("a", "loss", 3, 4, is_current=True),)
+
+
 def test_ruined_model_does_not_erase_who_stood_out_before():
     rounds = series({}, {"e": 2}, {"e": 2, "a": 1e9}, dict.fromkeys(HEALTHY, 1e8))
     assert find_outliers(rounds) == (

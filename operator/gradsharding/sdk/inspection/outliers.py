@@ -3,19 +3,14 @@
 Sites with different data differ too, so an outlier is not necessarily faulty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from statistics import median
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 from gradsharding.documents.site_values import NORM, SECONDS
-from gradsharding.sdk.inspection.evaluations import shortfall
-
-if TYPE_CHECKING:
-    from gradsharding.sdk.inspection.report import RoundSummary
+from gradsharding.sdk.inspection.evaluations import SiteMetric, shortfall
 
 _MIN_SITES = 3
 """Of two sites, both are equally far from the median."""
@@ -26,6 +21,19 @@ _SLOW_SECONDS = 2
 """The runner may notice an update this much later than it arrived, or at twice the round's age."""
 _MEMORABLE_DISTANCE = 10
 """An outlier that has ended is forgotten, unless its distances add up to this."""
+
+
+class _RoundValues(Protocol):
+    """What this module needs of a ``RoundSummary``, whose module imports this one."""
+
+    @property
+    def round(self) -> int: ...
+    @property
+    def discarded(self) -> bool: ...
+    @property
+    def sites(self) -> Mapping[str, SiteMetric]: ...
+    @property
+    def late_updates(self) -> Mapping[str, Any]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +55,7 @@ class Outlier:
     is_current: bool
 
 
-def find_outliers(rounds: Sequence[RoundSummary]) -> tuple[Outlier, ...]:
+def find_outliers(rounds: Sequence[_RoundValues]) -> tuple[Outlier, ...]:
     """List the outliers in the rounds that count, the furthest first."""
     counted = [summary for summary in rounds if not summary.discarded]
     latest = latest_rounds(counted)
@@ -61,7 +69,7 @@ def find_outliers(rounds: Sequence[RoundSummary]) -> tuple[Outlier, ...]:
     return tuple(sorted(peaks, key=lambda one: (-peaks[one], one.member, one.metric)))
 
 
-def latest_rounds(rounds: Sequence[RoundSummary]) -> dict[str, RoundSummary]:
+def latest_rounds(rounds: Sequence[_RoundValues]) -> dict[str, _RoundValues]:
     """Map each member to the last round that counts and has any value of it."""
     return {
         member: summary
@@ -72,18 +80,27 @@ def latest_rounds(rounds: Sequence[RoundSummary]) -> dict[str, RoundSummary]:
     }
 
 
-def _streaks(name: str, rounds: Sequence[RoundSummary]) -> Iterator[tuple[str, dict[int, float]]]:
+def _streaks(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[str, dict[int, float]]]:
     """Yield a member and its distance by round, for each unbroken run of distances above 1."""
     streaks: dict[str, dict[int, float]] = {}
     for number, member, distance in _distances(name, rounds):
+        streak = streaks.get(member)
+        if streak and (distance <= 1 or _is_jump(streak, distance)):
+            del streaks[member]
+            if sum(streak.values()) >= _MEMORABLE_DISTANCE:
+                yield member, streak
         if distance > 1:
             streaks.setdefault(member, {})[number] = distance
-        elif (ended := streaks.pop(member, None)) and sum(ended.values()) >= _MEMORABLE_DISTANCE:
-            yield member, ended
     yield from streaks.items()
 
 
-def _distances(name: str, rounds: Sequence[RoundSummary]) -> Iterator[tuple[int, str, float]]:
+def _is_jump(streak: dict[int, float], distance: float) -> bool:
+    """Notice that a site with merely different data has diverged, which needs its own date."""
+    previous = streak[next(reversed(streak))]
+    return previous < _MEMORABLE_DISTANCE and distance > previous * _MEMORABLE_DISTANCE
+
+
+def _distances(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[int, str, float]]:
     """Yield a round, a member, and its distance from the median as a multiple of the limit."""
     medians: dict[int, float] = {}
     scales: dict[int, float] = {}
@@ -106,7 +123,7 @@ def _distances(name: str, rounds: Sequence[RoundSummary]) -> Iterator[tuple[int,
                 yield summary.round, member, distance
 
 
-def _fresh_values(values: Mapping[str, float], summary: RoundSummary) -> list[float]:
+def _fresh_values(values: Mapping[str, float], summary: _RoundValues) -> list[float]:
     return [value for member, value in values.items() if member not in summary.late_updates]
 
 
