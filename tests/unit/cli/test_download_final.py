@@ -71,3 +71,15 @@ def test_conflicting_option_is_rejected(download, options):
     status, _, error = download(*options)
     assert status == 2
     assert options[0] in error
+
+
+@pytest.mark.parametrize(
+    ("name", "warns"),
+    [("best.pt", True), ("best.npz", True), ("best.safetensors", False), ("best", False)],
+)
+def test_name_of_another_format_is_reported(series, download, name, warns):
+    series.finish()
+    series.model = series.folder / name
+    status, _, error = download()
+    assert (status, "load_aggregate" in error) == (0, warns)
+    assert series.model.read_bytes() == series.bucket.get(model_key(2))

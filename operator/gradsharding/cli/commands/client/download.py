@@ -30,13 +30,15 @@ from gradsharding.cli.options import (
 )
 from gradsharding.cli.results import print_result
 from gradsharding.cli.ui.outages import showing_site_log
-from gradsharding.cli.ui.terminal import format_bytes
+from gradsharding.cli.ui.terminal import format_bytes, print_error
 from gradsharding.cli.ui.transfer import transfer_bar
 from gradsharding.errors import ModelWarning
 from gradsharding.sdk.session.store_options import StoreOptions
 
 if TYPE_CHECKING:
     from gradsharding.client.connection.access import Access
+
+_OTHER_FORMATS = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".joblib", ".npz", ".h5", ".keras")
 
 EPILOG = """[bold]Examples[/bold]
 
@@ -177,6 +179,12 @@ def download(
                 progress=progress,
                 config=config,
                 shard_size=shard_size,
+            )
+        if key.endswith(".safetensors") and not is_folder and path.lower().endswith(_OTHER_FORMATS):
+            print_error(
+                "warning",
+                f"{path} is a safetensors file, whatever its name: rename it to end with "
+                ".safetensors, and read it with load_aggregate, as in gradsharding.torch",
             )
         fields = {
             "file": str(done.path),
