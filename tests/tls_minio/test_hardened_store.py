@@ -3,8 +3,14 @@
 import os
 
 import pytest
+from minio.commonconfig import ENABLED, Filter
+from minio.error import S3Error
+from minio.lifecycleconfig import LifecycleConfig, NoncurrentVersionExpiration
+from minio.lifecycleconfig import Rule as LifecycleRule
 from minio.sseconfig import Rule, SSEConfig
+from minio.versioningconfig import VersioningConfig
 from support.authority import Authority
+from support.gated_study import MIB
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -91,3 +97,64 @@ def test_region_encryption_and_an_intermediate_ca_need_no_settings(start):
     repeated = study.command("run series.yaml")
     assert repeated.child.wait(120) == 4
     assert repeated.has_printed("not trusted")
+
+
+@pytest.mark.parametrize(("kind", "restarts"), [("updates", False), ("rounds", True)])
+def test_retention_frees_a_bucket_that_is_over_its_quota(start, kind, restarts):
+    minio, study = start()
+    client = minio.store.minio
+    runner = begin(study, 5)
+    for number in (1, 2, 3, 4):
+        study.release(number)
+    study.wait_until_training(5)
+
+    def is_full():
+        try:
+            client._put_object(study.name, "probe", b"x", None)
+        except S3Error as error:
+            return error.code == "XMinioAdminBucketQuotaExceeded"
+        return False
+
+    # Four rounds have stored 13 MiB. Either retention leaves at most 9, and round 5 adds 3.
+    minio.admin.bucket_quota_set(study.name, 25 * MIB // 2)
+    runner.wait_until(is_full)
+    study.release(5)
+    study.sites["north"].wait_for("store is full")
+    if restarts:
+        runner.stop()
+        runner = study.command("run series.yaml")
+        runner.wait_for("store is full")
+    series = study.load()
+    series["spec"]["retention"] = {kind: 2}
+    study.save(series)
+
+    assert_finishes(study, runner, 5)
+    keys = [stored.object_name for stored in client.list_objects(study.name, recursive=True)]
+    assert [key for key in keys if key.startswith("training/1/updates/")] == []
+    assert any(key.startswith("training/1/") and key.endswith("pruned.json") for key in keys)
+
+
+def test_versioned_bucket_gets_one_warning_with_a_rule_that_matches(start):
+    minio, study = start()
+    client = minio.store.minio
+    client.set_bucket_versioning(study.name, VersioningConfig(ENABLED))
+    runner = begin(study, 3, "north,south --keep-updates 1")
+    assert_finishes(study, runner, 3)
+    assert runner.output.count("is versioned") == 1
+    assert runner.has_printed("the prefix 'training/'")
+
+    expiration = NoncurrentVersionExpiration(noncurrent_days=7)
+    options = {
+        "rule_filter": Filter(prefix="training/"),
+        "noncurrent_version_expiration": expiration,
+    }
+    client.set_bucket_lifecycle(study.name, LifecycleConfig([LifecycleRule(ENABLED, **options)]))
+
+    def will_expire(key):
+        versions = client.list_objects(study.name, key, include_version=True)
+        stored = next(version for version in versions if not version.is_delete_marker)
+        found = client.stat_object(study.name, key, version_id=stored.version_id)
+        return "x-amz-expiration" in found.metadata
+
+    assert will_expire("training/1/updates/north.safetensors")
+    assert not will_expire("training/1/model.safetensors")

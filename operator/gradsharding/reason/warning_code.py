@@ -41,6 +41,7 @@ class WarningCode(StrEnum):
     PARTIAL_METRICS = "PartialMetrics"
     MODELS_UNSCORED = "ModelsUnscored"
     PREFIX_SHARED = "PrefixShared"
+    VERSIONS_KEPT = "VersionsKept"
     REGION_MISMATCH = "RegionMismatch"
     OCTAL_NUMBER = "OctalNumber"
     UNRELATED_MODELS = "UnrelatedModels"

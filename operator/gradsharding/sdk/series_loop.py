@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
-from gradsharding.errors import ResourceError, RoundFailed, StoreError
+from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreNotWritable
 from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
 from gradsharding.reason import Reason, WarningCode
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
@@ -222,9 +222,15 @@ class SeriesRun:
             await self._retry(partial(self._serve_sites, pointer))
 
     async def _step(self) -> Decision:
-        def step() -> Awaitable[Decision]:
+        async def step() -> Decision:
             rounds = {} if self._round is None else {self._round.number: self._round}
-            return asyncio.to_thread(self._stepper.step, self.series, rounds, self._recorded)
+            try:
+                return await asyncio.to_thread(
+                    self._stepper.step, self.series, rounds, self._recorded
+                )
+            except StoreNotWritable:
+                await self._apply_edit()  # it may set the retention that frees the store
+                raise
 
         try:
             decision = await self._retry(step)

@@ -510,6 +510,18 @@ class SeriesSession:
         self._expected = [desired]
         self.has_rival = False
 
+    def free_space(self) -> None:
+        """Apply retention while a full store blocks the series. It goes by the stored pointer."""
+        series = self.series
+        stored = self.pointer.stored
+        if series.retention is None or stored is None or stored.model is None:
+            return
+        if any(number not in series.restarts.entries for number in series.discarded_rounds):
+            return  # the series may be about to go back to an old model
+        last = series.round_of(stored.model.key)
+        if last is not None:
+            self._maintenance.free_space(last, stored.best.key if stored.best else None)
+
     def maintain(self) -> SeriesStanding:
         """Apply retention, and update the metrics and best round. Errors become warnings."""
         self._snapshot.discard()  # no site waits any longer, and deletions need current reads

@@ -13,6 +13,7 @@ from gradsharding.documents.keys import SERIES_SUFFIX
 from gradsharding.errors import StoreRefused
 from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.rounds.results import read_document
+from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.ranking.value import Best
 from gradsharding.series.summary import summary_key
 from gradsharding.store import Bucket
@@ -33,9 +34,10 @@ class _Record(NamedTuple):
 class LastBest:
     """The record of one series. Create a new one when the spec changes. May raise StoreError."""
 
-    def __init__(self, series: SeriesSpec, output: Bucket) -> None:
+    def __init__(self, series: SeriesSpec, output: Bucket, writes: PendingWrites) -> None:
         self._series = series
         self._output = output
+        self._writes = writes
         self._key = summary_key(series).removesuffix(SERIES_SUFFIX) + ".best" + SERIES_SUFFIX
         self._is_evaluating = publishes_evaluations(series)
         self._record: _Record | None = None
@@ -50,7 +52,7 @@ class LastBest:
         if record == stored:
             return
         try:
-            self._output.put(self._key, canonical_json({"version": VERSION, **record._asdict()}))
+            self._writes.put(self._key, canonical_json({"version": VERSION, **record._asdict()}))
         except StoreRefused as error:
             if error.code != "AccessDenied":  # permissions may name only the rounds' own keys
                 raise

@@ -28,6 +28,7 @@ from gradsharding.rounds.results import committed_manifest
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.absence import AbsenceTracker
 from gradsharding.series.housekeeping.last_best import LastBest
+from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.housekeeping.prune_queue import PruneQueue
 from gradsharding.series.housekeeping.retention import (
     KeptModels,
@@ -35,6 +36,7 @@ from gradsharding.series.housekeeping.retention import (
     RankingInDoubt,
     UpdatePruner,
 )
+from gradsharding.series.housekeeping.versions import version_warnings
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.ranking.ranker import Ranker
@@ -87,10 +89,13 @@ class Maintenance:
         self._output = output
         self._ranker = ranker or Ranker(series, output, home, limits)
         self._owners = PrefixOwners(series, updates)
-        self._pruner = Pruner(series, updates, output, self._owners, home)
-        self._update_pruner = UpdatePruner(series, updates, output, self._owners, home)
+        self._writes = PendingWrites(output)
+        self._pruner = Pruner(series, updates, output, self._owners, home, self._writes)
+        self._update_pruner = UpdatePruner(
+            series, updates, output, self._owners, home, self._writes
+        )
         self._retention = series.retention or RetentionSpec()
-        self._last_best = LastBest(series, output)
+        self._last_best = LastBest(series, output, self._writes)
         self._is_behind = False
         self._has_outage = False
         self._has_resumed = False
@@ -98,6 +103,7 @@ class Maintenance:
         self._best: Best | None = None
         self._ranking_warnings: list[ModelWarning] = []
         self._save_warnings: list[ModelWarning] = []
+        self._version_warnings: list[ModelWarning] = []
         self.has_housekeeping = False
         """Whether the last ``after`` stopped only because it had done its share of the work."""
         self._reset()
@@ -179,6 +185,7 @@ class Maintenance:
             # One more step follows a replay, to put its result into the pointer.
             is_ranking = was_replaying or self._is_replaying
             self.has_housekeeping = is_ranking or not is_read or has_unpruned
+            self._writes.flush()
             if last is not None and (is_continuing or self._saved_at != (last, has_ended)):
                 self._save(last, has_ended)
             if problems:
@@ -195,6 +202,7 @@ class Maintenance:
             failures = self._queue.warnings(outlook) or self._update_queue.warnings(outlook)
             warnings = failures or list(self._save_warnings)
         warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
+        warnings += self._version_warnings
         return SeriesStanding(
             self._metrics,
             self._best,
@@ -202,6 +210,14 @@ class Maintenance:
             self._coverage,
             self._member_coverage,
         )
+
+    def free_space(self, last: int, offered: str | None) -> None:
+        """Prune one batch of what has expired by round ``last``. Raises StoreError."""
+        self._resume(last)
+        is_read = self._read_latest(last)
+        self._advance_ranking(last, self._limits.piece)
+        if is_read and not self._is_replaying and not self._ranker.problems:
+            self._prune(last, False, offered)
 
     def _resume(self, last: int | None) -> None:
         """Continue from the summary, the first time that this is called."""
@@ -250,6 +266,7 @@ class Maintenance:
                 self._metrics = manifest.metric_means
                 self._coverage = manifest.partial_coverage
                 self._member_coverage = member_coverage(manifest)
+                self._version_warnings = version_warnings(series, manifest)
                 self._commit = commit_of(manifest)
                 self._kept.append(number)
             self._read = range(self._read.start, number + 1)

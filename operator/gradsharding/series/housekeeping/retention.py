@@ -1,7 +1,7 @@
 """Delete the updates, state, patch, model and evaluations of one expired round.
 
-A marker is written before the first deletion, and the model is deleted last. Every step is
-idempotent, so any process can finish what another one began.
+A marker is written before the first deletion, unless the store is full, and the model is deleted
+last. Every step is idempotent, so any process can finish what another one began.
 
 With late updates, a prefix expires with the last round that may have used it, so that every round
 that is kept can still be verified.
@@ -25,6 +25,7 @@ from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.formats.names import incomplete_reason, is_candidate, is_config_path, member_of
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.secure.phases import FOLDER as SECURE_FOLDER
+from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.store import Bucket, ObjectInfo
 
@@ -60,7 +61,9 @@ def are_updates_pruned(output: Bucket, key: str) -> bool:
     return marker is not None and _belongs(marker, committed_manifest(output, key))
 
 
-def _read_marker(output: Bucket, key: str, suffix: str = MARKER_SUFFIX) -> Mapping[str, Any] | None:
+def _read_marker(
+    output: Bucket | PendingWrites, key: str, suffix: str = MARKER_SUFFIX
+) -> Mapping[str, Any] | None:
     try:
         marker = json.loads(output.get(key + suffix) or b"")
     except (ValueError, RecursionError):
@@ -101,7 +104,9 @@ class Pruner:
         output: Bucket,
         owners: PrefixOwners,
         home: Bucket | None,
+        markers: PendingWrites,
     ) -> None:
+        self._markers = markers
         self._owners = owners
         self._home = home
         self._lag = series.late_updates.max_staleness if series.late_updates else 0
@@ -208,14 +213,14 @@ class Pruner:
 
     def _mark(self, key: str, manifest: Manifest, is_best: bool) -> bool:
         """Write the marker unless it exists, and return whether the model was ever the best."""
-        marker = _read_marker(self._output, key)
+        marker = _read_marker(self._markers, key)
         if marker is not None and _belongs(marker, manifest):
             if marker.get("was_best") is True:
                 return True
             if not is_best:
                 return False
         document = {"version": 1, "committed": manifest.committed, "was_best": is_best}
-        self._output.put(key + MARKER_SUFFIX, json.dumps(document).encode())
+        self._markers.put(key + MARKER_SUFFIX, json.dumps(document).encode())
         return is_best
 
     def _is_deletable(self, stored: StoredObject) -> bool:
@@ -330,7 +335,7 @@ class UpdatePruner(Pruner):
         # With late updates, a later round deletes those that this one used.
         if manifest is not None and (updates or self._lag):
             marker = json.dumps({"version": 1, "committed": manifest.committed})
-            self._output.put(spec.output.key + UPDATES_MARKER_SUFFIX, marker.encode())
+            self._markers.put(spec.output.key + UPDATES_MARKER_SUFFIX, marker.encode())
         if updates:
             _delete(self._updates, updates)
             _log.info("series %s: pruned updates with round %d", self._series.name, number)

@@ -12,7 +12,8 @@ A runner may stop at any request, and several may run at once. The invariants ar
 - An edit is adopted and access is renewed before the progress is determined. A removed member
   therefore gets no URL for a new model, and a blocked series still revokes.
 - A round is stopped for good only after the store has recorded that it is abandoned.
-- Retention runs after the pointer is written and the spec's discards are applied.
+- Retention runs after the pointer is written and the spec's discards are applied. If the store is
+  too full for that, it goes by the stored pointer.
 - The pointer says Collecting only while its round can use an update. A round that waits for expired
   members is published without a deadline, and is not run yet.
 - A sampled round that misses its quorum waits while it has a reserve. Its record gains the next
@@ -31,7 +32,7 @@ from dataclasses import dataclass, replace
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec, cli_uid
-from gradsharding.errors import StoreError
+from gradsharding.errors import ResourceError, StoreError, StoreNotWritable
 from gradsharding.reason import Reason
 from gradsharding.rounds.results import has_closed, is_planned
 from gradsharding.rounds.state.deadline import CollectionTime, read_collection_time
@@ -153,6 +154,10 @@ class SeriesStepper:
                     return self._step(rounds, recorded)
             except PointerChanged:
                 return _AGAIN
+            except StoreNotWritable:
+                with suppress(StoreError, ResourceError):  # retried by the next step
+                    self.session.free_space()
+                raise
             except SeriesBlocked as error:
                 if error.reason is Reason.MODEL_MISSING:
                     with suppress(StoreError):  # retried by the next step
