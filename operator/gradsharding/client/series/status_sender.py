@@ -9,7 +9,9 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.client.connection.operations import put_bytes
@@ -64,8 +66,8 @@ class StatusSender:
         self.cancel()
         self._key = status_key(pointer.prefix, self._access.client)
         self._has_responded = False
-        if (bucket := self._access.status_keys().get(self._key)) is not None:
-            self._start(bucket, self._key, state, QUIET_SECONDS)
+        if self._key in self._access.status_keys():
+            self._start(partial(self._put, self._key, state), QUIET_SECONDS)
 
     def cancel(self) -> None:
         """Drop a notice that is not due yet."""
@@ -82,35 +84,40 @@ class StatusSender:
         # A second process of this member must not speak for the one that is running.
         if self._key is None or (isinstance(error, StoreRefused) and error.code == "Busy"):
             return
-        offered = self._access.status_keys()
-        if self._has_responded:
-            offered.pop(self._key, None)
+        answered = self._key if self._has_responded else None
         self._key = None
-        if (key := next(iter(offered), None)) is not None:
-            self._start(offered[key], key, state_after(error), delay=0)
+        if self._access.status_keys():
+            self._start(partial(self._put_end, answered, state_after(error)), delay=0)
         if self._thread is not None:
             self._thread.join(_REQUEST_SECONDS)
 
-    def _start(self, bucket: str, key: str, state: SiteState, delay: float) -> None:
+    def _start(self, write: Callable[[float], None], delay: float) -> None:
         if not self._is_enabled:
             return
         self._canceled = threading.Event()
-        arguments = (bucket, key, state, delay, self._canceled)
-        thread = threading.Thread(target=self._send, args=arguments, name="status", daemon=True)
+        arguments = (write, delay, self._canceled)
+        thread = threading.Thread(target=self._run, args=arguments, name="status", daemon=True)
         with suppress(RuntimeError):  # no thread can start without memory, or while Python exits
             thread.start()
             self._thread = thread
 
-    def _send(
-        self, bucket: str, key: str, state: SiteState, delay: float, canceled: threading.Event
-    ) -> None:
+    def _run(self, write: Callable[[float], None], delay: float, canceled: threading.Event) -> None:
         canceled.wait(delay)
         with self._writing:  # an earlier state must not arrive last
             if canceled.is_set() or self._access.plain_refusal() is not None:
                 return
-            until = time.monotonic() + _REQUEST_SECONDS
             try:
-                put_bytes(self._access.store.other(bucket), key, state.body, until)
-                log.info("told the coordinator: %s", state)
+                write(time.monotonic() + _REQUEST_SECONDS)
             except GradsShardingError as error:
-                log.info("cannot tell the coordinator '%s': %s", state, error)
+                log.info("cannot send a status notice: %s", error)
+
+    def _put_end(self, answered: str | None, state: SiteState, until: float) -> None:
+        # A trainer may have outlasted its round, which did not miss the site for this reason.
+        self._access.refresh_urls(until)
+        if keys := [key for key in self._access.status_keys() if key != answered]:
+            self._put(keys[0], state, until)
+
+    def _put(self, key: str, state: SiteState, until: float) -> None:
+        if (bucket := self._access.status_keys().get(key)) is not None:
+            put_bytes(self._access.store.other(bucket), key, state.body, until)
+            log.info("told the coordinator: %s", state)

@@ -145,6 +145,15 @@ def test_site_that_ends_after_its_upload_tells_the_next_round(study):
     assert (study.shown(1), study.shown(2)) == ({}, {"north": SiteState.STOPPED})
 
 
+def test_site_that_outlasts_its_round_tells_the_open_one(study):
+    with study.enter("north") as slow:
+        for name in ("north", "south"):
+            study.deliver(name)
+        study.run.until_pointer("Collecting", 2)
+        slow.report_end(MemoryError())
+    assert (study.notice(1), study.notice(2)) == (None, SiteState.OUT_OF_MEMORY.body)
+
+
 def test_slow_steps_are_announced(study, monkeypatch):
     monkeypatch.setattr(status_sender, "QUIET_SECONDS", 0)
 
@@ -172,6 +181,7 @@ def test_secure_site_ignores_an_offered_url(study, is_secure, refusal):
             client="north",
             store=site.access,
             status_keys=offered.copy,
+            refresh_urls=lambda _until: None,
             plain_refusal=lambda: refusal,
         )
         sender = status_sender.StatusSender(access, is_secure=is_secure)

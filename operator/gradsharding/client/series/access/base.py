@@ -127,6 +127,9 @@ class SeriesAccess:
         """Return what the runner last said about the site's update for a round, if anything."""
         return None
 
+    def refresh_urls(self, until: float) -> None:
+        """Reread the access document, if the site has one. Any thread may call this."""
+
     def status_keys(self) -> dict[str, str]:
         """Return the bucket of each status notice that the site may write, by key, in round order."""
         return {}

@@ -115,6 +115,10 @@ class InvitedAccess(SeriesAccess):
         receipts = self._renewal.receipts
         return next((receipt for receipt in receipts if receipt.round == number), None)
 
+    def refresh_urls(self, until: float) -> None:
+        """Reread the access document."""
+        self._renewal.refresh_urls(until)
+
     def status_keys(self) -> dict[str, str]:
         """Return those in the access document. A runner up to 0.10.0 offers none."""
         return {notice.key: notice.bucket for notice in self._renewal.index.urls.status}
