@@ -12,6 +12,11 @@ from minio.versioningconfig import VersioningConfig
 from support.authority import Authority
 from support.gated_study import MIB
 
+from gradsharding.client import RetryPolicy
+from gradsharding.errors import StoreUnreachable
+from gradsharding.store.credentials import static
+from gradsharding.store.s3.s3_bucket import S3Bucket
+
 pytestmark = pytest.mark.timeout(900)
 
 _SITE = """
@@ -158,3 +163,25 @@ def test_versioned_bucket_gets_one_warning_with_a_rule_that_matches(start):
 
     assert will_expire("training/1/updates/north.safetensors")
     assert not will_expire("training/1/model.safetensors")
+
+
+def test_object_does_not_look_overwritten_while_its_key_is_unavailable(start):
+    minio, study = start()
+    minio.store.minio.set_bucket_encryption(study.name, SSEConfig(Rule.new_sse_s3_rule()))
+    settings = minio.store.region, static(*minio.store.keys), minio.authority.pem
+    policy = RetryPolicy(tries=2, pause=0.01)
+    bucket = S3Bucket.connect(minio.endpoint, study.name, *settings, retry_policy=policy)
+    bucket.put("update", b"body")
+    etag = bucket.etag("update")
+
+    key = minio.environment["MINIO_KMS_SECRET_KEY"]
+    minio.environment["MINIO_KMS_SECRET_KEY"] = "test:" + "A" * 43 + "="
+    minio.show(minio.authority)
+    with pytest.raises(StoreUnreachable, match="encrypted ETag"):
+        bucket.stat("update")
+    with pytest.raises(StoreUnreachable, match="encrypted ETag"):
+        bucket.read("update", 0, 4, etag)
+
+    minio.environment["MINIO_KMS_SECRET_KEY"] = key
+    minio.show(minio.authority)
+    assert bucket.read("update", 0, 4, etag) == b"body"
