@@ -49,6 +49,7 @@ class WarningCode(StrEnum):
     SILENCE_SKIPS_ROUNDS = "SilenceSkipsRounds"
     CLOCK_SKEW = "ClockSkew"
     SAT_OUT = "SatOut"
+    SITE_ENDED = "SiteEnded"
     TOO_FEW_MEMBERS = "TooFewMembers"
     ROUND_MAY_NOT_FIT = "RoundMayNotFit"
     MODEL_NOT_PINNED = "ModelNotPinned"
@@ -71,3 +72,7 @@ class WarningCode(StrEnum):
     DOMINANT_UPDATE = "DominantUpdate"
     NO_MOMENTUM = "NoMomentum"
     STALE_UPDATES = "StaleUpdates"
+
+
+WHILE_COLLECTING = (WarningCode.ROUND_MAY_NOT_FIT, WarningCode.SITE_ENDED)
+"""The warnings that hold only for as long as a collecting round repeats them."""

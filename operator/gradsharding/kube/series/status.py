@@ -15,6 +15,7 @@ from gradsharding.kube.rounds.status import (
     stamp_conditions,
 )
 from gradsharding.reason import Reason, WarningCode
+from gradsharding.reason.warning_code import WHILE_COLLECTING
 from gradsharding.rounds.state.warnings import warnings_in
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ _TRANSIENT_WITH_EVENT = (
     WarningCode.MEMBER_UNUSED,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
-    WarningCode.ROUND_MAY_NOT_FIT,
+    *WHILE_COLLECTING,
     WarningCode.MODEL_NOT_PINNED,
     WarningCode.SUMS_COMPARABLE,
     WarningCode.INVITATION_EXPIRED,
