@@ -127,6 +127,7 @@ _TRANSIENT_WITH_EVENT = (
     WarningCode.ROUNDS_CUT_OFF,
     WarningCode.ROUNDS_FAILING,
     WarningCode.MEMBER_UNUSED,
+    WarningCode.REPEATED_UPDATE,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
     *WHILE_COLLECTING,

@@ -36,6 +36,7 @@ from gradsharding.sdk.session.round_choice import any_round
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.actions import Defer
 from gradsharding.series.history import committed
+from gradsharding.series.housekeeping.repeats import RepeatedUpdates
 from gradsharding.series.housekeeping.retention import is_commit_pruned
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.patience import read_stop
@@ -345,6 +346,7 @@ class SeriesReader:
         self._ranker = Ranker(series, self._output, self._pointer_bucket)
         self._evaluations = StoredEvaluations(series, self._pointer_bucket)
         self._ancestry = AncestryReader(series, self._output)
+        self._repeats = RepeatedUpdates()
         self._current: int | None = None
         """The first round that had not succeeded or been skipped in the last complete report."""
 
@@ -621,7 +623,12 @@ class SeriesReader:
             started = min(
                 (attempt.started for attempt in attempts if attempt.started > 0), default=None
             )
-            clients = client_outcomes(manifest, self._series.updates_location(number)[1])
+            prefix = self._series.updates_location(number)[1]
+            clients = client_outcomes(manifest, prefix)
+            warnings = manifest.warnings
+            if state == "Succeeded":  # a failed round is added again at each update
+                self._repeats.add(manifest, prefix)
+                warnings += [(found.code, found.message) for found in self._repeats.warnings()]
             # Each manifest has its own copies of the names, which would take most of the memory.
             summary = replace(
                 summary,
@@ -631,7 +638,7 @@ class SeriesReader:
                 member_coverage=member_coverage(manifest),
                 started_from=manifest.base.key if manifest.base else self._model,
                 clients={intern(name): outcome for name, outcome in clients.items()},
-                warnings={code: intern(message) for code, message in manifest.warnings},
+                warnings={code: intern(message) for code, message in warnings},
                 noise_multiplier=manifest.noise_multiplier,
                 ended=ended,
                 seconds=_elapsed(previous.ended if previous else None, ended),
