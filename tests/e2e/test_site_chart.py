@@ -148,7 +148,9 @@ def test_operator_shows_a_trainer_that_exceeds_its_memory(runner, sites, place):
         return place.kubectl("get", "events", "--field-selector=reason=SiteEnded").stdout
 
     assert "killed (north)" in wait_for("the Event", events, PATIENCE, every=0.5)
-    assert "last reported: killed (north)" in runner.describe("aggseries", runner.name)
+    warnings = {row["code"]: row["message"] for row in runner.get()["status"]["warnings"]}
+    assert "killed (north)" in warnings["SiteEnded"]
+    assert "last reported: killed (north)" in runner.describe("agground", f"{runner.name}-1")
 
     north.upgrade(join={"exec": "python3 -S /data/train.py 1"})
     north.release(1)
