@@ -101,9 +101,12 @@ def test_other_causes_cost_no_part(round_, cause):
     def throttle(_key, _upload):
         raise StoreUnreachable("HTTP 429")
 
+    def fails_until_a_new_upload(_key, _upload):
+        return requests[-1:] != [("abort_upload", KEY)]
+
+    requests = round_.world.record()
     if cause == "end of an outage":
-        responses = iter([True, False] * 4)
-        round_.bucket.lacks_write_quorum = lambda _key, _upload: next(responses)
+        round_.bucket.lacks_write_quorum = fails_until_a_new_upload
     elif cause == "rate limit":
         round_.bucket.lacks_write_quorum = throttle
     round_.wait(HOUR, times=4)
