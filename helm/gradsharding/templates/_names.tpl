@@ -26,7 +26,8 @@ app.kubernetes.io/component: operator
 {{- $own := include "gradsharding.selector" .root | fromYaml -}}
 {{- $_ := set $own "app.kubernetes.io/version" $chart.AppVersion -}}
 {{- $_ = set $own "app.kubernetes.io/managed-by" .root.Release.Service -}}
-{{- $_ = set $own "helm.sh/chart" (printf "%s-%s" $chart.Name $chart.Version) -}}
+{{- /* Flux appends "+" and a digest to the version, which a label cannot hold. */ -}}
+{{- $_ = set $own "helm.sh/chart" (printf "%s-%s" $chart.Name $chart.Version | replace "+" "_" | trunc 63 | trimAll "-_.") -}}
 {{- include "gradsharding.withCommonLabels" (dict "own" $own "extra" .extra "root" .root) -}}
 {{- end -}}
 
