@@ -32,11 +32,15 @@ deploy:
         chartPath: helm/gradsharding
         namespace: gradsharding-system
         createNamespace: true
+        # A pushed image keeps its tag from one edit to the next, so only the digest replaces it. An image
+        # that is not pushed has no digest, but a new tag: https://skaffold.dev/docs/taggers/
         setValueTemplates:
           image.repository: "{{.IMAGE_REPO_gradsharding_operator}}"
           image.tag: "{{.IMAGE_TAG_gradsharding_operator}}"
+          image.digest: "{{.IMAGE_DIGEST_gradsharding_operator}}"
           functions.image.repository: "{{.IMAGE_REPO_gradsharding_reducer}}"
           functions.image.tag: "{{.IMAGE_TAG_gradsharding_reducer}}"
+          functions.image.digest: "{{.IMAGE_DIGEST_gradsharding_reducer}}"
 profiles:
   # Images are loaded into the nodes, not pushed. Knative skips tag resolution for kind.local.
   - name: kind

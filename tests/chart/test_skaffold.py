@@ -101,12 +101,20 @@ def test_each_image_reaches_the_chart(config):
         node = values
         for name in path.split("."):
             node = node[name]
-        kind, name = re.fullmatch(r"\{\{\.IMAGE_(REPO|TAG)_(\w+)\}\}", template).groups()
-        assert path.endswith({"REPO": ".repository", "TAG": ".tag"}[kind])
+        kind, name = re.fullmatch(r"\{\{\.IMAGE_(REPO|TAG|DIGEST)_(\w+)\}\}", template).groups()
+        assert path.endswith({"REPO": ".repository", "TAG": ".tag", "DIGEST": ".digest"}[kind])
         used.add(name)
     assert used == {
         re.sub(r"\W", "_", artifact["image"]) for artifact in config["build"]["artifacts"]
     }
+
+
+@pytest.mark.parametrize("profile", [None, "lambda"])
+def test_pushed_images_are_deployed_by_digest(profile):
+    (release,) = patched(profile)["deploy"]["helm"]["releases"]
+    templates = release["setValueTemplates"]
+    assert templates["image.digest"] == "{{.IMAGE_DIGEST_gradsharding_operator}}"
+    assert templates["functions.image.digest"] == "{{.IMAGE_DIGEST_gradsharding_reducer}}"
 
 
 def test_kind_profile_matches_cluster_context():
