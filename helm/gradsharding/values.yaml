@@ -159,7 +159,7 @@ metrics:
     # Labels that Prometheus uses to select the ServiceMonitor.
     labels: {}
   prometheusRule:
-    # Create alerts for failed rounds, silent sites, frequent retries, an unresponsive operator and, with
+    # Create alerts for failed rounds, blocked work, silent sites, frequent retries, an unresponsive operator and, with
     # `metrics.perSeries`, stalled series.
     enabled: false
     # Labels that Prometheus uses to select the PrometheusRule.

@@ -1,4 +1,4 @@
-"""Evaluate the alerts about series. ``PROMTOOL`` names the binary (default: on PATH)."""
+"""Evaluate the alerts about waiting work. ``PROMTOOL`` names the binary (default: on PATH)."""
 
 import json
 import os
@@ -96,6 +96,51 @@ def test_alert_fires_while_members_are_silent(rule_file, tmp_path):
         for time, alerts in [("9m", []), ("10m", [alert]), ("25m", [])]
     ]
     check_alerts(rule_file, tmp_path, [series], expected)
+
+
+def blocked(values, reason="StoreUnreachable", pod="first"):
+    labels = f'job="averager",namespace="system",pod="{pod}",kind="series",reason="{reason}"'
+    return {"series": f"gradsharding_blocked{{{labels}}}", "values": values}
+
+
+BLOCKED_CASES = {
+    "outage": ([blocked("0x9 1x29 0x20")], {26: False, 28: True, 40: True, 44: False}),
+    "short-outage": ([blocked("1x9 0x30")], {15: False, 20: False}),
+    "each-round-waits-for-a-node": ([blocked("0 0 0 1 " * 15)], {20: False, 59: False}),
+    "unsteady-store": ([blocked("1 1 1 0 " * 15)], {20: True, 59: True}),
+    "operator-restart": (
+        [blocked("1x20 stale"), blocked("_x23 1x20", pod="second")],
+        {22: True, 24: True, 30: True},
+    ),
+    "needs-no-repair": (
+        [blocked("1x40", why) for why in ("MembersSilent", "AwaitingSample", "AwaitingSeries")],
+        {40: False},
+    ),
+}
+
+
+@pytest.mark.parametrize(("series", "fires_at"), BLOCKED_CASES.values(), ids=BLOCKED_CASES)
+def test_default_alert_fires_only_for_lasting_blockers(tmp_path, series, fires_at):
+    objects = render({"metrics": {"prometheusRule": {"enabled": True}}})
+    rule_file = tmp_path / "rules.yaml"
+    rule_file.write_text(yaml.safe_dump(objects["PrometheusRule", "averager", "system"]["spec"]))
+    alert = {
+        "exp_labels": {"severity": "warning", "kind": "series", "reason": "StoreUnreachable"},
+        "exp_annotations": {
+            "summary": "A GradsSharding series is blocked: StoreUnreachable",
+            "description": "Find a round or series with kubectl get gradsharding -A; kubectl "
+            "describe shows the cause and a fix. For the operator, see its log or /readyz.",
+        },
+    }
+    expected = [
+        {
+            "eval_time": f"{minute}m",
+            "alertname": "GradsShardingBlocked",
+            "exp_alerts": [alert] if fires else [],
+        }
+        for minute, fires in fires_at.items()
+    ]
+    check_alerts(rule_file, tmp_path, series, expected)
 
 
 @pytest.mark.parametrize("gauge", [GAUGE, SILENCE_GAUGE])

@@ -418,6 +418,7 @@ def test_alerts_query_existing_metrics():
     assert {a["alert"].removeprefix("GradsSharding") for a in alerts} == {
         "RoundsFail",
         "ManyRetries",
+        "Blocked",
         "OperatorDeaf",
         "MembersSilent",
     }

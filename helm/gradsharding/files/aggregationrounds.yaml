@@ -1421,7 +1421,8 @@ spec:
                   type: array
                   description: >-
                     conditions are Collected (quorum met), Planned (participants fixed), Reduced (all shards done),
-                    Succeeded (True once the output exists, False if the round failed) and Suspended.
+                    Succeeded (True once the output exists, False if the round failed), Suspended and Stalled (only
+                    after a failure).
                   maxItems: 16
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [type]

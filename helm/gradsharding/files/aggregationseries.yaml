@@ -1602,8 +1602,8 @@ spec:
                 conditions:
                   type: array
                   description: >-
-                    conditions are Succeeded (True once the final round is done, False if a failure stopped the series)
-                    and Suspended.
+                    conditions are Succeeded (True once the final round is done, False if a failure stopped the series),
+                    Suspended and Stalled (only after such a failure).
                   maxItems: 16
                   x-kubernetes-list-type: map
                   x-kubernetes-list-map-keys: [type]

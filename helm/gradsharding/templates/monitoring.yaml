@@ -47,6 +47,17 @@ spec:
           annotations:
             summary: Many reducer invocations are being retried.
             description: "Check the cause label of gradsharding_retries_total. For OutOfMemory, increase memoryMiB. For Throttled, increase the quota."
+        - alert: GradsShardingBlocked
+          # The median ignores short waits, as for a new node, and outlasts a restart of the operator.
+          # Silent members have their own alert, a sample grows by itself, and no site waits for an orphan.
+          expr: >-
+            max by (kind, reason) (quantile_over_time(0.5,
+            gradsharding_blocked{reason!~"MembersSilent|AwaitingSample|AwaitingSeries",{{ $job }}}[5m])) > 0
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: {{ "A GradsSharding {{ $labels.kind }} is blocked: {{ $labels.reason }}" | quote }}
+            description: "Find a round or series with kubectl get gradsharding -A; kubectl describe shows the cause and a fix. For the operator, see its log or /readyz."
         - alert: GradsShardingOperatorDeaf
           expr: >-
             absent(up{ {{- $job }}} == 1)

@@ -1,7 +1,7 @@
 """State and background tasks shared by all rounds of an operator process."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -105,13 +105,24 @@ class Operator:
         return min(available_for, max(ages, default=0.0))
 
     async def count_active(self) -> None:
-        """Update the invocation and series gauges until cancelled."""
+        """Update the gauges of invocations, series and blocked work until cancelled."""
         while True:
             self.metrics.active.set(
                 sum(reconciler.active for reconciler in self.reconcilers.values())
             )
             self.metrics.series.set(self.series.unfinished)
+            self.metrics.set_blocked(self._blocked())
             await self.sleep(self.timing.gauge)
+
+    def _blocked(self) -> Iterator[tuple[str, str]]:
+        """Yield the kind and reason of everything that cannot proceed."""
+        if self.availability.problem is not None:
+            yield "operator", self.availability.problem.kind.value
+        for reconciler in self.reconcilers.values():
+            if reconciler.blocker is not None:
+                yield "round", reconciler.blocker.reason
+        for reason in self.series.blocking_reasons:
+            yield "series", reason
 
     async def _release_stranded(self, stranded: StrandedRounds) -> None:
         """Unlike the sweep, this also runs while the operator lacks its permissions."""

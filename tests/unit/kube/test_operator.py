@@ -19,6 +19,7 @@ class Round:
     def __init__(self, reconcile_age=0.0, active=lambda: 0):
         self.reconcile_age, self._active, self.stopped = reconcile_age, active, 0
         self.is_writing = False
+        self.blocker = None
 
     @property
     def active(self):

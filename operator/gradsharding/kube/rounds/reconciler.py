@@ -99,6 +99,8 @@ class RoundReconciler:
         self.identity = identity_of(body)
         self.method = ""
         """The aggregation method; empty until the spec has been parsed."""
+        self.blocker: Blocker | None = None
+        """What blocked the last reconciliation, unless the round is suspended."""
         self.writer: asyncio.Task[Any] | None = None
         """The Kopf task with a pending status write, if any."""
         if self.identity.is_in_series:
@@ -144,6 +146,7 @@ class RoundReconciler:
         with self._attended():
             async with self._lock, self._factory.queue.reconciliation(self.identity.store, rank):
                 done = await self._reconcile(body, status, deleting)
+        self.blocker = None if done.observed.suspended else done.observed.blocker
         is_waiting = done.observed.phase is RoundPhase.COLLECTING and done.delay > 0
         if is_waiting or done.observed.blocker is not None:
             self._rank = None
@@ -242,6 +245,8 @@ class RoundReconciler:
         return spec.members
 
     def _awaiting_series(self, message: str) -> Reconciliation:
+        # An alert takes an operator with rounds but no reconciliations for unresponsive.
+        self._metrics.passes.observe(self._monotonic() - self._last_pass)
         phase = self._observed.phase if self._observed else RoundPhase.COLLECTING
         observed = RoundObservation(phase, blocker=Blocker(Reason.AWAITING_SERIES, message))
         return Reconciliation(observed, self._backoff.after(message))

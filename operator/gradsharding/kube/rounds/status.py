@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from gradsharding.abbreviation import format_bytes
+from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
 from gradsharding.reason import AnyReason, Group, Reason, WarningCode
@@ -268,7 +269,15 @@ def _conditions(
 def stamp_conditions(
     wanted: list[Json], old: list[Json], generation: int, moment: str
 ) -> list[Json]:
-    """Set each condition's lastTransitionTime and observedGeneration."""
+    """Add Stalled to a failure, and set each condition's lastTransitionTime and observedGeneration.
+
+    Flux and Helm take a resource without Stalled for healthy, as described in
+    https://github.com/kubernetes-sigs/cli-utils/blob/master/pkg/kstatus/README.md
+    It comes last, because Argo Workflows selects conditions by position.
+    """
+    result = find_condition({"conditions": wanted}, "Succeeded")
+    if result["status"] == "False":
+        wanted = [*wanted, {**result, "type": "Stalled", "status": "True"}]
     before = {existing["type"]: existing for existing in old}
     for entry in wanted:
         last = before.get(entry["type"], {})
@@ -371,8 +380,8 @@ def awaits_silent(body: Mapping[str, Any]) -> bool:
 
 
 def owner_of(body: Mapping[str, Any]) -> str | None:
-    """Return the UID of an object's controller."""
+    """Return the UID of the series that controls a round. A pipeline may control one too."""
     for owner in body["metadata"].get("ownerReferences", ()):
-        if owner.get("controller"):
+        if owner.get("controller") and owner["kind"] == SERIES_KIND:
             return str(owner["uid"])
     return None

@@ -30,12 +30,12 @@ LOG_INTERVAL_SECONDS = 300.0
 
 
 class Kind(Enum):
-    """The component that needs fixing."""
+    """Why the API is unusable. The values are labels of the metric ``gradsharding_blocked``."""
 
-    MISSING_CRD = "the CRD"
-    FORBIDDEN = "the Role"
-    UNAUTHORIZED = "the operator's own token"
-    UNAVAILABLE = "the API server"
+    MISSING_CRD = "CrdMissing"
+    FORBIDDEN = "ApiForbidden"
+    UNAUTHORIZED = "ApiUnauthorized"
+    UNAVAILABLE = "ApiUnavailable"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,6 @@
 """Prometheus metrics, documented in docs/reference/metrics.md."""
 
+import collections
 from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
@@ -37,6 +38,13 @@ class Metrics:
             "Rounds that silent sites keep waiting past a deadline.",
             registry=self.registry,
         )
+        self._blocked = Gauge(
+            "gradsharding_blocked",
+            "Rounds, series and operators that cannot proceed, by reason.",
+            ["kind", "reason"],
+            registry=self.registry,
+        )
+        self._blocked_labels: set[tuple[str, str]] = set()
         self.series = Gauge(
             "gradsharding_series_running", "Unfinished series.", registry=self.registry
         )
@@ -88,6 +96,14 @@ class Metrics:
             buckets=(0.01, 0.05, 0.1, 0.25, 0.5, 1, 2, 5, 10),
             registry=self.registry,
         )
+
+    def set_blocked(self, blocked: Iterable[tuple[str, str]]) -> None:
+        """Record the kind and reason of everything that is blocked."""
+        counts = collections.Counter(blocked)
+        # A reason that has ended stays at 0, so that the alert can tell a repair from a restart.
+        self._blocked_labels.update(counts)
+        for labels in self._blocked_labels:
+            self._blocked.labels(*labels).set(counts[labels])
 
     def attempts(self, new: Iterable[Attempt], method: str) -> None:
         """Record the invocations that ended since the last reconciliation."""

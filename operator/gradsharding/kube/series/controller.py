@@ -22,6 +22,7 @@ from gradsharding.kube.rounds.status import owner_of
 from gradsharding.kube.rounds.write_guard import is_missing_bucket
 from gradsharding.kube.runtime.availability import Backoff, classify_api_error
 from gradsharding.kube.runtime.timing import OperatorTiming
+from gradsharding.kube.series.gauges import SeriesGauges, blocking_reason_of
 from gradsharding.kube.series.status import is_over
 from gradsharding.rounds.state.timing import SpinGuard
 from gradsharding.series.stepping.step import RUNNING_SECONDS
@@ -29,7 +30,6 @@ from gradsharding.series.stepping.step import RUNNING_SECONDS
 if TYPE_CHECKING:
     import kopf
 
-    from gradsharding.kube.series.gauges import SeriesGauges
     from gradsharding.kube.series.reconciler import SeriesReconciler
 
 log = logging.getLogger(__name__)
@@ -45,6 +45,7 @@ class _Worker:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
     is_over: bool = False
+    blocking_reason: str | None = None
     rounds: dict[str, int] = field(default_factory=dict)
     """The fingerprint of each round at its last watch event, by name."""
 
@@ -73,6 +74,12 @@ class SeriesController:
         """The number of series that need more than the renewal of their members' access."""
         return sum(not worker.is_over for worker in self._workers.values())
 
+    @property
+    def blocking_reasons(self) -> list[str]:
+        """The reason in the status of each series that cannot proceed."""
+        reasons = (worker.blocking_reason for worker in self._workers.values())
+        return [reason for reason in reasons if reason is not None]
+
     def note(self, body: Mapping[str, Any]) -> None:
         """Handle an added or changed series. Status-only changes trigger no reconciliation."""
         if self._gauges is not None:
@@ -89,6 +96,7 @@ class SeriesController:
             worker.generation = generation
             worker.changed.set()
         worker.is_over = is_over(body)
+        worker.blocking_reason = blocking_reason_of(body)
 
     def note_round(self, event: str | None, round_: Mapping[str, Any]) -> None:
         """Wake a round's series, unless only its finalizer changed: each step costs many requests."""

@@ -34,6 +34,8 @@ _HELP = {
     _WAITING_SINCE: "Unix time since which the series has been waiting for its next model.",
 }
 
+_PROGRESSING = (Reason.COLLECTING, Reason.AGGREGATING, Reason.EVALUATING, Reason.SUSPENDED)
+
 
 class SeriesGauges(Collector):
     """The gauges of all watched series. Use it from the event loop that serves ``registry``."""
@@ -67,6 +69,14 @@ class SeriesGauges(Collector):
                 if name in values:
                     family.add_metric(labels, values[name])
             yield family
+
+
+def blocking_reason_of(body: Mapping[str, Any]) -> str | None:
+    """Return why a series cannot proceed, or None if it can, is suspended or has ended."""
+    result = find_condition(body.get("status", {}), "Succeeded")
+    if result.get("status") != "Unknown" or body["spec"].get("suspend"):
+        return None
+    return None if result["reason"] in _PROGRESSING else str(result["reason"])
 
 
 def _values(body: Mapping[str, Any]) -> dict[str, float]:

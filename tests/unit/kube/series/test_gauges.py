@@ -6,7 +6,7 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from support.metrics import series_gauges
 
-from gradsharding.kube.series.gauges import SeriesGauges
+from gradsharding.kube.series.gauges import SeriesGauges, blocking_reason_of
 from gradsharding.kube.series.status import project
 from gradsharding.reason import Reason
 from gradsharding.series.progress import SeriesProgress
@@ -47,6 +47,17 @@ def gauges_of(body):
     registry = CollectorRegistry()
     SeriesGauges(registry).note(body)
     return scrape(registry)
+
+
+@pytest.mark.parametrize("reason", [Reason.COLLECTING, Reason.AGGREGATING, Reason.EVALUATING])
+def test_series_that_makes_progress_is_not_blocked(reason):
+    assert blocking_reason_of(series(BLOCKED)) == "StoreUnreachable"
+    assert blocking_reason_of(series(BLOCKED, replace(FIRST, reason=reason))) is None
+
+
+@pytest.mark.parametrize("positions", [(), (SUSPENDED,), (FAILED,), (FINISHED,)])
+def test_series_that_does_not_run_is_not_blocked(positions):
+    assert blocking_reason_of(series(*positions)) is None
 
 
 def test_silence_shows_only_while_it_blocks_the_series():

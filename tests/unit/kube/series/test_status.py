@@ -86,6 +86,19 @@ def test_suspended_condition_persists_after_resume():
     ]
 
 
+def test_failed_series_is_stalled_until_it_continues():
+    failed = SeriesPosition(Reason.ROUND_FAILED, "round 8 failed", ended=False, suspended=True)
+    status = project({}, failed, 1, NOW)
+    assert [(c["type"], c["status"], c["reason"]) for c in status["conditions"]] == [
+        ("Succeeded", "False", "RoundFailed"),
+        ("Suspended", "True", "Suspended"),
+        ("Stalled", "True", "RoundFailed"),
+    ]
+    assert project(status, failed, 1, NOW + 60) == status
+    continued = project(status, RUNNING, 2, NOW + 60)
+    assert [c["type"] for c in continued["conditions"]] == ["Succeeded", "Suspended"]
+
+
 def test_completion_is_reset_by_spec_change():
     ended = SeriesPosition(
         Reason.FINISHED, "all", True, False, 30, 1, 30, SeriesProgress(None, 30, 30, ())
