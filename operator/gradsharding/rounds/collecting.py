@@ -29,6 +29,7 @@ from gradsharding.rounds.collection.collection_status import listing_state, wait
 from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.rounds.collection.propose import propose, quorum_failure
 from gradsharding.rounds.collection.silence import Silence, find_silence, secure_silence
+from gradsharding.rounds.collection.status_notices import ended_warnings
 from gradsharding.rounds.forecast import Forecast, KnownInputs, plain_forecast, secure_forecast
 from gradsharding.rounds.options import RoundOptions
 from gradsharding.rounds.peeks import UpdatePeeks
@@ -331,6 +332,8 @@ class Collection:
         self.peek_delay = self._peeks.peek_delay
         delay = self._waiting_delay(collected, listed.begun, until)
         step = waiting_step(self.context.spec.updates, collected, awaited, until, delay)
+        if collected.attendance is not None:
+            step = replace(step, warnings=ended_warnings(collected.attendance.reported, started))
         return self._with_silence(step, self._silence(collected))
 
     def _miss_quorum(self, listed: ListedUpdates, observation: Observation) -> Step:

@@ -10,8 +10,9 @@ from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import AnyReason, Group, Reason, WarningCode
+from gradsharding.reason import AnyReason, Group, Reason
 from gradsharding.reason.blocker import Blocker
+from gradsharding.reason.warning_code import WHILE_COLLECTING
 from gradsharding.rounds.report import report
 from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
 from gradsharding.rounds.state.rejections import RejectedUpdate
@@ -103,7 +104,7 @@ def project(
         status["shards"] = {**status["shards"], "active": observed.active, "retried": retried}
     if observed.revision is not None:
         status["plan"] = {"revision": observed.revision, "sha256": observed.digest}
-    _drop_prediction(status)
+    _drop_collection_warnings(status)
     set_warnings(
         status, warnings_in(observed.finished.document) if observed.finished else observed.warnings
     )
@@ -153,10 +154,10 @@ def _set_collection(updates: Json, observed: RoundObservation) -> None:
             updates[name] = value
 
 
-def _drop_prediction(status: Json) -> None:
-    """Remove the warning that holds only for as long as the round repeats it."""
+def _drop_collection_warnings(status: Json) -> None:
+    """Remove the warnings that hold only for as long as the round repeats them."""
     if known := status.get("warnings"):  # a write keeps omitted fields, so the list must stay
-        status["warnings"] = [row for row in known if row["code"] != WarningCode.ROUND_MAY_NOT_FIT]
+        status["warnings"] = [row for row in known if row["code"] not in WHILE_COLLECTING]
 
 
 def set_warnings(status: Json, warnings: Iterable[ModelWarning]) -> None:
