@@ -30,6 +30,7 @@ from gradsharding.rounds.results import ended_manifest
 from gradsharding.secure.model_digest import model_digest
 from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
 from gradsharding.series.history import round_spec
+from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.housekeeping.retention import KeptModels, Pruner, UpdatePruner
 from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.prefix_owner import PrefixOwners
@@ -253,7 +254,7 @@ def test_retention_deletes_the_messages_with_the_updates(world, kind):
             f"{prefix}notes.json",
         ):
             bucket.put(key, b"{}")
-    pruner = kind(spec, bucket, bucket, PrefixOwners(spec, bucket), bucket)
+    pruner = kind(spec, bucket, bucket, PrefixOwners(spec, bucket), bucket, PendingWrites(bucket))
     pruner.prune(1, KeptModels(), confirms_loss=lambda _number: True)
     left = [key for key in keys_under(bucket, "1/updates/") if "owner" not in key]
     assert left == ["1/updates/notes.json"]
