@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,6 +44,7 @@ class CurrentRound:
         self.assignment: Assignment | None = None
         self.transfer = choose_transfer(setup, None, pinned)
         self.status = StatusSender(setup.access, is_secure=pinned is not None)
+        weakref.finalize(self, self.status.cancel)  # a program may drop its Federation unclosed
         self._restart = RestartRecord(setup.access.identity, setup.state_dir)
 
     @property
