@@ -90,7 +90,7 @@ def test_script_trains_resumes_and_generates(start_series, seaweedfs, tmp_path, 
 
     capsys.readouterr()
     run(*blocks("Generate text"))
-    assert re.fullmatch(r"The ?w[0-9]+( w[0-9]+)*\n", capsys.readouterr().out)
+    assert re.fullmatch(r"Today we ?w[0-9]+( w[0-9]+)*\n", capsys.readouterr().out)
 
 
 def test_lora_script_exchanges_only_the_adapter(start_series):
