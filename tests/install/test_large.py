@@ -11,9 +11,12 @@ import pytest
 from install.environments import Environment, block, command, uv
 from safetensors.numpy import load_file
 from support.doc_pages import ROOT
+from support.e2e.waiting import wait_for
 from support.environment import callers_proxy
 from support.install_commands import RECIPES
 from support.tutorials import script_of
+
+from gradsharding.cli import main
 
 pytestmark = [pytest.mark.framework, pytest.mark.timeout(1800)]
 
@@ -67,7 +70,8 @@ def test_trainer_guide_trains(install, series, recipe, saving, training):
     with callers_proxy():
         site.python(TINY_MODEL + trainer_block(saving))
     with series("initial"):
-        site.shell(block(TRAINER, "gradsharding download"))
+        download = command(TRAINER, "gradsharding download").split()[1:]
+        wait_for("the series to start", lambda: main(download) == 0, 120)
         site.python(trainer_block(training))
     (final,) = Path("final").glob("*.safetensors")
     initial = load_file(f"initial/{final.name}")

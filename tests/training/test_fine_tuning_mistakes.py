@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model, get_peft_model_state_dict
@@ -20,7 +21,8 @@ from trl import SFTConfig, SFTTrainer
 from gradsharding.client import Federation
 from gradsharding.client.in_process.messages import tell
 from gradsharding.errors import ModelWarning
-from gradsharding.formats.metadata.preparation import LABELS
+from gradsharding.formats.metadata.preparation import LABELS, labels_mark
+from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding.training import Site, federate
 
@@ -102,20 +104,18 @@ def site_warnings(caplog):
 def test_labels_in_another_order_are_rejected(start_series, options):
     series = start_series(classifier(), SITES, 1, updates={"minCount": 2}, **options)
     sites = {"north": classifier(), "south": classifier(), "west": classifier(SWAPPED)}
-
-    def stop(message):
-        raise InterruptedError(message)
-
     for name, model in sites.items():
         with Federation(**series.arguments(name)) as site:
             site.wait(poll_seconds=0.1)
             site.upload(save_update(model, series.folder / "update.safetensors", num_examples=1))
-            if name == "west":
-                with pytest.raises(InterruptedError, match=r'rejected.*is "good, bad'):
-                    site.wait(timeout_seconds=PATIENCE, poll_seconds=0.1, tell=stop)
     series.end_round()
     series.wait()
+    told = []
+    with Federation(**series.arguments("west")) as site:
+        site.wait(poll_seconds=0.1)
+        site.download(series.folder / "final.safetensors", tell=told.append)
 
+    assert any("west.safetensors" in text and 'is "good, bad' in text for text in told)
     manifest = json.loads(series.bucket.get("sites/1/model.safetensors.manifest.json"))
     assert [Path(row["key"]).stem for row in manifest["participants"]] == ["north", "south"]
 
@@ -130,6 +130,20 @@ def test_other_label_names_warn_their_site_once(start_series):
     assert warning.code == "ConfigMismatch"
     assert [name for name in SITES if repr(name) in warning.message] == ["west"]
     assert told == {"north": [], "south": [], "west": [f"warning: ConfigMismatch: {warning}"]}
+
+
+def test_two_sites_that_differ_are_both_named_despite_long_headers(start_series):
+    series = start_series(classifier(), SITES[:2], 1)
+    for name, labels in zip(series.members, (USUAL, ("neg", "pos")), strict=True):
+        marks = labels_mark(dict(enumerate(labels)))
+        metadata = {"num_examples": "1", "gradsharding.padding": "x" * IN_PLACE_BYTES, **marks}
+        update = safetensors.torch.save(series.model(0), metadata)
+        series.bucket.put(f"sites/1/updates/{name}.safetensors", update)
+    series.wait()
+
+    (warning,) = series.results[0].warnings
+    assert "at 'north'" in warning.message
+    assert "at 'south'" in warning.message
 
 
 def test_secure_site_compares_its_labels_with_the_initial_model(start_series, tmp_path):

@@ -9,6 +9,7 @@ import pytest
 
 from gradsharding import sdk
 from gradsharding.formats.metadata.buffers import BUFFERS
+from gradsharding.formats.metadata.preparation import labels_mark
 from gradsharding.formats.safetensors import write_packed
 from gradsharding.sdk.session.resources import read_series
 
@@ -17,9 +18,11 @@ MARK = ["*._var", "table"]
 FILE = Path("series.yaml")
 
 
-def model(mark=None):
+def model(mark=None, more=()):
     metadata = {"num_examples": "1"} | ({} if mark is None else {BUFFERS: json.dumps(mark)})
-    header = write_packed([(name, "F32", [size]) for name, size in SIZES.items()], metadata)
+    header = write_packed(
+        [(name, "F32", [size]) for name, size in SIZES.items()], metadata | dict(more)
+    )
     return header + np.ones(sum(SIZES.values()), "f4").tobytes()
 
 
@@ -65,6 +68,15 @@ def test_mark_becomes_the_setting_and_is_not_stored(init, store, mark, options, 
     for _ in range(2):
         assert init(mark, *options) == (expected, [])
     assert store.get("s/0/model.safetensors") == model()
+
+
+def test_classifier_that_is_saved_again_equals_the_stored_one(store, command):
+    store.put("s/0/model.safetensors", model())
+    Path("first.safetensors").write_bytes(model(more=labels_mark({0: "bad", 1: "good"})))
+    status, _, error = command(
+        "init", "first.safetensors", f"s3://{store.name}/s/", "--clients", "1"
+    )
+    assert status == 0, error
 
 
 def test_large_buffer_stays_compressed(init):
