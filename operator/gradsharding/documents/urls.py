@@ -1,4 +1,4 @@
-"""Parse the URL file of a client without credentials. ``docs/reference/clients.md`` has the format.
+"""Parse the URL file of a client without credentials: ``version`` and the fields of ``UrlSet``.
 
 A presigned URL is a credential for its object, so no message or ``repr`` shows one.
 """
