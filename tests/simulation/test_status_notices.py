@@ -87,6 +87,20 @@ def test_rapid_rounds_send_no_notice(start_real):
     assert stored_notices(world) == {}
 
 
+def test_slow_upload_is_announced(start_real):
+    world = start_real(rounds=1, members=members("ab"))
+    before = world.store.before
+
+    def delay_update(operation, key):
+        if operation == "http PUT" and key == "1/updates/a.safetensors":
+            world.scheduler.wait(SLOW)
+        before(operation, key)
+
+    world.store.before = delay_update
+    assert world.settle() is Reason.FINISHED
+    assert stored_notices(world) == {status_key("1/updates/", "a"): SiteState.UPLOADING}
+
+
 def test_secure_sites_send_no_notice(start_real):
     world = start_real(rounds=1, **secure("abc"), min_count=3)
     slow_down(world)

@@ -154,19 +154,6 @@ def test_site_that_outlasts_its_round_tells_the_open_one(study):
     assert (study.notice(1), study.notice(2)) == (None, SiteState.OUT_OF_MEMORY.body)
 
 
-def test_slow_steps_are_announced(study, monkeypatch):
-    monkeypatch.setattr(status_sender, "QUIET_SECONDS", 0)
-
-    def await_notice(state):
-        wait_for(state, lambda: study.notice() == state.body, PATIENCE, every=0.02)
-
-    with study.enter("north") as site:
-        await_notice(SiteState.STARTED)
-        progress = lambda *_: await_notice(SiteState.UPLOADING)  # noqa: E731
-        site.upload(initial_tensors(1), num_examples=1, progress=progress)
-    assert study.notice() == SiteState.UPLOADING.body
-
-
 def test_site_can_opt_out(study, monkeypatch):
     monkeypatch.setenv(OPT_OUT_VARIABLE, "1")
     study.join(*shell("exit 1"))
