@@ -51,3 +51,20 @@ def test_secure_round_stores_no_record_even_if_sites_share_metrics(start_real, m
     assert world.settle() is Reason.FINISHED
     assert "loss" in json.loads(world.bucket.get(f"{model_key(1)}.manifest.json"))["metrics"]
     assert records(world) == []
+
+
+def test_no_invitation_ever_names_the_record(start_real):
+    world = start_real(rounds=3, members=members("abc"), evaluation={}, best={"metric": "loss"})
+    documents = set()
+    check = world.scheduler.check
+
+    def collect_and_check():
+        documents.update(map(json.dumps, world.ledger.access.values()))
+        check()
+
+    world.scheduler.check = collect_and_check
+    assert world.settle() is Reason.FINISHED
+    assert len(records(world)) == 3
+    granted = "".join(documents)
+    assert f"{model_key(2)}.manifest.json" in granted
+    assert ".sites.series.json" not in granted

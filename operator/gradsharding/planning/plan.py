@@ -157,6 +157,12 @@ class Plan(StoredPlan):
         )
 
     @property
+    def allows_site_record(self) -> bool:
+        """Whether a series may store each member's own values of this round."""
+        # Sites that rely on secure aggregation or noise have agreed to publish at most the means.
+        return bool(self.members) and self.secure is None and self.noise_multiplier is None
+
+    @property
     def sigma(self) -> float | None:
         """Standard deviation of the noise on the mean, or None without noise."""
         if self.noise_multiplier is None or self.max_norm is None:

@@ -33,10 +33,8 @@ class SiteRecord:
 
     def store(self, plan: Plan, model_etag: str) -> None:
         """Write the record, if the round has one. It only informs, so a failure is merely logged."""
-        # Sites that rely on secure aggregation or noise have agreed to publish at most the means.
-        is_private = plan.secure is not None or plan.noise_multiplier is not None
         is_in_series = self._context.timing.expects_updates
-        if is_private or not is_in_series or not plan.members:
+        if not is_in_series or not plan.allows_site_record:
             return
         key = plan.output_key + SITES_SUFFIX
         try:

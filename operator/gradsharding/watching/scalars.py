@@ -65,7 +65,8 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
     for summary in report.rounds:
         if summary.state == "Succeeded":
             values = {f"training/{_tag_part(name)}": x for name, x in summary.metrics.items()}
-            values |= _site_values(summary)
+            if summary.used <= _MAX_SITES:
+                values |= _site_values(summary)
             values["round/updates"] = summary.used
             if summary.discarded:
                 # Trackers cannot take back the round's other values, so this one marks them.
@@ -87,7 +88,7 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
 
 def _site_values(summary: RoundSummary) -> dict[str, float]:
     values: dict[str, float] = {}
-    for name, metric in summary.sites.items() if summary.used <= _MAX_SITES else ():
+    for name, metric in summary.sites.items():
         # Not under training/NAME, which MLflow's file store already has as a file.
         folder = _MEASURED.get(name) or f"sites/{_tag_part(name)}"
         values |= {f"{folder}/{site}": value for site, value in metric.sites.items()}

@@ -4,10 +4,11 @@ import json
 
 import pytest
 from support.html_page import Page
-from support.round_kit import keys_under
+from support.round_kit import keys_under, spec
 from support.watched_series import SITES, WatchedSeries
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.rounds.collection.config_files import copy_config
 from gradsharding.sdk.inspection.report import SeriesReader
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
@@ -18,8 +19,8 @@ LOSSES = {"east": 1.0, "north": 5.0, "west": 1.0}
 
 @pytest.fixture
 def start(bucket, command, tmp_path):
-    def start(rounds=1, aggregation=None, updates=None, **spec):
-        series = WatchedSeries(bucket, command, tmp_path, rounds, **spec)
+    def start(rounds=1, aggregation=None, updates=None, **fields):
+        series = WatchedSeries(bucket, command, tmp_path, rounds, **fields)
         template = series._spec["template"]
         template["aggregation"] |= aggregation or {}
         template["updates"] |= updates or {}
@@ -70,6 +71,14 @@ def test_manifest_has_no_value_of_a_member(start, bucket):
     play(start(), 1, {"east": 0.123456, "north": 0.25, "west": 0.75})
     assert b"0.123456" in bucket.get(RECORD)
     assert b"0.123456" not in bucket.get("digits/1/model.safetensors.manifest.json")
+
+
+def test_record_is_not_copied_as_a_config_file(bucket):
+    bucket.put("earlier/config.json", b"{}")
+    bucket.put("earlier/model.safetensors.sites.series.json", b"{}")
+    output = {"bucket": bucket.name, "key": "next/model.safetensors", "configFrom": "earlier/"}
+    copied, warnings = copy_config(bucket, spec(output=output), ())
+    assert (list(copied), warnings) == (["config.json"], ())
 
 
 def test_retention_keeps_the_record(start, report, bucket):
@@ -127,11 +136,11 @@ def test_watch_finds_a_record_that_follows_its_manifest(start, bucket):
     play(series, 1)
     body = bucket.get(RECORD)
     bucket.delete([RECORD])
-    spec = read_series(series.file)
-    reader = SeriesReader(spec, Runtime(open_buckets=lambda *_: (bucket, bucket)))
+    parsed = read_series(series.file)
+    reader = SeriesReader(parsed, Runtime(open_buckets=lambda *_: (bucket, bucket)))
     assert reader.read().rounds[0].sites == {}
     bucket.put(RECORD, body)
-    assert reader.update(spec, None).rounds[0].sites["loss"].sites == LOSSES
+    assert reader.update(parsed, None).rounds[0].sites["loss"].sites == LOSSES
 
 
 def test_going_back_clears_the_mark_and_keeps_the_values(start, report):

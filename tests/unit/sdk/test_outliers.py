@@ -39,6 +39,16 @@ def test_ruined_model_does_not_erase_who_stood_out_before():
     )
 
 
+def test_model_that_recovered_from_a_divergence_hides_nobody():
+    rounds = series({}, dict.fromkeys(HEALTHY, 1e8), {}, {"e": 2})
+    assert find_outliers(rounds) == (Outlier("e", "loss", 4, 4, is_current=True),)
+
+
+def test_shrinking_loss_of_a_ruined_model_still_shows_who_differs():
+    rounds = series({}, dict.fromkeys(HEALTHY, 1e8), dict.fromkeys(HEALTHY, 100) | {"e": 900})
+    assert find_outliers(rounds) == (Outlier("e", "loss", 3, 3, is_current=True),)
+
+
 @pytest.mark.parametrize(
     "rounds",
     [

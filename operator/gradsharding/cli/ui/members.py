@@ -42,7 +42,7 @@ _QUOTED = re.compile(r"(?<!\w)'([^' ]+)'")
 def member_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per current or former member. Those that need attention are first."""
     attendance = _attendance(report)
-    scores = score_columns(report)
+    scores = _score_columns(report)
     notes: dict[str, list[str]] = defaultdict(list)
     for source in _NOTE_SOURCES:
         for name, note in source(report):
@@ -78,7 +78,7 @@ def training_names(report: SeriesReport) -> list[str]:
 def training_columns(report: SeriesReport) -> dict[str, Column]:
     """Format the values of each member's latest round. An older one could hide a NaN."""
     latest = latest_rounds(report.rounds)
-    marked = {(one.member, one.metric) for one in report.outliers if one.is_current}
+    marked = {(outlier.member, outlier.metric) for outlier in report.outliers if outlier.is_current}
     columns: dict[str, Column] = {}
     for name in training_names(report):
         cells = columns[_MEASURED.get(name, f"train {name}")] = {}
@@ -89,7 +89,7 @@ def training_columns(report: SeriesReport) -> dict[str, Column]:
     return columns
 
 
-def score_columns(report: SeriesReport) -> dict[str, Column]:
+def _score_columns(report: SeriesReport) -> dict[str, Column]:
     """Format each site's scores of the latest evaluated model, by metric."""
     model = evaluations.latest(report.evaluations)
     if model is None or evaluations.only_evaluator(report):
@@ -130,8 +130,9 @@ def _attendance(report: SeriesReport) -> dict[str, list[RoundSummary]]:
     """Map each current or former member to the ended rounds that asked for its update."""
     rounds: dict[str, list[RoundSummary]] = {name: [] for name in asked_members(report)}
     for summary in report.rounds:
-        for name in summary.members if summary.state != "Open" else ():
-            rounds.setdefault(name, []).append(summary)
+        if summary.state != "Open":
+            for name in summary.members:
+                rounds.setdefault(name, []).append(summary)
     return rounds
 
 
@@ -141,7 +142,9 @@ def _named_members(report: SeriesReport) -> Iterator[tuple[RoundSummary, str, st
     A field for the members would change the bytes of a plan, which earlier releases must reproduce.
     """
     for summary in report.rounds:
-        for code, message in summary.warnings.items() if not summary.discarded else ():
+        if summary.discarded:
+            continue
+        for code, message in summary.warnings.items():
             names = {name_of(text).rpartition("/")[2] for text in _QUOTED.findall(message)}
             for name in sorted(names.intersection(summary.members)):
                 yield summary, code, name

@@ -6,11 +6,13 @@ import re
 from collections import defaultdict
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import chain
 from math import inf
 from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.abbreviation import format_ranges, runs_of
+from gradsharding.api.series import MAX
 from gradsharding.cli.ui import ancestry, charts, evaluations
 from gradsharding.cli.ui.long_history import PAGE_ROUNDS, first_rows, newest_rows
 from gradsharding.cli.ui.members import MARKED, member_table, member_warnings, training_names
@@ -190,7 +192,7 @@ def _site_colors(report: SeriesReport) -> dict[str, str]:
         for site in sorted(set(model.members).union(*scored)):
             colors.setdefault(site, charts.color(len(colors)))
     for summary in report.rounds:
-        for site in summary.members:
+        for site in (*summary.members, *summary.late_updates):
             colors.setdefault(site, charts.color(len(colors)))
     return colors
 
@@ -217,13 +219,16 @@ def _scores(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Score
 
 
 def _training(report: SeriesReport, name: str, colors: Mapping[str, str]) -> Scores:
-    metrics = {one.round: one.sites[name] for one in report.rounds if name in one.sites}
+    rounds = [summary for summary in report.rounds if name in summary.sites]
+    metrics = {summary.round: summary.sites[name] for summary in rounds}
     outliers = [outlier.member for outlier in report.outliers if outlier.metric == name]
-    recent = (site for one in reversed(metrics.values()) for site in evaluations.worst_first(one))
+    recent = chain.from_iterable(map(evaluations.worst_first, reversed(metrics.values())))
     order = list(dict.fromkeys([*outliers, *recent]))[: charts.COLORS]
     medians = [median_low(metric.sites.values()) for metric in metrics.values()]
     ceiling = MAX_HEIGHT * max(medians[0], median_low(medians))
-    return _by_site(name, metrics, order, outliers, colors, ceiling if ceiling > 0 else inf)
+    if ceiling <= 0 or rounds[0].sites[name].mode == MAX:  # a high score is no divergence
+        ceiling = inf
+    return _by_site(name, metrics, order, outliers, colors, ceiling)
 
 
 def _by_site(
@@ -265,7 +270,7 @@ def _by_site(
         mean,
         placed[0],
         [
-            Curve(site, curve, label, colors.get(site, "") + " lagging" * (site in lagging))
+            Curve(site, curve, label, colors[site] + (" lagging" if site in lagging else ""))
             for (site, curve), label in zip(curves.items(), placed[1:], strict=True)
         ],
         charts.labelled_view(placed),

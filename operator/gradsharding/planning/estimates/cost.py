@@ -154,6 +154,8 @@ class Work:
     """The size of the patch, if the method writes one."""
     opens_next_round: bool = False
     """Whether the time lasts until the sites of a series hold the output."""
+    writes_site_record: bool = False
+    """Whether the round stores each member's values."""
     decoded: Mapping[str, int] = field(default_factory=dict, hash=False)
     """The number of quantized values in all sources, by encoding."""
     quantized: Mapping[str, int] = field(default_factory=dict, hash=False)
@@ -256,6 +258,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (1, repeated_checks(max(0, outputs - 1))),
         (work.base_objects if outputs else 0, BEFORE),
         (0 if outputs else len(loads), SHARD),
+        (int(work.writes_site_record), Requests(0, 1)),
     )
     update_bytes = work.update_bytes or work.size + work.header_bytes
     updates = of_updates(

@@ -28,6 +28,7 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
     sent = () if plan.measuring else plan.participants
     sizes = None if plan.measuring else planned_bytes(plan)
     combined = plan.layout.bytes_combined
+    opens_next_round = in_series and not plan.measuring
     return Work(
         plan.layout.size,
         plan.header_length,
@@ -43,7 +44,8 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
         saved_bytes=sum(combined - (source.encoded_bytes or combined) for source in plan.sources),
         update_bytes=sizes.upload if sizes else None,
         patch_bytes=sizes.download if sizes and sizes.is_patch else 0,
-        opens_next_round=in_series and not plan.measuring,
+        opens_next_round=opens_next_round,
+        writes_site_record=opens_next_round and plan.allows_site_record,
         decoded=_decoded_values(plan),
         quantized=_quantized_values(plan.patch_layout.spans if plan.patch_layout else ()),
     )

@@ -18,9 +18,9 @@ _METRIC_SHARE = 0.1
 _NORM_FACTOR = 3
 _SLOW_FACTOR = 2
 _SLOW_SECONDS = 2
-"""The runner may notice an update this much later than it arrived, or at twice the round's age."""
-_MEMORABLE_DISTANCE = 10
-"""An outlier that has ended is forgotten, unless its distances add up to this."""
+"""Allows for the time between the runner's listings."""
+_LARGE_DISTANCE = 10
+"""A *distance* of 1 is the limit for a mark. A past outlier is listed if its own add up to this."""
 
 
 class _RoundValues(Protocol):
@@ -63,10 +63,9 @@ def find_outliers(rounds: Sequence[_RoundValues]) -> tuple[Outlier, ...]:
     for name in {name for summary in counted for name in summary.sites}:
         for member, streak in _streaks(name, counted):
             is_current = max(streak) == latest[member].round
-            peaks[Outlier(member, name, min(streak), max(streak), is_current)] = max(
-                streak.values()
-            )
-    return tuple(sorted(peaks, key=lambda one: (-peaks[one], one.member, one.metric)))
+            outlier = Outlier(member, name, min(streak), max(streak), is_current)
+            peaks[outlier] = max(streak.values())
+    return tuple(sorted(peaks, key=lambda found: (-peaks[found], found.member, found.metric)))
 
 
 def latest_rounds(rounds: Sequence[_RoundValues]) -> dict[str, _RoundValues]:
@@ -87,7 +86,7 @@ def _streaks(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[str, d
         streak = streaks.get(member)
         if streak and (distance <= 1 or _is_jump(streak, distance)):
             del streaks[member]
-            if sum(streak.values()) >= _MEMORABLE_DISTANCE:
+            if sum(streak.values()) >= _LARGE_DISTANCE:
                 yield member, streak
         if distance > 1:
             streaks.setdefault(member, {})[number] = distance
@@ -97,41 +96,37 @@ def _streaks(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[str, d
 def _is_jump(streak: dict[int, float], distance: float) -> bool:
     """Notice that a site with merely different data has diverged, which needs its own date."""
     previous = streak[next(reversed(streak))]
-    return previous < _MEMORABLE_DISTANCE and distance > previous * _MEMORABLE_DISTANCE
+    return previous < _LARGE_DISTANCE and distance > previous * _LARGE_DISTANCE
 
 
 def _distances(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[int, str, float]]:
     """Yield a round, a member, and its distance from the median as a multiple of the limit."""
     medians: dict[int, float] = {}
-    scales: dict[int, float] = {}
-    largest = 0.0
     for summary in rounds:
         metric = summary.sites.get(name)
         if metric is None:
             continue
-        if len(fresh := _fresh_values(metric.sites, summary)) >= _MIN_SITES:
+        fresh = [value for site, value in metric.sites.items() if site not in summary.late_updates]
+        if len(fresh) >= _MIN_SITES:
             medians[summary.round] = 2 * median(value / 2 for value in fresh)  # cannot overflow
-            # A share of this round's median would mark harmless differences between losses near
-            # zero. With a share of the largest value, one diverged site would hide the others.
-            largest = max(largest, abs(medians[summary.round]))
-            scales[summary.round] = largest
         for member, value in metric.sites.items():
             late = summary.late_updates.get(member)
             origin = summary.round if late is None else late.origin
             if origin in medians:
-                distance = _distance(name, metric.mode, value, medians[origin], scales[origin])
+                first = next(iter(medians.values()))
+                distance = _distance(name, metric.mode, value, medians[origin], first)
                 yield summary.round, member, distance
 
 
-def _fresh_values(values: Mapping[str, float], summary: _RoundValues) -> list[float]:
-    return [value for member, value in values.items() if member not in summary.late_updates]
-
-
-def _distance(name: str, mode: str | None, value: float, middle: float, scale: float) -> float:
+def _distance(name: str, mode: str | None, value: float, middle: float, first: float) -> float:
+    """Compare a value with the median of its round, given that of the ``first`` round."""
     if name == SECONDS:
         return _ratio(value, _SLOW_FACTOR * middle + _SLOW_SECONDS)
     if name == NORM:
         return _ratio(max(value, middle), min(value, middle) * _NORM_FACTOR)
+    # This round's median alone would mark harmless differences between losses near zero. With the
+    # largest value or median so far, one divergence would hide every other site from then on.
+    scale = max(abs(middle), abs(first))
     if mode is None or scale == 0:  # such as a count of steps, or a metric that most sites lack
         return 0.0
     return _ratio(shortfall(value, middle, mode), _METRIC_SHARE * scale / 2)  # both are halved

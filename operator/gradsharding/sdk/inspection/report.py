@@ -658,7 +658,7 @@ class SeriesReader:
                 self._method = manifest.method
                 self._parameters = manifest.parameters
                 self._ranker.add(number, manifest)
-            if manifest.members and manifest.secure is None and "noise" not in manifest.document:
+            if manifest.members and manifest.secure is None and manifest.noise_multiplier is None:
                 self._unread_sites[number] = manifest.output.etag
             self._evaluations.add(number, manifest.output.etag)
             self._ancestry.add(number, manifest, summary.started_from)

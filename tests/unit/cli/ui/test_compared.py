@@ -116,3 +116,15 @@ def test_summary_shows_cost():
     rows = dict(summary(result, {"attempts": [], "cost": cost}, 256))
     assert rows["cost"] == "$0.001250 on x86 (arm $0.001125), 61.2 GB-s"
     assert "cost" not in dict(summary(result, {"attempts": []}, 256))
+
+
+@pytest.mark.parametrize(("names", "records"), [(["a", "b"], 1), (None, 0)])
+def test_estimate_of_a_series_includes_the_record_of_its_members(bucket, names, records):
+    for name in "ab":
+        upload(bucket, f"{name}.safetensors", tensors(0, 400))
+    members = {"members": [{"name": name} for name in names]} if names else {}
+    clipped = {"method": "FedAvg", "clipping": {"maxNorm": 1.0}}
+    wanted = spec(function=LAMBDA, aggregation=clipped, updates_content="Deltas", **members)
+    alone = preview(wanted, bucket, bucket)["estimate"]
+    in_series = preview(wanted, bucket, bucket, number=1)["estimate"]
+    assert in_series["puts"] - alone["puts"] == records

@@ -61,3 +61,11 @@ def test_thousand_members_start_with_the_outlier_and_have_few_curves():
     assert page.count('<g class="site ') == 12
     assert 'lagging"><title>site-700</title>' in page
     assert 'text-anchor="end">5</text>' in page  # the axis ends near the other sites
+
+
+def test_chart_does_not_cut_off_a_score_that_rises_late():
+    rounds = []
+    for number, score in enumerate([0.01, 0.01, 0.01, 0.9], 1):
+        sites = {"accuracy": site_metric(dict.fromkeys(SITES, score), score, "Max")}
+        rounds.append(summary(number, metrics={"accuracy": score}, sites=sites))
+    assert "cut off" not in series_page(report(*rounds))
