@@ -143,6 +143,16 @@ def test_watch_finds_a_record_that_follows_its_manifest(start, bucket):
     assert reader.update(parsed, None).rounds[0].sites["loss"].sites == LOSSES
 
 
+def test_earlier_values_do_not_pass_for_those_of_a_round_without_a_record(start, report, bucket):
+    series = start(rounds=2)
+    play(series, 1)
+    play(series, 2, dict.fromkeys(SITES, 1.0))
+    bucket.delete([RECORD.replace("/1/", "/2/")])  # as with an earlier release's runner
+    (north,) = [row for row in report(series).splitlines() if row.startswith("north")]
+    assert north.split()[5] == "-"
+    assert north.endswith("differs in round 1 (loss)")
+
+
 def test_going_back_clears_the_mark_and_keeps_the_values(start, report):
     series = start(rounds=3)
     play(series, 1, dict.fromkeys(SITES, 1.0))

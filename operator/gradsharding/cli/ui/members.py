@@ -76,7 +76,7 @@ def training_names(report: SeriesReport) -> list[str]:
 
 
 def training_columns(report: SeriesReport) -> dict[str, Column]:
-    """Format the values of each member's latest round. An older one could hide a NaN."""
+    """Format the values of each member's latest round."""
     latest = latest_rounds(report.rounds)
     marked = {(outlier.member, outlier.metric) for outlier in report.outliers if outlier.is_current}
     columns: dict[str, Column] = {}

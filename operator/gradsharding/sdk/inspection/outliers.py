@@ -5,11 +5,13 @@ Sites with different data differ too, so an outlier is not necessarily faulty.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from math import inf
 from statistics import median
 from typing import Any, Protocol
 
 from gradsharding.documents.site_values import NORM, SECONDS
+from gradsharding.rounds.participation import Participation
 from gradsharding.sdk.inspection.evaluations import SiteMetric, shortfall
 
 _MIN_SITES = 3
@@ -31,6 +33,8 @@ class _RoundValues(Protocol):
     @property
     def discarded(self) -> bool: ...
     @property
+    def clients(self) -> Mapping[str, Participation]: ...
+    @property
     def sites(self) -> Mapping[str, SiteMetric]: ...
     @property
     def late_updates(self) -> Mapping[str, Any]: ...
@@ -45,7 +49,7 @@ class Outlier:
         metric: A name in `RoundSummary.sites`.
         first_round: The first of those rounds.
         last_round: The last of them.
-        is_current: Whether that is the member's latest round with values.
+        is_current: Whether that is the latest round that used the member's update.
     """
 
     member: str
@@ -69,14 +73,17 @@ def find_outliers(rounds: Sequence[_RoundValues]) -> tuple[Outlier, ...]:
 
 
 def latest_rounds(rounds: Sequence[_RoundValues]) -> dict[str, _RoundValues]:
-    """Map each member to the last round that counts and has any value of it."""
-    return {
-        member: summary
-        for summary in rounds
-        if not summary.discarded
-        for metric in summary.sites.values()
-        for member in metric.sites
-    }
+    """Map each member to the last round that counts and used its update.
+
+    That round may lack its values, as after a NaN loss. Earlier ones must not pass for current.
+    """
+    latest: dict[str, _RoundValues] = {}
+    for summary in dropwhile(lambda early: not early.sites, rounds):
+        if not summary.discarded:
+            used = [name for name, outcome in summary.clients.items() if outcome.status == "Used"]
+            measured = [name for metric in summary.sites.values() for name in metric.sites]
+            latest |= dict.fromkeys(used + measured, summary)
+    return latest
 
 
 def _streaks(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[str, dict[int, float]]]:

@@ -533,7 +533,7 @@ class SeriesReader:
         unread = self._unread_sites
         found = [summary for summary in pool.map(self._with_sites, unread) if summary.sites]
         self._rounds |= {summary.round: summary for summary in found}
-        if found:
+        if found or current != self._current:
             self._outliers = find_outliers(list(self._rounds.values()))
         # The record is written at the same time as the manifest, so it can appear just after it.
         newest = current - 1
