@@ -1,7 +1,9 @@
 """Warn if a spec takes back what its series' rounds had, as an older copy of the file does."""
 
 import json
+from collections.abc import Mapping
 from itertools import count, filterfalse
+from typing import Any
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
@@ -23,16 +25,28 @@ def lost_protections(
     wanted = series.template.get("aggregation") or {}
     for number in (progress.current, progress.last_successful_round):
         record = None if number is None else own_record(series, output, number)
-        had = (record and record.settings.get("aggregation")) or {}
-        lost = {name: had[name] for name in _PROTECTIONS if had.get(name) and not wanted.get(name)}
+        if record is None:
+            continue
+        had = record.settings.get("aggregation") or {}
+        lost = {name: had[name] for name in _PROTECTIONS if _is_lost(name, had, wanted)}
         if lost:
             message = (
                 f"round {number} started with {json.dumps(lost)}, which spec.template.aggregation "
-                "now lacks, so further models are published without that. Unless you meant it, "
+                "no longer has, so further models are less protected. Unless you meant that, "
                 "restore it, then restart run or delete the open AggregationRound"
             )
             return (ModelWarning(WarningCode.PROTECTION_REMOVED, message),)
     return ()
+
+
+def _is_lost(name: str, had: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+    if not had.get(name):
+        return False
+    if name == "maxWeightShare" and wanted.get("weighting") == "Uniform":
+        return False  # equal weights need no cap, and noise requires them
+    if name == "noise" and wanted.get(name):
+        return bool(wanted[name]["multiplier"] < had[name]["multiplier"])
+    return not wanted.get(name)
 
 
 def cut_off_rounds(series: SeriesSpec, output: Bucket) -> tuple[ModelWarning, ...]:
@@ -42,7 +56,7 @@ def cut_off_rounds(series: SeriesSpec, output: Bucket) -> tuple[ModelWarning, ..
         return ()
     message = (
         f"spec.rounds ends the series with round {series.last_round}, although round {following} "
-        "has started. The later rounds do not count, and sites take an earlier model as the final "
-        "one. Unless you meant that, raise spec.rounds, and restart the sites that have left"
+        "has started. The later rounds do not count, so sites finish with the model from before "
+        "them. Unless you meant that, raise spec.rounds, and restart the sites that have left"
     )
     return (ModelWarning(WarningCode.ROUNDS_CUT_OFF, message),)

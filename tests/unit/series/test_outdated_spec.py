@@ -1,0 +1,43 @@
+"""Which edits of ``aggregation`` take back a protection that the open round has."""
+
+import pytest
+from support.access_world import World, series
+from support.memory_store import MemoryStore
+from support.stepped_series import model_key
+
+from gradsharding.series.outdated_spec import lost_protections
+
+CAPPED = {"maxWeightShare": 0.9}
+CLIPPED = {"weighting": "Uniform", "clipping": {"maxNorm": 1}}
+
+
+def noisy(multiplier):
+    return CLIPPED | {"noise": {"multiplier": multiplier, "secretName": "noise"}}
+
+
+def with_aggregation(aggregation):
+    template = series().template | {"aggregation": aggregation}
+    return series(template=template, initialModel={"key": model_key(0)})
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "lost"),
+    [
+        (noisy(6), CLIPPED, ["noise"]),
+        (noisy(6), {}, ["noise", "clipping"]),
+        (noisy(6), noisy(0.6), ["noise"]),
+        (CAPPED, {}, ["maxWeightShare"]),
+        (noisy(6), noisy(6), []),
+        (noisy(6), noisy(7), []),
+        (CAPPED, noisy(6), []),
+    ],
+    ids=["no noise", "older copy", "less noise", "no cap", "same", "more noise", "equal weights"],
+)
+def test_warning_names_what_the_edit_takes_back(before, after, lost):
+    with MemoryStore() as store:
+        world = World(store)
+        session = world.session(with_aggregation(before))
+        world.open(session)
+        warnings = lost_protections(with_aggregation(after), world.bucket, session.progress)
+    message = "".join(warning.message for warning in warnings)
+    assert [name for name in ("noise", "clipping", *CAPPED) if f'"{name}":' in message] == lost
