@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import quoted
 from gradsharding.formats.json_text import json_fields
+from gradsharding.formats.metadata.loaders import DIFFUSERS_ADAPTER
 from gradsharding.formats.metadata.preparation import label_order, labels_mark
 
 if TYPE_CHECKING:
@@ -27,9 +28,6 @@ if TYPE_CHECKING:
 
 CONFIG = "gradsharding.config"
 """Metadata key of the encoded meaning, in a safetensors header or an index's ``metadata``."""
-
-DIFFUSERS_ADAPTER = "lora_adapter_metadata"
-"""Metadata key of a PEFT config. Without it, diffusers takes an adapter's rank for its ``lora_alpha``."""
 
 POOLING = "gradsharding.pooling"
 """Metadata key of how a sentence-transformers model pools its tokens, from ``pooling_of``."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gradsharding.formats.json_text import json_fields
-from gradsharding.formats.model_config import DIFFUSERS_ADAPTER
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
+
+DIFFUSERS_ADAPTER = "lora_adapter_metadata"
+"""Metadata key of a PEFT config. Without it, diffusers takes an adapter's rank for its ``lora_alpha``."""
 
 TORCHAO_NAMES = "tensor_names"
 """Metadata key with which torchao lists the tensors. Each has an entry that describes its type."""

@@ -19,9 +19,14 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted, tensor_roles
 from gradsharding.formats.differences import difference
 from gradsharding.formats.header import AdditionalFile, byte_length
-from gradsharding.formats.metadata.loaders import LOADER_KEYS, TORCHAO_NAMES, loader_entries
+from gradsharding.formats.metadata.loaders import (
+    DIFFUSERS_ADAPTER,
+    LOADER_KEYS,
+    TORCHAO_NAMES,
+    loader_entries,
+)
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
-from gradsharding.formats.model_config import DIFFUSERS_ADAPTER, diffusers_meaning, encoded
+from gradsharding.formats.model_config import diffusers_meaning, encoded
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding_reducer.task import (
