@@ -24,6 +24,7 @@ from gradsharding.series.going_back.discards import Discards
 from gradsharding.series.going_back.obsolete_updates import ObsoleteUpdates
 from gradsharding.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding.series.housekeeping.maintenance import Maintenance, SeriesStanding
+from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.outdated_spec import cut_off_rounds, lost_protections
 from gradsharding.series.patience import decide_stop
@@ -112,6 +113,8 @@ class SeriesSession:
         self._expected: list[Pointer | None] = []
         """The pointer that was last read or written, and any whose write got no response."""
         self._discards = Discards(output, limits)
+        self._pending = PendingWrites(output)
+        """Outlives edits, which may follow each other until retention frees enough space."""
         self._obsolete = ObsoleteUpdates(updates, self.monotonic)
         self._stop: EarlyStop | None = None
         self._initial_model: tuple[int | None, tuple[ModelWarning, ...]] = (None, ())
@@ -153,7 +156,7 @@ class SeriesSession:
         self._contents = ContentsReader(series, self.view)
         self._ranker = Ranker(series, self.view, home, self._limits)
         self._maintenance = Maintenance(
-            series, self._updates, self.output, home, self._ranker, self._limits
+            series, self._updates, self.output, home, self._ranker, self._limits, self._pending
         )
         if series.members is None or home is None:
             self._access = None

@@ -75,6 +75,34 @@ def test_retention_frees_a_full_store_and_writes_its_records_later(world, kind, 
     )
 
 
+def test_records_and_the_best_model_survive_an_edit_in_a_full_store(world):
+    best = {"metric": "loss"}
+    world.open(run_rounds(world, series(best=best)))
+    session = step_in_full_store(world, best=best, retention={"rounds": 2})
+    session.update(series(retention={"rounds": 2}))
+
+    world.store.before = lambda *_: None
+    world.step(session)
+    session.maintain()
+    assert session.pointer.stored.best is None
+    assert stored(world, model_key) == [1, 3, 4]
+    assert is_pruned(world.bucket, model_key(2))
+
+
+def test_runner_that_restarts_before_the_records_are_written_continues(world):
+    changes = {"best": {"metric": "loss"}, "retention": {"rounds": 2}}
+    world.open(run_rounds(world, series(best=changes["best"])))
+    step_in_full_store(world, **changes)
+
+    world.store.before = lambda *_: None
+    session = world.session(series(**changes))
+    session.read_pointer()
+    world.step(session)
+    assert session.maintain().best.model == model_key(1)
+    assert (session.progress.current, session.progress.succeeded) == (5, 4)
+    assert stored(world, model_key) == [1, 3, 4]
+
+
 def test_model_of_a_pointer_that_could_not_advance_is_kept(world):
     run_rounds(world, series())
     session = step_in_full_store(world, retention={"rounds": 2})

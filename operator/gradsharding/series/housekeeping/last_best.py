@@ -12,11 +12,9 @@ from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import SERIES_SUFFIX
 from gradsharding.errors import StoreRefused
 from gradsharding.evaluation.frozen import publishes_evaluations
-from gradsharding.rounds.results import read_document
 from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.ranking.value import Best
 from gradsharding.series.summary import summary_key
-from gradsharding.store import Bucket
 from gradsharding_reducer.task import canonical_json
 
 _log = logging.getLogger(__name__)
@@ -34,9 +32,8 @@ class _Record(NamedTuple):
 class LastBest:
     """The record of one series. Create a new one when the spec changes. May raise StoreError."""
 
-    def __init__(self, series: SeriesSpec, output: Bucket, writes: PendingWrites) -> None:
+    def __init__(self, series: SeriesSpec, writes: PendingWrites) -> None:
         self._series = series
-        self._output = output
         self._writes = writes
         self._key = summary_key(series).removesuffix(SERIES_SUFFIX) + ".best" + SERIES_SUFFIX
         self._is_evaluating = publishes_evaluations(series)
@@ -82,7 +79,7 @@ class LastBest:
 
     def _read(self) -> _Record:
         try:
-            document = read_document(self._output, self._key)
+            document = self._writes.read(self._key)
         except StoreRefused as error:
             if error.code != "AccessDenied":  # such as rejected keys, which may hide a record
                 raise

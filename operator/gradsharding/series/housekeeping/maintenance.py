@@ -82,6 +82,7 @@ class Maintenance:
         home: Bucket | None = None,
         ranker: Ranker | None = None,
         limits: HistoryLimits = DEFAULT_LIMITS,
+        writes: PendingWrites | None = None,
     ) -> None:
         """``home`` is the pointer's bucket, and ``ranker`` the one that the pointer follows."""
         self._series = series
@@ -89,13 +90,13 @@ class Maintenance:
         self._output = output
         self._ranker = ranker or Ranker(series, output, home, limits)
         self._owners = PrefixOwners(series, updates)
-        self._writes = PendingWrites(output)
+        self._writes = writes or PendingWrites(output)
         self._pruner = Pruner(series, updates, output, self._owners, home, self._writes)
         self._update_pruner = UpdatePruner(
             series, updates, output, self._owners, home, self._writes
         )
         self._retention = series.retention or RetentionSpec()
-        self._last_best = LastBest(series, output, self._writes)
+        self._last_best = LastBest(series, self._writes)
         self._is_behind = False
         self._has_outage = False
         self._has_resumed = False
@@ -218,6 +219,7 @@ class Maintenance:
         self._advance_ranking(last, self._limits.piece)
         if is_read and not self._is_replaying and not self._ranker.problems:
             self._prune(last, False, offered)
+        self._writes.flush()  # as early as possible, since a restart forgets them
 
     def _resume(self, last: int | None) -> None:
         """Continue from the summary, the first time that this is called."""

@@ -1,19 +1,26 @@
 """Postpone the records of retention while the store is full, since only deletions can free it."""
 
+import json
+from collections.abc import Mapping
+from typing import Any
+
 from gradsharding.errors import StoreNotWritable
+from gradsharding.rounds.results import read_document
 from gradsharding.store import Bucket
 
 
 class PendingWrites:
-    """Writes small objects, and keeps in memory those that the store has no room for."""
+    """Writes small JSON objects, and keeps in memory those that the store has no room for."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._bodies: dict[str, bytes] = {}
 
-    def get(self, key: str) -> bytes | None:
+    def read(self, key: str) -> Mapping[str, Any] | None:
         """Read an object as it will be once everything is written. Raises StoreError."""
-        return self._bodies.get(key) or self._bucket.get(key)
+        if key in self._bodies:
+            return dict(json.loads(self._bodies[key]))
+        return read_document(self._bucket, key)
 
     def put(self, key: str, body: bytes) -> None:
         """Write an object now, or else leave it to ``flush``. Raises any other StoreError."""

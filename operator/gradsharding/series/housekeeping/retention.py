@@ -23,7 +23,7 @@ from gradsharding.documents.status_notice import STATE_OF_SIZE, status_key
 from gradsharding.errors import ResourceError
 from gradsharding.evaluation.frozen import publishes_evaluations
 from gradsharding.formats.names import incomplete_reason, is_candidate, is_config_path, member_of
-from gradsharding.rounds.results import committed_manifest
+from gradsharding.rounds.results import committed_manifest, read_document
 from gradsharding.secure.phases import FOLDER as SECURE_FOLDER
 from gradsharding.series.housekeeping.pending_writes import PendingWrites
 from gradsharding.series.prefix_owner import PrefixOwners
@@ -45,30 +45,20 @@ def is_pruned(output: Bucket, key: str) -> bool:
 
     The model of a pruned round still exists if it is one of the ``KeptModels``.
     """
-    marker = _read_marker(output, key)
+    marker = read_document(output, key + MARKER_SUFFIX)
     return marker is not None and _belongs(marker, committed_manifest(output, key))
 
 
 def is_commit_pruned(output: Bucket, key: str, committed: float | None) -> bool:
     """Like ``is_pruned``, for a caller that knows the manifest's time. It saves a request."""
-    marker = _read_marker(output, key)
+    marker = read_document(output, key + MARKER_SUFFIX)
     return marker is not None and marker.get("committed") == committed
 
 
 def are_updates_pruned(output: Bucket, key: str) -> bool:
     """Return whether ``retention.updates`` has expired a round's updates. Raises StoreError."""
-    marker = _read_marker(output, key, UPDATES_MARKER_SUFFIX)
+    marker = read_document(output, key + UPDATES_MARKER_SUFFIX)
     return marker is not None and _belongs(marker, committed_manifest(output, key))
-
-
-def _read_marker(
-    output: Bucket | PendingWrites, key: str, suffix: str = MARKER_SUFFIX
-) -> Mapping[str, Any] | None:
-    try:
-        marker = json.loads(output.get(key + suffix) or b"")
-    except (ValueError, RecursionError):
-        return None
-    return marker if isinstance(marker, dict) else None
 
 
 def _belongs(marker: Mapping[str, Any], manifest: Manifest | None) -> bool:
@@ -213,7 +203,7 @@ class Pruner:
 
     def _mark(self, key: str, manifest: Manifest, is_best: bool) -> bool:
         """Write the marker unless it exists, and return whether the model was ever the best."""
-        marker = _read_marker(self._markers, key)
+        marker = self._markers.read(key + MARKER_SUFFIX)
         if marker is not None and _belongs(marker, manifest):
             if marker.get("was_best") is True:
                 return True
