@@ -249,11 +249,12 @@ def open_sender(retry_policy: RetryPolicy | None, ca_file: str | None) -> Sender
     Raises:
         StoreRefused: ``ca_file`` cannot be read.
     """
-    connections = Connections(partial(context_from_pem, None))
     if ca_file:
         first = context_from_file(ca_file)
-        connections = Connections(following_file(ca_file, lambda: first))
-    return Sender(connections, retry_policy or RetryPolicy(), is_cancelled)
+        tls = following_file(ca_file, lambda: first)
+    else:
+        tls = partial(context_from_pem, None)
+    return Sender(Connections(tls), retry_policy or RetryPolicy(), is_cancelled)
 
 
 def open_store(

@@ -17,6 +17,8 @@ from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 from gradsharding.sdk.session import connections
 from gradsharding.sdk.session.arguments import UsageError, check_text
 from gradsharding.sdk.session.store_options import StoreOptions
+from gradsharding.store.wire.error_mapping import UNTRUSTED
+from gradsharding.store.wire.tls import OutOfDate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -86,7 +88,8 @@ class Runtime(StoreOptions):
             yield
         except StoreUnreachable as error:
             host = urlsplit(self.endpoint or spec.store.endpoint or "").hostname or ""
-            if not re.search(r"\.svc($|\.)", host):
+            has_shown_certificate = isinstance(error, OutOfDate) or error.code.startswith(UNTRUSTED)
+            if has_shown_certificate or not re.search(r"\.svc($|\.)", host):
                 raise
             raise StoreUnreachable(
                 f"{error} {host} resolves only inside a Kubernetes cluster. Run kubectl "

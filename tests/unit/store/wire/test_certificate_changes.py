@@ -19,6 +19,7 @@ from gradsharding.execution.functions import function_spec
 from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.reason import Reason
 from gradsharding.sdk.session.connections import certificates, open_buckets
+from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.invocation.cancellation import Cancellation
@@ -123,6 +124,18 @@ def test_only_an_expiry_is_awaited_on_the_first_connection(
     assert (failure is not None and failure.cause is Cause.OUTAGE) == is_outage
     assert (blocking_reason(raised.value) is Reason.STORE_UNREACHABLE) == is_outage
     assert store.requests == []
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_bad_certificate_of_a_service_does_not_suggest_a_port_forward(store, runner, is_known):
+    read = runner()
+    if is_known:
+        read()
+    store.show(FAULTS["expired"])
+    hint = Runtime(endpoint="https://minio.storage.svc").cluster_hint(parse_round(manifest()))
+    with pytest.raises(StoreUnreachable, match="expired") as raised, hint:
+        read()
+    assert "port-forward" not in str(raised.value)
 
 
 @pytest.mark.parametrize("party", ["site", "runner"])
