@@ -96,7 +96,8 @@ def test_best_model_of_a_recent_round_survives_the_removal_of_its_ranking(start,
     world = start(members=members("a"), evaluation=EVALUATION, retention={"rounds": 3})
     world.test_noise = lambda _site, number: 0 if number == 2 else 50
     world.reach(4)
-    assert world.pointer.best.key == model_key(2)
+    world.run_until(lambda: world.pointer.best.key == model_key(2))  # ranking follows the opening
+    assert world.pointer.round == 4
     world.edit(**dict.fromkeys(removed))
     world.start_runner()
     assert world.settle() is Reason.FINISHED

@@ -318,7 +318,7 @@ def test_with_output_key_validates_the_key():
         ("1: b\n'1': c", (2, 1), "duplicate key '1'"),
         ("? [a]\n: b", (1, 3), "plain string"),
         ("kind: A\n---\nb: 1", (3, 1), "no kind"),
-        ("a: *b", (1, 4), "undefined alias"),
+        ("a: *b", (1, 4), "put it in quotes"),
         ("a: !!int 7", (1, 4), "tags"),
         ("a: !!python/object/apply:os.system [id]", (1, 4), "tags"),
         ("a: &a [*a]", (1, 4), "anchors"),
