@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from gradsharding.errors import UpdateError
@@ -16,11 +17,14 @@ if TYPE_CHECKING:
 
     import torch
 
+_CODEBOOK_STATISTIC = re.compile(r"(.*[._])?(cluster_size|embed_avg|ema_\w+)")
+"""An EMA codebook, as in VQGAN and BEiT v2, keeps these statistics in frozen parameters."""
+
 
 def module_mark(state: State, tensors: Mapping[str, torch.Tensor | Converted]) -> dict[str, str]:
     """Return the metadata for a file with these tensors of ``state``, under any names.
 
-    A frozen parameter is no buffer, because it may be trained later.
+    Other than in a codebook, a frozen parameter is no buffer, because it may be trained later.
     """
     if state.module is None:
         return {}
@@ -37,8 +41,10 @@ def module_mark(state: State, tensors: Mapping[str, torch.Tensor | Converted]) -
             memory.difference_update(map(identity, state.module.parameters()))
         found = {name for name in floats if memory and identity(tensors[name]) in memory}
         frozen = {identity(each) for each in state.module.parameters() if not each.requires_grad}
-        # An EMA codebook keeps statistics in frozen parameters. Without a mark, a round asks.
-        is_unsure = any(identity(tensors[name]) in frozen for name in unusual(floats))
+        doubtful = {name for name in unusual(floats) if identity(tensors[name]) in frozen}
     except UpdateError:  # without addresses, nothing can be said
         return {}
-    return {} if is_unsure and found <= statistics(floats) else buffers_mark(found, floats)
+    found.update(filter(_CODEBOOK_STATISTIC.fullmatch, doubtful))
+    if doubtful and found <= statistics(floats):
+        return {}  # without a mark, a round asks about them
+    return buffers_mark(found, floats)
