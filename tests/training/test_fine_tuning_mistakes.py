@@ -4,6 +4,7 @@ import json
 import logging
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import safetensors.torch
@@ -15,7 +16,14 @@ from support.e2e.waiting import wait_for
 from tokenizers import Tokenizer, models, pre_tokenizers
 from training.live_series import PATIENCE, in_thread
 from training.trainers import SETTINGS, VOCABULARY, make_trainer, tiny_gpt2
-from transformers import BertConfig, BertForSequenceClassification, PreTrainedTokenizerFast
+from transformers import (
+    BertConfig,
+    BertForSequenceClassification,
+    BertForTokenClassification,
+    DistilBertConfig,
+    DistilBertForSequenceClassification,
+    PreTrainedTokenizerFast,
+)
 from trl import SFTConfig, SFTTrainer
 
 from gradsharding.client import Federation
@@ -120,6 +128,24 @@ def test_labels_in_another_order_are_rejected(start_series, options):
     assert [Path(row["key"]).stem for row in manifest["participants"]] == ["north", "south"]
 
 
+@TRANSFERS
+def test_head_that_the_series_excludes_may_have_any_labels(start_series, tmp_path, options):
+    """These sites save their whole model, and leave it to the upload to omit the head."""
+    classifier().save_pretrained(tmp_path / "initial")
+    updates = {"tensors": {"exclude": ["classifier.*"]}, "minCount": 2}
+    series = start_series(tmp_path / "initial", SITES, 1, updates=updates, **options)
+    for name, labels in zip(SITES, (USUAL, SWAPPED, ("neg", "pos")), strict=True):
+        with Federation(**series.arguments(name)) as site:
+            site.wait(poll_seconds=0.1)
+            update = series.folder / "update.safetensors"
+            site.upload(save_update(classifier(labels), update, num_examples=1))
+    series.wait()
+
+    assert series.results[0].warnings == ()
+    manifest = json.loads(series.bucket.get("sites/1/model.safetensors.manifest.json"))
+    assert [Path(row["key"]).stem for row in manifest["participants"]] == SITES
+
+
 def test_other_label_names_warn_their_site_once(start_series):
     series = start_series(classifier(), SITES, 2)
     sites = {"north": classifier(), "south": classifier(), "west": classifier(("neg", "pos"))}
@@ -174,6 +200,7 @@ def test_labels_are_marked_only_with_their_head(tmp_path):
     assert labels_of(torch.nn.DataParallel(classifier()), tmp_path).startswith("bad, good")
     assert labels_of(classifier(), tmp_path, exclude=["*.LayerNorm.*"]).startswith("bad, good")
     assert not labels_of(classifier(), tmp_path, exclude=["classifier.*"])
+    assert labels_of(BertForTokenClassification(classifier().config), tmp_path)
     assert not labels_of(classifier().bert, tmp_path)
     assert not labels_of(classifier(("LABEL_0", "LABEL_1")), tmp_path)
 
@@ -184,6 +211,28 @@ def test_labels_of_an_adapter_are_marked(tmp_path):
     load_aggregate(model, tmp_path / "adapter")
     assert labels_of(model, tmp_path).startswith("bad, good")
     assert not labels_of(model, tmp_path, exclude=["*.classifier.*"])
+
+
+@pytest.mark.parametrize("targets", [["q_lin"], ["q_lin", "pre_classifier"]])
+def test_adapter_without_the_head_has_no_labels(tmp_path, targets):
+    """The rank equals the number of labels, so ``lora_A`` has the shape of a head."""
+    config = DistilBertConfig(
+        vocab_size=8, dim=8, n_layers=1, n_heads=2, hidden_dim=8, id2label=dict(enumerate(USUAL))
+    )
+    lora = LoraConfig(r=len(USUAL), target_modules=targets)
+    model = get_peft_model(DistilBertForSequenceClassification(config), lora)
+    model.save_pretrained(tmp_path / "adapter")
+    load_aggregate(model, tmp_path / "adapter")
+    assert not labels_of(model, tmp_path)
+
+
+def test_vocabulary_of_bytes_does_not_stop_training(start_series, tmp_path):
+    """The tokenizers of Qwen 1 and GLM-4 list their tokens as bytes."""
+    series = start_series(tiny_gpt2(), ["north"], 1)
+    trainer = sft_trainer(tmp_path)
+    trainer.data_collator.tokenizer = SimpleNamespace(get_vocab=lambda: {b"a": 0, "<s>": 1})
+    trainer.processing_class = None
+    assert run_trainers(series, [trainer]) == []
 
 
 @TRANSFERS

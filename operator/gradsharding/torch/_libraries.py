@@ -7,12 +7,12 @@ adapter's name.
 from __future__ import annotations
 
 import json
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
-from gradsharding.formats.metadata.preparation import labels_mark
+from gradsharding.formats.metadata.preparation import HEAD, labels_mark
 from gradsharding.formats.model_config import meaning_of
 from gradsharding.torch._blocks import is_sharded
 from gradsharding.torch.state import ALL, State
@@ -148,19 +148,28 @@ def adapter_meaning(library: LibraryModel | None) -> dict[str, Any]:
     return meaning_of({CONFIG_FILE: text.encode()})
 
 
-def head_mark(state: State, saved: Container[str]) -> dict[str, str]:
-    """Mark a classifier's labels if its head is ``saved``. A local head may have its own."""
+def head_mark(state: State, saved: Mapping[str, str]) -> dict[str, str]:
+    """Mark a classifier's labels, unless its head is not saved. A local head may have its own.
+
+    ``saved`` maps the model's names to those in the file.
+    """
     model: Any = getattr(library_model(state), "model", None)
     if _inherits(model, "peft", "PeftModel"):
         model = model.get_base_model()
     if state.module is None or not _inherits(model, "transformers", "PreTrainedModel"):
         return {}
     labels = getattr(model.config, "id2label", None) or {}
+    if not (mark := labels_mark(labels)):
+        return {}
     head = set(model.parameters()).difference(model.base_model.parameters())
     parameters = dict(state.module.named_parameters())
-    sent = {parameters[name] for name, plain in ALL.strip(parameters).items() if plain in saved}
-    has_outputs = any(tensor.shape[:1] == (len(labels),) for tensor in head & sent)
-    return labels_mark(labels) if has_outputs else {}
+    for name, plain in ALL.strip(parameters).items():
+        tensor = parameters[name]
+        # The rows of lora_A are its rank, which may happen to equal the number of labels.
+        has_label_rows = tensor.shape[:1] == (len(labels),) and ".lora_A." not in name
+        if has_label_rows and tensor in head and plain in saved:
+            return mark | {HEAD: saved[plain]}
+    return {}
 
 
 def _active(model: Any) -> str | None:

@@ -142,7 +142,7 @@ def plan_load(
             "create the same model as the series has"
         )
     _warn_about_ties(path, found, targets)
-    labels = label_order(head_mark(state, found))
+    labels = label_order(head_mark(state, {name: name for name in found}))
     if labels and (cause := difference(labels, marked_meaning(located.metadata) or {})):
         advice = "so its classes are mixed up. Create the model with that id2label."
         warn(WarningCode.CONFIG_MISMATCH, f"the model's {cause}, the value of {path}, {advice}")

@@ -18,6 +18,7 @@ from gradsharding.formats.metadata.num_examples import (
     NUM_EXAMPLES_OBJECT_METADATA,
     read_num_examples,
 )
+from gradsharding.formats.metadata.preparation import without_local_labels
 from gradsharding.formats.selection import TensorPatterns, check_selected
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.reason import WarningCode
@@ -134,10 +135,10 @@ def _warnings(
             "the update, or its output may not replace that model: save the same tensors as the "
             "model has",
         )
+    metadata = without_local_labels(update.metadata, patterns.of(update.tensors))
     try:
-        ours, theirs = (
-            model_config.marked_meaning(header.metadata) or {} for header in (update, model)
-        )
+        ours = model_config.marked_meaning(metadata) or {}
+        theirs = model_config.marked_meaning(model.metadata) or {}
     except UpdateError:
         return
     if differs := model_config.difference(ours, theirs):

@@ -2,13 +2,17 @@
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+
+from gradsharding.formats.header import TensorEntry
 
 LABELS = "gradsharding.labels"
+HEAD = "gradsharding.head"
+"""The name of a tensor that has a row for each of the labels."""
 VOCABULARY = "gradsharding.vocabulary"
 CHAT_TEMPLATE = "gradsharding.chat_template"
 COUNT_UNIT = "gradsharding.count_unit"
-PREPARATION = (LABELS, VOCABULARY, CHAT_TEMPLATE, COUNT_UNIT)
+PREPARATION = (LABELS, HEAD, VOCABULARY, CHAT_TEMPLATE, COUNT_UNIT)
 
 
 def short_digest(value: object) -> str:
@@ -22,10 +26,21 @@ def labels_mark(id2label: Mapping[int, object] | Mapping[str, object]) -> dict[s
         return {}  # placeholders
     rows = sorted((str(key).zfill(10), str(label)) for key, label in id2label.items())
     names = [label for _, label in rows]
-    return {LABELS: f"{', '.join(names)[:50]} ({short_digest(rows)})#{short_digest(sorted(names))}"}
+    first_names = ", ".join(names)[:50]
+    return {LABELS: f"{first_names} ({short_digest(rows)})#{short_digest(sorted(names))}"}
+
+
+def without_local_labels(
+    metadata: Mapping[str, str], selected: Iterable[TensorEntry]
+) -> Mapping[str, str]:
+    """Drop the labels if the round leaves out their head, because each site may then have its own."""
+    head = metadata.get(HEAD)
+    if head is None or any(tensor.name == head for tensor in selected):
+        return metadata
+    return {key: value for key, value in metadata.items() if key != LABELS}
 
 
 def label_order(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return a config field named after the set of labels, so that only equal sets are compared."""
     order, _, names = metadata.get(LABELS, "").rpartition("#")
-    return {f"label order {names[:8]}": order[:80]} if order else {}
+    return {f"id2label order {names[:8]}": order[:80]} if order else {}

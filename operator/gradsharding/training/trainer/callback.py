@@ -292,8 +292,9 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
 
     def _check_warmup(self, current: Round) -> None:
         """Ask the schedule itself, because it may be the user's own or ignore ``warmup_steps``."""
-        factor = getattr(self._trainer.lr_scheduler, "lr_lambdas", [None])[0]
-        warmup = getattr(factor, "keywords", {}).get("num_warmup_steps") or 0
+        schedule = getattr(self._trainer.lr_scheduler, "lr_lambdas", [None])[0]
+        # transformers binds a schedule's arguments with functools.partial.
+        warmup = getattr(schedule, "keywords", {}).get("num_warmup_steps") or 0
         last = self._trainer.state.global_step + (current.rounds - current.number + 1) * self._steps
         if last <= warmup:
             self._warn(
@@ -335,7 +336,8 @@ def _preparation_marks(trainer: Trainer, num_examples: int) -> dict[str, str]:
     processor = trainer.processing_class
     if processor is None:
         processor = getattr(trainer.data_collator, "tokenizer", None)
-    with suppress(AttributeError, NotImplementedError):  # not every processor has a vocabulary
+    # A processor may lack a vocabulary, or list it as bytes. A mere warning must not stop training.
+    with suppress(Exception):
         vocabulary = getattr(processor, "tokenizer", processor).get_vocab()
         marks[preparation.VOCABULARY] = preparation.short_digest(vocabulary)
     if template := getattr(processor, "chat_template", None):
