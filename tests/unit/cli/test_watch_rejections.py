@@ -48,7 +48,7 @@ def test_rejection_is_shown_until_the_update_is_replaced(series):
     text = view(snapshot, 0.0).plain
     assert "2 delivered" in text
     assert "layer.bias" in text
-    assert ["north", "rejected", "-"] in [line.split() for line in text.splitlines()]
+    assert ["north", "rejected", "-", "-"] in [line.split() for line in text.splitlines()]
     series.upload(2, "north")
     assert dict(facts(following.poll()))["round 2, north"] == "delivered"
 
