@@ -96,6 +96,12 @@ class AsyncFederation:
 
         await asyncio.to_thread(self._federation.close)
 
+    async def report_end(self, error: BaseException | None = None) -> None:
+        """Tell the coordinator that this site is about to exit, as ``Federation.report_end``."""
+        import asyncio
+
+        await asyncio.to_thread(self._federation.report_end, error)
+
     @property
     def assignment(self) -> Assignment | None:
         """What a trainer needs to know about the current round, as ``Federation.assignment``."""

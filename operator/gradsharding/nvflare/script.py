@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import re
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +26,8 @@ from gradsharding.numpy import save_update
 from gradsharding.nvflare.params import NUMPY, PYTORCH, read_params, trained_weights
 
 if TYPE_CHECKING:
+    from types import TracebackType
+
     from gradsharding.client.in_process.offer import Offer
 
 _JOB_ID = "gradsharding"
@@ -60,7 +63,19 @@ def connect(rank: str | int | None, tensors: str | None) -> None:
         )
     api = SeriesAPI(Path(invitation), tensors)
     atexit.register(api.shutdown)
+    _report_crash(api.federation)
     bus.put_data(CLIENT_API_KEY, api)
+
+
+def _report_crash(federation: Federation) -> None:
+    """Report an uncaught error, which ``atexit`` would take for an ordinary stop."""
+    previous = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        previous(kind, error, trace)
+        federation.report_end(error)
+
+    sys.excepthook = hook
 
 
 def _reject_unsupported_setup(rank: str | int | None) -> None:
@@ -105,6 +120,7 @@ class SeriesAPI(InProcessClientAPI):
         self._participant = Participant(
             federation, is_secure=False, shares_metrics=False, awaits_file=invitation.is_file()
         )
+        self.federation = federation
         self._tensors = tensors
         self._offer: Offer | None = None
         """The current task. None between tasks, and after the last."""
@@ -225,4 +241,5 @@ class SeriesAPI(InProcessClientAPI):
         self._has_ended = True
         self._offer = None
         self._received = None
+        self.federation.report_end(sys.exception())  # the error that leaves a `with` block
         self._participant.close()

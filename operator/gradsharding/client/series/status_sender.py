@@ -108,7 +108,7 @@ class StatusSender:
                 return
             try:
                 write(time.monotonic() + _REQUEST_SECONDS)
-            except GradsShardingError as error:
+            except (GradsShardingError, MemoryError) as error:
                 log.info("cannot send a status notice: %s", error)
 
     def _put_end(self, answered: str | None, state: SiteState, until: float) -> None:

@@ -1,10 +1,12 @@
 """An invited site tells a running series why it has no update. Only a fixed code leaves it."""
 
+import asyncio
 import errno
 import json
 import shlex
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import safetensors.numpy
@@ -19,7 +21,7 @@ from gradsharding.api.series import parse_series
 from gradsharding.cli import main
 from gradsharding.cli.ui.live import facts
 from gradsharding.cli.ui.members import member_table
-from gradsharding.client import Federation
+from gradsharding.client import AsyncFederation, Federation
 from gradsharding.client.series import status_sender
 from gradsharding.documents.status_notice import OPT_OUT_VARIABLE, SiteState, status_key
 from gradsharding.errors import StoreRefused
@@ -152,6 +154,25 @@ def test_site_that_outlasts_its_round_tells_the_open_one(study):
         study.run.until_pointer("Collecting", 2)
         slow.report_end(MemoryError())
     assert (study.notice(1), study.notice(2)) == (None, SiteState.OUT_OF_MEMORY.body)
+
+
+def test_asynchronous_site_reports_its_end(study):
+    async def fail():
+        async with AsyncFederation(urls=study.folder / "north.json") as site:
+            await site.wait(poll_seconds=0.02)
+            await site.report_end(MemoryError())
+
+    asyncio.run(fail())
+    assert study.notice() == SiteState.OUT_OF_MEMORY.body
+
+
+def test_notice_that_lacks_memory_prints_no_traceback(study, monkeypatch):
+    uncaught = []
+    monkeypatch.setattr(threading, "excepthook", uncaught.append)
+    with study.enter("north") as site:
+        monkeypatch.setattr(site._access, "refresh_urls", Mock(side_effect=MemoryError))
+        site.report_end(MemoryError())
+    assert uncaught == []
 
 
 def test_site_can_opt_out(study, monkeypatch):
