@@ -101,8 +101,8 @@ def member_grant(
         writes = []  # it was added after the round had started
     elif pointer.roster is not None and writes:
         published = _with_phases(published, pointer, member)
-    elif writes:
-        published = replace(published, status=_status_notices(series, pointer.round, member))
+    elif series.secure is None and not pointer.has_ended:
+        published = replace(published, status=_status_notices(series, pointer, member))
     evaluations = []
     may_score = not evaluators or member in evaluators
     if may_score and pointer.evaluation is not None and series.pointer is not None:
@@ -137,9 +137,13 @@ def member_grant(
     )
 
 
-def _status_notices(series: SeriesSpec, number: int, member: str) -> tuple[ObjectLocation, ...]:
+def _status_notices(
+    series: SeriesSpec, pointer: Pointer, member: str
+) -> tuple[ObjectLocation, ...]:
     """Include the next round, which is the first to miss a site that ends after its upload."""
-    numbers = range(number, min(number + 1, series.last_round) + 1)
+    numbers = [pointer.round] if pointer.state is SeriesState.COLLECTING else []
+    if pointer.round < series.last_round:
+        numbers.append(pointer.round + 1)
     locations = map(series.updates_location, numbers)
     return tuple(ObjectLocation(bucket, status_key(prefix, member)) for bucket, prefix in locations)
 

@@ -29,7 +29,7 @@ from gradsharding.rounds.collection.collection_status import listing_state, wait
 from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.rounds.collection.propose import propose, quorum_failure
 from gradsharding.rounds.collection.silence import Silence, find_silence, secure_silence
-from gradsharding.rounds.collection.status_notices import ended_warnings
+from gradsharding.rounds.collection.status_notices import ended_warnings, warning_delay
 from gradsharding.rounds.forecast import Forecast, KnownInputs, plain_forecast, secure_forecast
 from gradsharding.rounds.options import RoundOptions
 from gradsharding.rounds.peeks import UpdatePeeks
@@ -333,7 +333,10 @@ class Collection:
         delay = self._waiting_delay(collected, listed.begun, until)
         step = waiting_step(self.context.spec.updates, collected, awaited, until, delay)
         if collected.attendance is not None:
-            step = replace(step, warnings=ended_warnings(collected.attendance.reported, started))
+            reported = collected.attendance.reported
+            warnings = ended_warnings(reported, started, listed.begun)
+            delay = min(step.delay, warning_delay(reported, started, listed.begun))
+            step = replace(step, warnings=warnings, delay=delay)
         return self._with_silence(step, self._silence(collected))
 
     def _miss_quorum(self, listed: ListedUpdates, observation: Observation) -> Step:

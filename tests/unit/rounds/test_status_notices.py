@@ -1,16 +1,23 @@
 """The codes of status notices, and what the coordinator makes of them."""
 
+from math import inf
 from types import SimpleNamespace
 
 import pytest
 from support.member_series import with_members
 from support.memory_store import MemoryStore
 
+from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.documents.status_notice import SiteState, StatusNotice, status_key
 from gradsharding.errors import ResourceError
+from gradsharding.members.grants import Grant, member_grant
 from gradsharding.rounds.collection.silence import Silence
-from gradsharding.rounds.collection.status_notices import describe_notices, ended_warnings
+from gradsharding.rounds.collection.status_notices import (
+    describe_notices,
+    ended_warnings,
+    warning_delay,
+)
 from gradsharding.series.starts import _check_not_rebased
 
 TIME = "1970-01-01T00:01:40Z"
@@ -31,18 +38,29 @@ def test_sizes_are_a_stored_format():
 
 
 @pytest.mark.parametrize(
-    ("state", "round_started", "warns"),
+    ("state", "round_started", "now", "warns"),
     [
-        (SiteState.STARTED, SECONDS, False),
-        (SiteState.UPLOADING, SECONDS, False),
-        (SiteState.STOPPED, SECONDS + 0.5, True),
-        (SiteState.STOPPED, SECONDS + 1, False),
-        (SiteState.FAILED, SECONDS + 1, True),
+        (SiteState.STARTED, 0, 1000, False),
+        (SiteState.UPLOADING, 0, 1000, False),
+        (SiteState.FAILED, SECONDS + 0.5, SECONDS + 1, True),
+        (SiteState.STOPPED, 0, SECONDS + 29, False),
+        (SiteState.STOPPED, 0, SECONDS + 30, True),
+        (SiteState.STOPPED, 500, 529, False),
+        (SiteState.STOPPED, 500, 530, True),
+        (SiteState.FAILED, 500, 529, False),
+        (SiteState.FAILED, 500, 530, True),
     ],
 )
-def test_restart_between_rounds_is_no_warning(state, round_started, warns):
-    warnings = ended_warnings({"north": StatusNotice(state, TIME)}, round_started)
+def test_site_that_may_be_back_causes_no_warning_yet(state, round_started, now, warns):
+    warnings = ended_warnings({"north": StatusNotice(state, TIME)}, round_started, now)
     assert [warning.code for warning in warnings] == ["SiteEnded"] * warns
+
+
+def test_round_looks_again_when_a_warning_is_due():
+    states = (SiteState.STARTED, SiteState.STOPPED, SiteState.FAILED)
+    notices = {state.name: StatusNotice(state, TIME) for state in states}
+    assert warning_delay(notices, 0, SECONDS + 10) == 20
+    assert warning_delay(notices, 0, SECONDS + 30) == inf
 
 
 def test_failure_is_not_lost_among_a_thousand_members():
@@ -56,6 +74,35 @@ def test_failure_is_not_lost_among_a_thousand_members():
 def test_route_is_suspected_only_if_a_site_has_not_reported_its_end(ended, has_route):
     message = Silence(("a", "b"), ended=ended).blocker("progress", 1).message
     assert ("route" in message) == has_route
+    assert ("exited earlier" in message) == has_route
+
+
+@pytest.mark.parametrize(
+    ("state", "number", "rounds"),
+    [
+        (SeriesState.COLLECTING, 1, [1, 2]),
+        (SeriesState.AGGREGATING, 1, [2]),
+        (SeriesState.COLLECTING, 2, [2]),
+        (SeriesState.AGGREGATING, 2, []),
+        (SeriesState.FINISHED, 1, []),
+        (SeriesState.FAILED, 1, []),
+    ],
+)
+def test_site_can_report_to_the_next_round_that_would_miss_it(state, number, rounds):
+    spec = parse_series(with_members(["north", "south"], rounds=2))
+    pointer = SimpleNamespace(
+        state=state,
+        round=number,
+        has_ended=state in (SeriesState.FINISHED, SeriesState.FAILED),
+        samples=lambda _member: True,
+        roster=None,
+        evaluation=None,
+    )
+    grant = member_grant(spec, pointer, Grant(), "north", ())
+    prefixes = [spec.updates_location(number)[1] for number in rounds]
+    assert [location.key for location in grant.status] == [
+        status_key(prefix, "north") for prefix in prefixes
+    ]
 
 
 def test_notice_is_no_update_from_before_a_repeated_round():

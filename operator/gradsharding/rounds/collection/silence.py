@@ -57,11 +57,15 @@ class Silence:
         return Blocker(Reason.MEMBERS_SILENT, message)
 
     def _advice(self) -> str:
-        if not self.ended:
+        if not self.names:
             return "Check the sites and their route to the store."
-        advice = f"Have the sites that exited started again: {describe_members(self.ended)}."
+        # An exit is reported only to the first round that misses the site.
+        unless = "unless `gradsharding report` shows that they exited earlier"
+        if not self.ended:
+            return f"Check the sites and, {unless}, their route to the store."
+        advice = f"Ask these sites to start again: {describe_members(self.ended)}."
         if len(self.ended) < len(self.names):
-            advice += " Check the others and their route to the store."
+            advice += f" Check the others and, {unless}, their route to the store."
         return advice
 
 

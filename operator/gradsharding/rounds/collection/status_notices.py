@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from math import inf
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.documents.status_notice import STATE_OF_SIZE, SiteState, StatusNotice, status_key
@@ -10,6 +11,8 @@ from gradsharding.reason import WarningCode
 from gradsharding.store import ObjectInfo
 
 _MAX_NAMED = 5
+_RETURN_SECONDS = 30
+"""Enough for a running site to enter a round, and to replace its notice or deliver."""
 
 
 def find_notices(
@@ -33,12 +36,12 @@ def describe_notices(notices: Mapping[str, StatusNotice]) -> str:
     return ", ".join(groups)
 
 
-def ended_warnings(notices: Mapping[str, StatusNotice], started: float) -> tuple[ModelWarning, ...]:
-    """Warn of the sites that have reported their end, in a round that began at this Unix time."""
+def ended_warnings(
+    notices: Mapping[str, StatusNotice], started: float, now: float
+) -> tuple[ModelWarning, ...]:
+    """Warn of the sites that have reported their end. ``started`` is the round's Unix time."""
     ended = {
-        name: notice
-        for name, notice in notices.items()
-        if notice.state.has_ended and not _may_be_routine(notice, started)
+        name: notice for name, notice in notices.items() if _warning_time(notice, started) <= now
     }
     if not ended:
         return ()
@@ -49,7 +52,18 @@ def ended_warnings(notices: Mapping[str, StatusNotice], started: float) -> tuple
     return (ModelWarning(WarningCode.SITE_ENDED, message),)
 
 
-def _may_be_routine(notice: StatusNotice, started: float) -> bool:
-    """A site that was restarted between rounds, as by an upgrade, has yet to replace its notice."""
-    is_earlier = datetime.fromisoformat(notice.time).timestamp() < int(started)
-    return notice.state is SiteState.STOPPED and is_earlier
+def warning_delay(notices: Mapping[str, StatusNotice], started: float, now: float) -> float:
+    """Return the seconds until ``ended_warnings`` names another site, or infinity."""
+    times = [_warning_time(notice, started) for notice in notices.values()]
+    return min((time - now for time in times if time > now), default=inf)
+
+
+def _warning_time(notice: StatusNotice, started: float) -> float:
+    """Allow for a routine restart, as by an upgrade, and for any restart before the round."""
+    if not notice.state.has_ended:
+        return inf
+    sent = datetime.fromisoformat(notice.time).timestamp()
+    is_earlier = sent < int(started)  # a store may keep only whole seconds
+    if is_earlier or notice.state is SiteState.STOPPED:
+        return max(sent, started) + _RETURN_SECONDS
+    return -inf
