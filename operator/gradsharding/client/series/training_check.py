@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from gradsharding.api.pointer import Pointer
+    from gradsharding.client.series.last_wait import LastWait
     from gradsharding.client.series.local_update import LocalUpdate
-    from gradsharding.client.series.transfers.base import TransferSetup
     from gradsharding.model_files.spans import Tensor
     from gradsharding_reducer.elements import Doubles
 
@@ -69,7 +69,11 @@ _MIN_ROUNDED_VALUES = 16
 
 
 def check_training(
-    update: LocalUpdate, base: Mapping[str, StoredTensor], pointer: Pointer, setup: TransferSetup
+    update: LocalUpdate,
+    base: Mapping[str, StoredTensor],
+    pointer: Pointer,
+    last_wait: LastWait,
+    checksums: dict[int, int],
 ) -> None:
     """Compare an update with ``base``, the tensors of the model that the round aggregates."""
     # A forward pass changes statistics and counters without any training.
@@ -83,7 +87,6 @@ def check_training(
         return
     is_delta = update.holds_deltas(pointer.content)
     has_base = pointer.validation is not None and pointer.validation.has_base
-    last_wait = setup.last_wait
     if _is_untrained(pairs, is_delta=is_delta):
         last_wait.warn_once(_UNTRAINED)
     elif diverged := _diverged_tensor(pairs):
@@ -91,7 +94,7 @@ def check_training(
         # Encoding and masking fail on a value that is not finite, and say so themselves.
         if fault == _HUGE or not pointer.takes_marked_deltas:
             last_wait.warn_once(_DIVERGED.format(name=quoted(name), fault=fault))
-    elif not is_delta and (sign := _ignored_model(pairs, pointer.round, setup.checksums)):
+    elif not is_delta and (sign := _ignored_model(pairs, pointer.round, checksums)):
         last_wait.warn_once(sign)
     elif has_base and not is_delta and (dtype := _hidden_dtype(pairs)):
         last_wait.warn_once(_WIDENED.format(dtype=dtype))
