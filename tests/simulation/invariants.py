@@ -42,7 +42,7 @@ class Outset:
             missing,
             ledger.counted,
             frozenset(ledger.frozen),
-            runner.session.standing,
+            runner.session._standing,  # the public one is a copy if an edit has warnings
             runner.deleted_at_edit,
         )
 
@@ -147,7 +147,8 @@ def check_step(world, runner):
     if position.progress is not None:
         world.lineage.check_progress(position.progress)
     # A step that only waits for a round's status shows the standing of an earlier one.
-    is_renewed = position.standing is not None and position.standing is not runner.outset.standing
+    has_maintained = runner.session._standing is not runner.outset.standing
+    is_renewed = position.standing is not None and has_maintained
     # So does one whose requests failed, with a warning.
     if is_renewed and not is_behind(position.standing) and (rankings := _rankings(world, runner)):
         best = position.standing.best
