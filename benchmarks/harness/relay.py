@@ -53,9 +53,6 @@ class Relay(socketserver.ThreadingTCPServer):
             self._copy(request, store, True)
             responses.join()
 
-    def observe(self, data: bytes) -> None:
-        """Let a subclass see what a client sends."""
-
     def _copy(self, source: socket.socket, target: socket.socket, is_upload: bool) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 17 if self._rate else 1 << 20):
@@ -64,8 +61,6 @@ class Relay(socketserver.ThreadingTCPServer):
                         self.uploaded += len(data)
                     else:
                         self.downloaded += len(data)
-                if is_upload:
-                    self.observe(data)
                 if self._rate and self._is_limited():
                     self._transmit(len(data), 0 if is_upload else 1)
                 target.sendall(data)

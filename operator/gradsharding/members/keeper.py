@@ -84,7 +84,7 @@ INVITING_SECONDS = 600.0
 """For this long after a start or an edit, every poll is a pass if a member has no invitation."""
 
 _TROUBLED_SECONDS = 30.0
-"""The longest time between passes while a member is expired or cannot be served."""
+"""The longest time between passes while a member is expired, stuck or cannot be served."""
 
 GRACE_SECONDS = 3600
 """How long an invitation waits for its member to appear in the runner's list."""
@@ -233,7 +233,8 @@ class AccessKeeper:
         """Schedule the next pass, given the times at which the documents are ``due``."""
         is_idle = self._is_idle(pointer)
         longest = ENDED_LISTING_SECONDS if is_idle else LISTING_SECONDS
-        if self.failures or (self.expired.names and not is_idle):
+        troubled = self.expired.names or self.receipts.stuck.suspects
+        if self.failures or (troubled and not is_idle):
             longest = _TROUBLED_SECONDS
         if self._has_uninvited and self._clock() < self._listed_at + INVITING_SECONDS:
             longest = POLL_SECONDS

@@ -90,7 +90,7 @@ class Receipts:
         self._updates = updates
         self._clock = clock
         self._checked: dict[str, float] = {}
-        self._stuck = StuckWatch(updates, clock, monotonic)
+        self.stuck = StuckWatch(updates, clock, monotonic)
         self._started: dict[str, str] = {}
         """The last upload that this process started for each member."""
         self._has_warned = False
@@ -126,9 +126,9 @@ class Receipts:
     def _must_replace_upload(self, entry: Entry, pointer: Pointer, grant: Grant) -> bool:
         location = dict(grant.writes).get(pointer.round)
         upload = entry.uploads.get(pointer.round)
-        if location is None or upload is None or not self._stuck.is_overdue(pointer, grant):
+        if location is None or upload is None or not self.stuck.is_overdue(pointer):
             return False
-        if not self._stuck.confirms(entry.member, location.key, upload):
+        if not self.stuck.confirms(entry.member, location.key, upload):
             return False
         rejected = self._rejected(entry, pointer, grant).get(pointer.round)
         if self._list(entry, pointer, pointer.round, location.key, rejected).is_final:
@@ -249,7 +249,7 @@ class Receipts:
         upload = entry.uploads.get(number)
         if upload is None or found.is_open or found.is_final:
             return found
-        if upload in self._stuck.given_up:
+        if upload in self.stuck.given_up:
             return found._replace(strays=(*found.strays, upload))
         # MinIO lists the drive of the server that responds, which may have missed the upload.
         if self._updates.list_parts(key, upload) is not None:
@@ -264,7 +264,7 @@ class Receipts:
         # The listing also precedes the write, so it cannot include the upload of a later document.
         upload = entry.uploads.get(number)
         is_listed, strays = self._find_upload(key, upload)
-        is_open = is_listed and upload not in self._stuck.given_up
+        is_open = is_listed and upload not in self.stuck.given_up
         is_new_round = entry.record.round is not None and entry.record.round < number
         has_receipt = any(receipt.round == number for receipt in entry.receipts)
         if (is_new_round or is_open) and not has_receipt and rejected is None:

@@ -35,6 +35,13 @@ class OpenRound:
             self.world.clock.now += seconds
             self._keeper.renew(self._pointer)
 
+    def run(self, seconds):
+        """Make only the passes that the keeper asks for, as a runner does."""
+        for _ in range(int(seconds)):
+            self.world.clock.now += 1
+            if self._keeper.is_due():
+                self._keeper.renew(self._pointer)
+
     @property
     def issued(self):
         (update,) = self.world.read(self._invitation).urls.updates
@@ -65,15 +72,20 @@ def test_stuck_upload_is_replaced_after_a_minute(round_, is_listed, caplog):
     assert caplog.text.count(KEY) == 1
 
 
-@pytest.mark.parametrize(("model", "minutes"), [(NEEDS_PARTS, 31), (FITS_ONE_PUT, 61)])
-def test_only_an_upload_that_no_put_can_replace_is_tested_before_the_deadline(model, minutes):
-    with MemoryStore() as store:
-        round_ = OpenRound(store, model)
-        LostQuorum(round_.bucket).strand_open_uploads()
-        round_.wait(60, times=minutes - 1)
-        assert round_.keeps_part
-        round_.wait(60)
-        assert round_.issued != round_.first
+def test_upload_is_replaced_after_half_of_the_deadline(round_):
+    LostQuorum(round_.bucket).strand_open_uploads()
+    round_.wait(60, times=30)
+    assert round_.keeps_part
+    round_.wait(60)
+    assert round_.issued != round_.first
+
+
+def test_keeper_returns_to_a_stuck_upload_after_a_minute(round_):
+    round_.wait(300, times=5)  # the passes back off
+    LostQuorum(round_.bucket).strand_open_uploads()
+    round_.wait(300)
+    round_.run(PATIENCE_SECONDS)
+    assert round_.issued != round_.first
 
 
 def test_upload_that_gets_stuck_after_hours_is_replaced_within_minutes(round_):

@@ -58,6 +58,6 @@ class QuorumRetries:
         if not stored_parts or (can_write and has_failed_again):
             raise StoreRefused(str(error), STUCK) from None
         raise NoWriteQuorum(
-            f"{error} The stored parts are kept. If other writes work, this upload is stuck: a "
-            "series replaces it once the round is overdue, but a URL file must be issued again."
+            f"{error} The stored parts are kept. If other writes work, this upload is stuck: "
+            "an invited site gets a new one late in the round, but a URL file must be issued again."
         ) from None
