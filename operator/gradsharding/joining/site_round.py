@@ -262,9 +262,10 @@ class SiteRound:
         self._diverged_rounds.record_upload()
         self._local.confirm()
         self._record.save_etag(sent.etag)
-        if self._federation.participation.refused is not None:
+        if self._federation.participation.was_dropped:
             self._record.forget()  # or a restart would take the stored update for this one
-        if update.was_stored and sent.bytes_sent:
+        # After a failed attempt, a site that cannot read its update replaces it in any case.
+        if update.was_stored and sent.bytes_sent and not current.unusable:
             self._on_event(Problem(_SENT_AGAIN.format(current.round, update.path)))
         for warning in sent.warnings:
             self._on_event(Problem(warning.message))

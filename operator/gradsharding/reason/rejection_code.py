@@ -52,7 +52,6 @@ _CODES = {
     CHANGED_WHILE_READ: RejectionCode.CHANGED_WHILE_READ,
     OVERWRITTEN: RejectionCode.OVERWRITTEN,
     OTHER_MODEL: RejectionCode.OTHER_MODEL,
-    OUTVOTED: RejectionCode.OUTVOTED,
     SAT_OUT: RejectionCode.SAT_OUT,
 }
 
@@ -61,6 +60,8 @@ def rejection_code(text: str) -> RejectionCode:
     """Return the code of a rejection that any release stored. No other code matches on the text."""
     if text.endswith(NOT_A_MEMBER):
         return RejectionCode.NOT_A_MEMBER
+    if OUTVOTED in text:
+        return RejectionCode.OUTVOTED
     if _REPLACE_FLAG in text:
         return RejectionCode.REPLACEABLE
     return _CODES.get(text, RejectionCode.OTHER)

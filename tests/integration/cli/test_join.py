@@ -95,6 +95,8 @@ class Series:
         }
         if listed_as:
             row = {"key": update_key(number), "reason": f"is {listed_as}"}
+            if stored := self.bucket.stat(update_key(number)):
+                row["etag"] = stored.etag
             manifest.setdefault(listed_as, []).append(row)
         self.bucket.put(f"{key}.manifest.json", json.dumps(manifest).encode())
         if is_last:
@@ -421,6 +423,19 @@ def test_restart_after_the_upload_tells_a_new_series_and_trainer_apart(
     assert ("sent again without training" in printed) == (is_new_series and not is_fixed)
     assert ("keeps that one" in printed) == is_dropped
     assert f"used in {int(not is_dropped)} of 1 round" in printed
+
+
+@posix_only
+def test_restart_in_a_retried_round_does_not_call_its_update_lost(series, capsys):
+    series.issue(reads_updates=False)
+    interrupt(series, after_upload=True)
+    series.publish(1, unusable=("another site's update",))
+    puts = []
+    series.bucket.store.after = lambda operation, _key: puts.append(operation == "http PUT")
+    series.on_poll((lambda: any(puts), lambda: series.commit(1, is_last=True)))
+    assert series.join(COUNT_RUNS) == 0
+    assert runs(series) == 1
+    assert "no longer had" not in " ".join(capsys.readouterr().err.split())
 
 
 def test_update_is_not_reused_in_a_secure_round(series):

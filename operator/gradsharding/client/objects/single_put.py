@@ -129,7 +129,8 @@ class SinglePut:
         if stored is not None:
             self._damaged = None
         error = target.key_exists()
-        error.refused_md5 = None if target.may_be_written else md5
+        error.refused_md5 = md5
+        error.may_be_own = target.may_be_written
         raise error
 
     def _conditions(self) -> list[dict[str, str]]:

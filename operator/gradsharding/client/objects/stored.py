@@ -38,8 +38,10 @@ class KeyExists(StoreRefused):
     """The key of a file or folder holds other content, or content that could not be compared."""
 
     has_other_origin = is_unreadable = False
-    refused_md5: str | None = None
-    """The MD5 of a single PUT, if no request of the upload can have written the key."""
+    refused_md5 = ""
+    """The MD5 of the content, if it was sent in a single PUT."""
+    may_be_own = True
+    """Whether an earlier request of this upload may have written the key."""
 
 
 def key_exists(bucket: str, key: str, *, has_other_origin: bool, is_unreadable: bool) -> KeyExists:

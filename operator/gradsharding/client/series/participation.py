@@ -36,10 +36,10 @@ class RoundCounts:
         rounds: Rounds that ended. With sampling, only those that it saw sample this client.
         used: Rounds that aggregated this client's update.
         left_out: Rounds that received an update but did not use it.
-        unknown: Rounds that received an update, and whose manifest the client could not read.
+        unknown: Rounds that received an update, but whose manifest is unreadable or inconclusive.
         sat_out_round: The round of the client's last notice, unless it has uploaded since.
         attempted_round: The last round that may have stored the site's update without confirming it.
-        refused: The last upload, with its MD5 if known, if the store kept an earlier one instead.
+        refused: The last upload, with its MD5 if known, if its key was already taken.
     """
 
     def __init__(self, client: str, manifests: ManifestCache | None = None) -> None:
@@ -65,6 +65,11 @@ class RoundCounts:
     def pending_round(self) -> int | None:
         """The round of an update that may still be used, as of the last ``observe``."""
         return None if self._pending is None else self._pending.pointer.round
+
+    @property
+    def was_dropped(self) -> bool:
+        """Whether the last upload found its key taken, and not by an attempt to store itself."""
+        return self.refused is not None and self.refused.pointer.round != self.attempted_round
 
     def estimate_sites(self, pointer: Pointer) -> int:
         """Estimate how many sites take part in a round. The pointer does not count members."""
@@ -158,9 +163,13 @@ class RoundCounts:
         """Count a round that used the site's key, which may have held an earlier upload."""
         refused = self.refused
         etags = (used.etag for manifest in manifests for used in manifest.participants)
-        if refused is not None and refused.pointer.round == number and refused.etag not in etags:
+        if refused is None or refused.pointer.round != number or refused.etag in etags:
+            self.used += self._is_counting
+        elif self.was_dropped:
             self.left_out += self._is_counting
-        else:
+        elif refused.etag:  # not every store's ETags are MD5s
+            self.unknown += self._is_counting
+        else:  # nothing can be compared, and a lost response is far likelier than a second machine
             self.used += self._is_counting
 
     def _count_contributors(self, manifest: Manifest) -> None:

@@ -51,8 +51,9 @@ _REPEATED = (
     "changed: check that the trainer loads that model, and saves its own result"
 )
 _UNRELATED = (
-    "this site's update does not resemble the round's model, and averaging unrelated weights "
-    "undoes the training: check that the trainer starts each round from that model"
+    "this site's update does not resemble the round's model. Unless it holds gradients or "
+    "deltas, check that the trainer starts each round from that model: averaging unrelated "
+    "weights undoes the training"
 )
 _MAX_GROWTH = 1e6
 _MAX_FROM_ZERO = 1e12
@@ -145,17 +146,20 @@ def _ignored_model(pairs: Pairs, number: int, checksums: dict[int, int]) -> str 
     for tensor, original in pairs[:: math.ceil(len(pairs) / _SAMPLED_TENSORS)]:
         values = next(_tiles(tensor))
         start = next(original.tiles())
+        # Frozen 16-bit weights repeat while the model changes by less than their precision.
+        loaded = floats.rounded(start, tensor.dtype)
         update_checksum = zlib.crc32(values.tobytes(), update_checksum)
-        model_checksum = zlib.crc32(start.tobytes(), model_checksum)
+        model_checksum = zlib.crc32(loaded.tobytes(), model_checksum)
         with np.errstate(all="ignore"):  # constant and infinite values have no correlation
             if values.size >= _MIN_CORRELATED_VALUES and values.std() * start.std() > 0:
                 correlations.append(np.corrcoef(values, start)[0, 1])
     if checksums.setdefault(update_checksum, model_checksum) != model_checksum:
         return _REPEATED
     # In the first round, honest training can leave no trace of small initial values.
-    if number > 1 and correlations and np.median(correlations) < _MIN_CORRELATION:
-        return _UNRELATED
-    return None
+    if number == 1 or not correlations:
+        return None
+    # Not the median: most tensors may be a method's own state, such as control variates.
+    return _UNRELATED if np.quantile(correlations, 0.75) < _MIN_CORRELATION else None
 
 
 def _hidden_dtype(pairs: Pairs) -> str | None:

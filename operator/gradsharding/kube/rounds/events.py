@@ -105,7 +105,7 @@ def _implied(status: Mapping[str, Any], rejection: str) -> Iterator[tuple[str, E
         rejection = updates.get("firstRejection", "")
     # The files of a split upload count as rejected until its index arrives. Only a complete
     # update comes with the advice to replace it. Nothing that a non-member adds can help.
-    certain_codes = (RejectionCode.REPLACEABLE, RejectionCode.NOT_A_MEMBER)
+    certain_codes = (RejectionCode.REPLACEABLE, RejectionCode.NOT_A_MEMBER, RejectionCode.OUTVOTED)
     is_certain = not is_collecting or rejection_code(rejection) in certain_codes
     example = f", such as {rejection}" if rejection else ""
     if updates.get("rejected") and is_certain:

@@ -118,6 +118,6 @@ def _first_rejection(collected: Collected) -> str:
         ),
     )
     cause = f"{first.key!r}: {first.reason}"
-    if is_piece(first.key) or first.code is RejectionCode.NOT_A_MEMBER:
+    if is_piece(first.key) or first.code in (RejectionCode.NOT_A_MEMBER, RejectionCode.OUTVOTED):
         return cause
     return f"{cause}. {REPLACE_ADVICE}"

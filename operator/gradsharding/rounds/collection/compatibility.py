@@ -13,7 +13,7 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats.names import has_library_name, name_of
 from gradsharding.planning.inputs.layout import Located, TensorLayout, locate, placed
 from gradsharding.planning.inputs.vote import Disagreement, canonical_layout
-from gradsharding.reason.rejection_code import OUTVOTED
+from gradsharding.reason.rejection_code import OUTVOTED, RejectionCode
 from gradsharding.rounds.collection.agreement import (
     ContentRules,
     content_warnings,
@@ -160,7 +160,8 @@ def _outvoted(update: Update, difference: str, model: TensorLayout | None) -> Re
     """Reject an update that lost the vote, but do not blame one that fits the model."""
     if model is None or isinstance(_fits(model, [update])[update.key], str):
         return Rejection(update.key, update.etag, difference)
-    return Rejection(update.key, update.etag, f"{OUTVOTED}: {difference}", OUTVOTED)
+    reason = f"{OUTVOTED}: {difference}"
+    return Rejection(update.key, update.etag, reason, OUTVOTED, RejectionCode.OUTVOTED)
 
 
 def _weighted(

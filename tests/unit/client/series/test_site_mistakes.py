@@ -95,6 +95,15 @@ def test_retry_after_a_lost_response_is_quiet(series, monkeypatch, outlasts_retr
     assert series.messages == []
 
 
+def test_reused_update_is_not_counted_if_the_round_has_other_bytes(series):
+    series.client().upload(trained(1), num_examples=1)
+    with other_machine(series) as client:
+        client.participation.attempted_round = 1  # as when join reuses an update
+        client.upload(trained(2), num_examples=1)
+        assert used_and_left_out(series, client) == (0, 0)
+        assert client.participation.unknown == 1
+
+
 def take_part(series, train, rounds=3):
     """Upload what ``train`` makes of each round's ``w``, and return the site's messages."""
     client = series.client()
@@ -170,3 +179,39 @@ def test_same_update_for_the_same_model_is_quiet(series):
         client.upload(trained(1), num_examples=1)
         series.go_back(None)
     assert not any(message.startswith("warning") for message in series.messages)
+
+
+def rounds_of(series, model, train):
+    """Like ``take_part``, for a model with other tensors."""
+    series.bucket.put(model_key(0), safetensors.numpy.save(model))
+    series.publish()
+    client = series.client()
+    for number in (1, 2):
+        series.download(client)
+        client.upload(train(load(series.model), number), num_examples=1)
+        series.close(others=0)
+    return series.messages
+
+
+@pytest.mark.parametrize("series", ["plain"], indirect=True)
+def test_control_variates_are_quiet(series):
+    def train(tensors, number):
+        return tensors | {
+            "w": tensors["w"] + noise(number),
+            "first": noise(10 + number, 1),
+            "second": noise(20 + number, 1),
+        }
+
+    model = initial_tensors() | {"first": noise(0, 0), "second": noise(0, 0)}
+    assert rounds_of(series, model, train) == []
+
+
+@pytest.mark.parametrize("series", ["plain"], indirect=True)
+def test_frozen_weights_in_16_bits_do_not_count_as_repeated(series):
+    def train(tensors, number):
+        loaded = {name: values.astype(np.float16) for name, values in tensors.items()}
+        return loaded | {"layer01": loaded["layer01"] + np.float16(number)}
+
+    # So many tensors that the sample lacks the only one that is trained.
+    model = {f"layer{index:02}": noise(index, 1) for index in range(40)}
+    assert not any("repeats" in message for message in rounds_of(series, model, train))

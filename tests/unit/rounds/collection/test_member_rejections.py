@@ -13,7 +13,7 @@ from gradsharding.api.spec import parse_round
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.collected import Rejection
-from gradsharding.rounds.collection.collection_status import member_rejections
+from gradsharding.rounds.collection.collection_status import _first_rejection, member_rejections
 from gradsharding.rounds.state.rejections import MAX_CAUSE_CHARACTERS
 
 
@@ -53,6 +53,9 @@ def test_update_that_loses_the_vote_is_blamed_unless_it_fits_the_model(model_cla
     [north] = member_rejections(collected)
     assert (rejection_code(north.cause) is RejectionCode.OUTVOTED) != is_blamed
     assert "coef" in collected.rejected[0].reason
+    status = _first_rejection(collected)
+    assert ("--replace" in status) == is_blamed
+    assert (rejection_code(status) is RejectionCode.OUTVOTED) != is_blamed
 
 
 def test_cause_is_bounded():

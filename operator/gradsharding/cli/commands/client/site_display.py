@@ -119,7 +119,7 @@ def _show_totals(totals: events.Totals) -> None:
 def _summary(counts: RoundCounts) -> str:
     others = {
         "uploaded but not used": counts.left_out,
-        "uploaded, but the manifest is unreadable": counts.unknown,
+        "uploaded, but not known to be used": counts.unknown,
         "no update": counts.rounds - counts.used - counts.left_out - counts.unknown,
     }
     details = "; ".join(f"{label}: {count}" for label, count in others.items() if count > 0)

@@ -166,9 +166,9 @@ class Delivery:
             try:
                 return upload(update, store, key=key, **settings)
             except StoreError as error:
-                if isinstance(error, KeyExists) and error.refused_md5:
+                if isinstance(error, KeyExists):
                     refused_md5 = error.refused_md5
-                else:
+                if not isinstance(error, KeyExists) or error.may_be_own:
                     self._participation.attempted_round = pointer.round
                 raise
 
@@ -181,8 +181,8 @@ class Delivery:
         self._participation.refused = None
         if sent is None:
             sent = Uploaded(key, 0, UNREADABLE_ETAG, 0, tuple(found))
-            if self._participation.attempted_round != pointer.round:
-                self._participation.refused = SentUpdate(pointer, refused_md5)
+            self._participation.refused = SentUpdate(pointer, refused_md5)
+            if self._participation.was_dropped:
                 self._last_wait.warn_once(_KEPT.format(pointer.round, self._access.client))
         elif sent.unconfirmed:
             sent = replace(sent, warnings=tuple(found))
