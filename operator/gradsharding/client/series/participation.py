@@ -167,10 +167,8 @@ class RoundCounts:
             self.used += self._is_counting
         elif self.was_dropped:
             self.left_out += self._is_counting
-        elif refused.etag:  # not every store's ETags are MD5s
+        else:  # a multipart upload has no MD5 to compare, and not every store's ETags are MD5s
             self.unknown += self._is_counting
-        else:  # nothing can be compared, and a lost response is far likelier than a second machine
-            self.used += self._is_counting
 
     def _count_contributors(self, manifest: Manifest) -> None:
         self._contributors = len(manifest.participants) + len(manifest.left_out)

@@ -95,11 +95,14 @@ def test_retry_after_a_lost_response_is_quiet(series, monkeypatch, outlasts_retr
     assert series.messages == []
 
 
-def test_reused_update_is_not_counted_if_the_round_has_other_bytes(series):
+@pytest.mark.parametrize("has_md5", [True, False], ids=["one PUT", "parts"])
+def test_reused_update_is_not_counted_if_the_round_has_other_bytes(series, has_md5):
     series.client().upload(trained(1), num_examples=1)
     with other_machine(series) as client:
         client.participation.attempted_round = 1  # as when join reuses an update
         client.upload(trained(2), num_examples=1)
+        if not has_md5:
+            client.participation.refused = client.participation.refused._replace(etag="")
         assert used_and_left_out(series, client) == (0, 0)
         assert client.participation.unknown == 1
 
