@@ -5,6 +5,7 @@ credentials of ``scenarios.py``, for a store on loopback.
 """
 
 import json
+import os
 import re
 import subprocess
 import time
@@ -49,7 +50,9 @@ def secure_series(public_keys, **terms):
 
 @contextmanager
 def running(*command, **variables):
-    with subprocess.Popen(command, env=CREDENTIALS | variables) as process:
+    # In the user's own folder, a site's pin would refuse a later test whose store has the same port.
+    state = {name: value for name, value in os.environ.items() if name == "XDG_STATE_HOME"}
+    with subprocess.Popen(command, env=CREDENTIALS | state | variables) as process:
         try:
             yield process
         finally:

@@ -8,7 +8,6 @@ from support.memory_store import MemoryStore
 from support.old_series import BEST, OldSeries, valley_loss
 from support.stepped_series import update_key
 
-from gradsharding.reason import WarningCode
 from gradsharding.series.ranking.evaluations import MAX_RUNNERS_UP
 from gradsharding.series.summary import summary_key
 
@@ -69,8 +68,6 @@ def test_growing_test_set_keeps_the_best_model_at_a_bounded_cost():
             restarts.append(len(old.requests_to_settle()))
             assert {1, BEST} <= old.models()
             assert len(old.models() - {0, 1, age - 1, age}) <= MAX_RUNNERS_UP
-            warnings = {one.code: one for one in old.stepper.session.standing.warnings}
-            del warnings[WarningCode.REPEATED_UPDATE]  # the generated updates are all the same
-            (warning,) = warnings.values()
+            (warning,) = old.stepper.session.standing.warnings
             assert old.spec.output_key(BEST) in warning.message
     assert restarts[0] == restarts[1]

@@ -125,7 +125,7 @@ class _History:
         digest = spec.digest()
         model = _model(number)
         stored = {"bytes": len(model), "etag": md5(model)}
-        update = {"etag": md5(b""), "version_id": None, "weight": EXAMPLES}
+        update = {"etag": md5(b"%d" % number), "version_id": None, "weight": EXAMPLES}
         keys = [f"{spec.updates.prefix}{name}.safetensors" for name in self._clients]
         mean = {"count": len(keys), "mean": self._loss(number - 1), "weight": EXAMPLES * len(keys)}
         document = {
