@@ -182,6 +182,7 @@ int main(int argc, char **argv) {
     if (threads < 1 || threads > 256) die("usage: raw_client THREADS < jobs", NULL);
     read_jobs();
     if (!(tls = SSL_CTX_new(TLS_client_method()))) die("cannot begin TLS", NULL);
+    SSL_CTX_set_read_ahead(tls, 1); /* as the reducer does: one system call per record instead of two */
     pthread_t thread[256];
     double start = now();
     for (int i = 0; i < threads; i++)
