@@ -37,7 +37,12 @@ class Federation:
     def __init__(self, store, via=None):
         self.store, self.endpoint = store, via or store.endpoint
         self.name = f"gradsharding-e2e-{uuid.uuid4().hex[:10]}"
-        store.minio.make_bucket(self.name)
+        try:
+            store.minio.make_bucket(self.name)
+        except S3Error as error:
+            # The client retries a server error, which a starting MinIO can give after it has succeeded.
+            if error.code != "BucketAlreadyOwnedByYou":
+                raise
         self.bucket = S3Bucket.connect(store.endpoint, self.name, store.region, static(*store.keys))
         self.updates, self._outputs = {}, set()
 
