@@ -4,14 +4,13 @@
 """
 
 import os
-import socket
 import time
-from contextlib import ExitStack
 
 import urllib3
 from support.e2e.federation import Store
 from support.e2e.waiting import wait_for
 from support.gateways.process import Process
+from support.ports import reserve_ports
 
 KEYS = ("distributed-root", "secret-of-the-distributed-tests")
 SERVERS = (1, 2, 3, 4)
@@ -73,7 +72,7 @@ class DistributedMinio:
         self._running = {}
         self._starts = 0
         self._pools = [SERVERS]
-        nginx_port, *ports = _free_ports(address, 1 + 2 * len(SERVERS))
+        nginx_port, *ports = reserve_ports(1 + 2 * len(SERVERS))
         self._ports = dict(enumerate(ports, start=1))
         self.endpoint = f"http://{address}:{nginx_port}"
         self.store = Store(self.endpoint, KEYS, "us-east-1")
@@ -150,12 +149,6 @@ class DistributedMinio:
         nginx = Process(command, self._folder / "nginx.log")
         stack.callback(nginx.stop)
         nginx.wait_until(lambda: _status(f"{self.endpoint}/minio/health/cluster") == 200)
-
-
-def _free_ports(address, count):
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server((address, 0))) for _ in range(count)]
-        return [one.getsockname()[1] for one in sockets]
 
 
 def _status(url):
