@@ -34,7 +34,7 @@ class SiteState(StrEnum):
 
     @property
     def body(self) -> bytes:
-        """The content of the notice. It is legible only for the sake of whoever opens it."""
+        """The content of the notice. Runners use only its size; the text is for people."""
         return self.ljust(_SIZE_OF_STATE[self]).encode()
 
 

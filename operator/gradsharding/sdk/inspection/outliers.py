@@ -15,7 +15,7 @@ from gradsharding.rounds.participation import Participation
 from gradsharding.sdk.inspection.evaluations import SiteMetric, shortfall
 
 _MIN_SITES = 3
-"""Of two sites, both are equally far from the median."""
+"""With only two sites, both would be equally far from the median."""
 _METRIC_SHARE = 0.1
 _NORM_FACTOR = 3
 _SLOW_FACTOR = 2

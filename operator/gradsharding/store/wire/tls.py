@@ -30,7 +30,7 @@ class UnknownCa(StoreRefused):
 
 
 class OutOfDate(StoreRefused, StoreUnreachable):
-    """A certificate has expired or is not valid yet, so whoever waits for an outage waits for this."""
+    """A certificate has expired or is not valid yet, which callers treat as an outage."""
 
 
 @lru_cache(maxsize=64)
