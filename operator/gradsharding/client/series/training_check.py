@@ -48,7 +48,8 @@ _NOT_FINITE = "a value that is not finite, so no round can use it"
 _HUGE = "values over a million times the model's, which can ruin that model"
 _REPEATED = (
     "this site's update repeats weights of an earlier one, although the round's model has "
-    "changed: check that the trainer loads that model, and saves its own result"
+    "changed. Unless the training has converged, check that the trainer loads that model, and "
+    "saves its own result"
 )
 _UNRELATED = (
     "this site's update does not resemble the round's model. Unless it holds gradients or "

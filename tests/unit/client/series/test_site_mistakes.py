@@ -138,6 +138,12 @@ def test_mistake_in_training_is_named_once(series, warning):
     assert warning in message
 
 
+def test_warning_about_repeated_weights_allows_for_convergence(series):
+    # A site of k-means repeats its centers too, while the other sites still move the model.
+    [message] = take_part(series, MISTAKES["repeats weights"])
+    assert "Unless the training has converged" in message
+
+
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_value_that_is_not_finite_is_named_once(series, value):
     def train(weights, _number):
