@@ -393,6 +393,16 @@ def test_script_that_leaves_early_ends_the_trial(desk):
 
 @pytest.mark.server
 @pytest.mark.soak
+@pytest.mark.parametrize("options", [(), ("--secure",)], ids=["plain", "secure"])
+def test_script_that_sends_no_scores_ends_the_trial(desk, options):
+    job = ("--sites", "3", "--rounds", "1", "--evaluation", "--script", "python script.py")
+    output = desk.simulate(MODEL, *job, *options, status=3)
+    assert "has exited without scoring the latest model" in output
+    assert ("share_metrics=True" in output) == bool(options)
+
+
+@pytest.mark.server
+@pytest.mark.soak
 def test_failed_series_shows_the_runners_log(desk):
     edited = TRAINER.replace("target = 8 *", "target = float('nan') *")
     Path("train.py").write_text(edited)

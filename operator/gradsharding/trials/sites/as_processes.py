@@ -24,6 +24,7 @@ _NO_DEADLINE_WARNING = (
     "the first round is still open. Without --deadline, should_stop() never ends a round. If your "
     "script relies on it, limit its steps, or start another trial with --deadline"
 )
+_SECURE_SCORES_ADVICE = ". With --secure, a script sends scores only with share_metrics=True"
 
 
 class ProcessSites:
@@ -126,6 +127,8 @@ class ProcessSites:
             for name in evaluation.missing:
                 if self._statuses.get(name) == 0 and self._is_member(name):
                     what = f"{name} has exited without scoring the latest model"
+                    if pointer.roster is not None:
+                        what += _SECURE_SCORES_ADVICE
                     raise self.failure(name, what)
 
     def _is_member(self, name: str) -> bool:
