@@ -15,7 +15,10 @@ def minio(tmp_path):
     from support.distributed_minio import DistributedMinio
 
     with ExitStack() as stack:
-        yield DistributedMinio(stack, tmp_path / "minio", os.environ["DISTRIBUTED_MINIO_ADDRESS"])
+        minio = DistributedMinio(stack, tmp_path / "minio", os.environ["DISTRIBUTED_MINIO_ADDRESS"])
+        # An upload that began on three drives would be stuck in an outage that should not harm it.
+        minio.await_all_drives()
+        yield minio
 
 
 @pytest.fixture

@@ -3,8 +3,11 @@
 ``minio`` and ``nginx`` must be on ``PATH``.
 """
 
+import io
 import os
 import time
+import uuid
+from functools import partial
 
 import urllib3
 from support.e2e.federation import Store
@@ -95,6 +98,13 @@ class DistributedMinio:
         for server in self._running:
             wait_for(f"MinIO server {server}", lambda s=server: self._is_ready(s), PATIENCE_SECONDS)
 
+    def await_all_drives(self):
+        """Wait until every server writes to all four drives. It is ready with three of them."""
+        bucket = self.store.federation().name
+        for server in SERVERS:
+            writes = partial(self._writes_to_all_drives, server, bucket)
+            wait_for(f"all drives of MinIO server {server}", writes, PATIENCE_SECONDS)
+
     def stop(self, *servers):
         """Stop servers as Kubernetes or systemd would."""
         for server in servers:
@@ -129,6 +139,12 @@ class DistributedMinio:
     def _is_ready(self, server):
         assert self._running[server].child.poll() is None, self._running[server].output
         return _status(f"{self.endpoint_of(server)}/minio/health/cluster") == 200
+
+    def _writes_to_all_drives(self, server, bucket):
+        key = uuid.uuid4().hex
+        client = Store(self.endpoint_of(server), KEYS, self.store.region).minio
+        client.put_object(bucket, key, io.BytesIO(), 0)
+        return all((self._folder / f"drive-{drive}" / bucket / key).exists() for drive in SERVERS)
 
     def _write_config(self, server):
         lines = ["version: v2", f"address: '{self._address}:{self._ports[server]}'", "pools:"]
