@@ -356,7 +356,7 @@ print_settings() {
   local node
   connect
   node=$(node_address)
-  printf 'export %s\n' {S3,MINIO}_ENDPOINT="http://$node:30900" AWS_{ACCESS_KEY_ID,SECRET_ACCESS_KEY}="$MINIO_ROOT" \
+  printf 'export %s\n' {S3,MINIO}_ENDPOINT="http://$node:30009" AWS_{ACCESS_KEY_ID,SECRET_ACCESS_KEY}="$MINIO_ROOT" \
     AWS_REGION=us-east-1 E2E_OPERATOR_IMAGE="$OPERATOR_IMAGE" E2E_REDUCER_IMAGE="$REDUCER_IMAGE"
 }
 

@@ -47,4 +47,6 @@ metadata: {name: minio, namespace: storage}
 spec:
   type: NodePort
   selector: {app: minio}
-  ports: [{name: s3, port: 9000, targetPort: s3, nodePort: 30900}]
+  # Kubernetes gives other Services the ports below 30086 last, so this one is still free:
+  # https://kubernetes.io/docs/concepts/services-networking/service/#avoid-nodeport-collisions
+  ports: [{name: s3, port: 9000, targetPort: s3, nodePort: 30009}]
