@@ -96,7 +96,7 @@ def check_training(
         # Encoding and masking fail on a value that is not finite, and say so themselves.
         if fault == _HUGE or not pointer.takes_marked_deltas:
             last_wait.warn_once(_DIVERGED.format(name=quoted(name), fault=fault))
-    elif not is_delta and (sign := _ignored_model(pairs, pointer.round, checksums)):
+    elif not is_delta and (sign := _ignored_model(pairs, pointer, checksums)):
         last_wait.warn_once(sign)
     elif has_base and not is_delta and (dtype := _hidden_dtype(pairs)):
         last_wait.warn_once(_WIDENED.format(dtype=dtype))
@@ -140,8 +140,8 @@ def _diverged_tensor(pairs: Pairs) -> tuple[str, str] | None:
     return None
 
 
-def _ignored_model(pairs: Pairs, number: int, checksums: dict[int, int]) -> str | None:
-    """Describe weights that do not derive from the model of round ``number``."""
+def _ignored_model(pairs: Pairs, pointer: Pointer, checksums: dict[int, int]) -> str | None:
+    """Describe weights that do not derive from the pointer's model."""
     update_checksum = model_checksum = 0
     correlations = []
     for tensor, original in pairs[:: math.ceil(len(pairs) / _SAMPLED_TENSORS)]:
@@ -156,8 +156,10 @@ def _ignored_model(pairs: Pairs, number: int, checksums: dict[int, int]) -> str 
                 correlations.append(np.corrcoef(values, start)[0, 1])
     if checksums.setdefault(update_checksum, model_checksum) != model_checksum:
         return _REPEATED
-    # In the first round, honest training can leave no trace of small initial values.
-    if number == 1 or not correlations:
+    # Honest training can leave no trace of small initial values. A later round starts from them too
+    # if the earlier ones were skipped or discarded, and only a round's result has a digest.
+    is_initial = pointer.round == 1 or pointer.model is None or pointer.model.sha256 is None
+    if is_initial or not correlations:
         return None
     # Not the median: most tensors may be a method's own state, such as control variates.
     return _UNRELATED if np.quantile(correlations, 0.75) < _MIN_CORRELATION else None

@@ -181,6 +181,21 @@ def test_honest_training_is_quiet(series, case):
     assert take_part(series, train) == []
 
 
+@pytest.mark.parametrize("is_discarded", [False, True], ids=["skipped", "discarded"])
+def test_tiny_initial_values_are_quiet_after_a_lost_first_round(series, is_discarded):
+    scale, train = HONEST["tiny initial values"]
+    start_from(series, noise(0, scale))
+    if is_discarded:
+        take_part(series, train, rounds=1)
+        series.close(others=0)
+        series.go_back(None)
+    else:
+        series.round = 2
+        series.publish()
+    messages = take_part(series, train, rounds=1)
+    assert not any(message.startswith("warning") for message in messages)
+
+
 def test_same_update_for_the_same_model_is_quiet(series):
     client = series.client()
     for _ in range(2):
