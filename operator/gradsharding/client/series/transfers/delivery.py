@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from gradsharding.formats import UpdateHeader
 
 _KEPT = (
-    "round {} already has an update from {}, and keeps that one. New training counts from the "
-    "next round. If this site did not send it, check that no other machine uses its invitation"
+    "round {} already has an update from {}, and keeps that one. New training counts only in "
+    "a later round. If this site did not send it, check that no other machine uses its invitation"
 )
 
 
