@@ -319,6 +319,7 @@ def test_with_output_key_validates_the_key():
         ("? [a]\n: b", (1, 3), "plain string"),
         ("kind: A\n---\nb: 1", (3, 1), "no kind"),
         ("a: *b", (1, 4), "put it in quotes"),
+        ("a: &store x\nb: *stor", (2, 4), "no anchor has this name"),
         ("a: !!int 7", (1, 4), "tags"),
         ("a: !!python/object/apply:os.system [id]", (1, 4), "tags"),
         ("a: &a [*a]", (1, 4), "anchors"),

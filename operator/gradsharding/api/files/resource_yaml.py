@@ -104,7 +104,10 @@ class YamlFile:
             start = error.context_mark or mark
             is_alias = start is not None and self._text.startswith("*", start.index)
             if is_alias and isinstance(error, ScannerError | ComposerError):
-                problem = "YAML reads a value that starts with * as an alias: put it in quotes"
+                problem = (
+                    "YAML reads a value that starts with * as an alias, and no anchor has this "
+                    "name. If it is a pattern, put it in quotes"
+                )
             raise ResourceError(f"{self._where}{_position(mark)}: {problem}") from None
 
 
