@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import safetensors.torch
 import torch
+import urllib3
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, POINTER, series_spec
 from support.secure_kit import SERIES_ID, identity_of
@@ -123,7 +124,7 @@ class LiveSeries:
     def __enter__(self):
         self._runner = in_thread(self._run, self.spec)
         # A site that finds no pointer sleeps for two seconds.
-        wait_for("the pointer", lambda: self.bucket.stat(POINTER) or self._runner.done(), PATIENCE)
+        wait_for("the pointer", lambda: self._is_announced() or self._runner.done(), PATIENCE)
         return self
 
     def __exit__(self, *_):
@@ -210,6 +211,11 @@ class LiveSeries:
         """Return a site's evaluation of a round's output, or None."""
         body = self.bucket.get(evaluation_key(evaluation_prefix(POINTER, number), name))
         return body and Evaluation.from_json(body)
+
+    def _is_announced(self):
+        """Check that every site can find the pointer. Their first URLs are written after it."""
+        invitations = [json.loads(self.invitation(name).read_text()) for name in self.members]
+        return all(urllib3.request("GET", one["url"]).json()["urls"] for one in invitations)
 
     def _stop_runner(self):
         self._stopping.set()
