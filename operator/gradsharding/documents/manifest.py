@@ -432,6 +432,11 @@ class Manifest:
         """The code and message of each warning."""
         return [(row["code"], row["message"]) for row in self.document.get("warnings", ())]
 
+    @property
+    def warned(self) -> dict[str, list[str]]:
+        """The members that each warning concerns, by code. Releases before 0.12.0 omit this."""
+        return dict(self.document.get("warned", {}))
+
     def _nested(self, section: str, name: str) -> Any | None:
         return (self.document.get(section) or {}).get(name)
 
@@ -506,6 +511,7 @@ _SECURE = record(
     | {"roster": record(), "absent": record(others=_strings)}
 )
 
+WARNED = record(others=_strings)
 _FIELDS = {
     **dict.fromkeys(("outcome", "round", "spec_digest", "content", "reason", "message"), text),
     **dict.fromkeys(("committed", "decided"), _time),
@@ -531,6 +537,7 @@ _FIELDS = {
     "config": _strings,
     "metrics": record(others=record({"mean": number, "count": count}, {"weight": count})),
     "warnings": list_of(record({"code": text, "message": text})),
+    "warned": WARNED,
     "plan": nullable(_PLAN),
     "attempts": list_of(_ATTEMPT),
     "attempt_kernels": _strings,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
@@ -18,7 +17,6 @@ from gradsharding.cli.ui.series_table import (
     metric_names,
 )
 from gradsharding.documents.site_values import NORM, SECONDS
-from gradsharding.formats.names import name_of
 from gradsharding.rounds.participation import ABSENT, SITTING_OUT, status_words
 from gradsharding.sdk.inspection.outliers import latest_rounds
 
@@ -36,7 +34,6 @@ _MEASURED = {NORM: "norm", SECONDS: "seconds"}
 _MAX_OUTLIERS = 5
 _MAX_PERIODS = 3
 _MAX_REASON = 100
-_QUOTED = re.compile(r"(?<!\w)'([^' ]+)'")
 
 
 def member_table(report: SeriesReport) -> list[list[str]]:
@@ -137,17 +134,14 @@ def _attendance(report: SeriesReport) -> dict[str, list[RoundSummary]]:
 
 
 def _named_members(report: SeriesReport) -> Iterator[tuple[RoundSummary, str, str]]:
-    """Yield a round, a warning's code, and each member whose name or key the warning quotes.
-
-    A field for the members would change the bytes of a plan, which earlier releases must reproduce.
-    """
+    """Yield a round, a warning's code, and each member that the warning concerns."""
     for summary in report.rounds:
         if summary.discarded:
             continue
-        for code, message in summary.warnings.items():
-            names = {name_of(text).rpartition("/")[2] for text in _QUOTED.findall(message)}
-            for name in sorted(names.intersection(summary.members)):
-                yield summary, code, name
+        for code in summary.warnings:
+            for name in summary.warned.get(code, ()):
+                if name in summary.members:
+                    yield summary, code, name
 
 
 def _outlier_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:

@@ -53,9 +53,14 @@ class ManifestCache:
             self._manifests[location] = manifest
         return manifest
 
-    def warnings(self) -> list[tuple[str, str]]:
-        """List the code and message of each warning in these manifests."""
-        return [warning for manifest in self._manifests.values() for warning in manifest.warnings]
+    def warnings(self, member: str) -> list[tuple[str, str]]:
+        """List the code and message of each warning in these manifests that concerns a member."""
+        return [
+            (code, message)
+            for manifest in self._manifests.values()
+            for code, message in manifest.warnings
+            if member in manifest.warned.get(code, ())
+        ]
 
     def clear(self) -> None:
         """Forget all manifests, because a round that runs again writes another to the same key."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -133,7 +133,10 @@ def _kinds(tensors: Sequence[TensorEntry]) -> frozenset[Any]:
 
 
 def content_warnings(
-    updates: Sequence[Update], rules: ContentRules, dropped: Mapping[str, str]
+    updates: Sequence[Update],
+    rules: ContentRules,
+    dropped: Mapping[str, str],
+    name_of: Callable[[str], str],
 ) -> list[ModelWarning]:
     """Warn about accepted updates that may mix deltas and weights, or that lost tensors."""
     warnings = []
@@ -147,6 +150,7 @@ def content_warnings(
                 f"with unmarked ones ({len(unmarked)}, first {quoted(unmarked[0])}). If those hold "
                 "weights, the result is wrong: have all clients save the same kind. If they hold "
                 "deltas, set spec.updates.content to Deltas",
+                members=map(name_of, unmarked),
             )
         )
     if names := next((dropped[key] for key in deltas if key in dropped), None):

@@ -139,7 +139,7 @@ def match_updates(
     )
     settings = {wanted.name(update.key): update.settings for update in updates}
     warnings = (
-        *content_warnings(updates, content, dropped),
+        *content_warnings(updates, content, dropped, wanted.name),
         *expected.warnings(layout, updates),
         *frozen_warnings(updates, wanted.name),
         *rounding_warnings(layout, updates, content),

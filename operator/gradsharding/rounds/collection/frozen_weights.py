@@ -32,5 +32,6 @@ def frozen_warnings(
                 WarningCode.FROZEN_WEIGHTS_DIFFER,
                 f"{quoted(name)} trained its adapter over other frozen weights than "
                 f"{quoted(usual_name)}: {listed(tensors)}. {REMEDY}",
+                members=(usual_name, name),
             )
             return

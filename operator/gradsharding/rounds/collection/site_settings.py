@@ -94,7 +94,8 @@ def mark_warnings(sites: Mapping[str, Settings], *, weighs_counts: bool) -> Iter
             for value, names in sorted(groups.items(), key=lambda group: -len(group[1]))
         ]
         found = message.format("; ".join(values[:_MAX_VALUES]))
-        yield ModelWarning(WarningCode.CONFIG_MISMATCH, f"the sites' {found}")
+        minority = [name for names in groups.values() if len(names) <= half for name in names]
+        yield ModelWarning(WarningCode.CONFIG_MISMATCH, f"the sites' {found}", members=minority)
 
 
 def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWarning]:
@@ -109,6 +110,7 @@ def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWa
                     f"{quoted(name)} is {quoted(expected)} in {quoted(first_site)}, but "
                     f"{quoted(value)} in {quoted(site)}. The output can have only one value, so "
                     "it may not work as they were trained: train all with the same setting",
+                    members=(first_site, site),
                 )
                 return
 

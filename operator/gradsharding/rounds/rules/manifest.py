@@ -215,6 +215,7 @@ class Commit:
         time: In Unix seconds.
         warnings: Those that arose at commit.
         secure: The ``secure`` field, if the round has one.
+        warned: The members that each warning concerns, by code.
     """
 
     attempts: Sequence[Attempt]
@@ -223,6 +224,7 @@ class Commit:
     time: float
     warnings: Sequence[ModelWarning] = ()
     secure: Mapping[str, Any] = field(default_factory=dict)
+    warned: Mapping[str, list[str]] = field(default_factory=dict)
 
     def describe(self, key: str) -> dict[str, Any]:
         """Return the key and ETag of an output."""
@@ -242,6 +244,7 @@ def manifest(plan: Plan, state: Progress, commit: Commit, price: Price) -> bytes
         **participation_of(plan),
         **commit.secure,
         **warnings_field(warnings_of(plan, commit.warnings)),
+        **({"warned": commit.warned} if commit.warned else {}),
         "output": {**commit.describe(plan.output_key), "bytes": size},
         "parts": _parts(state, files[0]),
         **_other_outputs(plan, state, commit),

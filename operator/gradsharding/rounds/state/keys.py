@@ -57,6 +57,11 @@ class Keys:
         """Key of the collection deadline, which only a round of a series stores."""
         return f"{self.folder}deadline.json"
 
+    @property
+    def warned(self) -> str:
+        """Key of the members that the plan's warnings concern, if there are any."""
+        return f"{self.folder}warned.json"
+
     def plan(self, revision: int) -> str:
         """Return the key of a revision's plan."""
         return f"{self.folder}{revision}/plan.json"

@@ -5,18 +5,20 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeVar
 
-from gradsharding.documents.manifest import Manifest
-from gradsharding.documents.shapes import DocumentError
+from gradsharding.documents.manifest import WARNED, Manifest
+from gradsharding.documents.shapes import DocumentError, load
 from gradsharding.errors import StoreUnreachable
 from gradsharding.planning.plan import Plan
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.measured import Measured
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.overlap import read_both
+from gradsharding.rounds.state.warnings import warned_members
 from gradsharding.store import Bucket, ObjectInfo
-from gradsharding_reducer.task import ContractError, ReduceResult, Runtime
+from gradsharding_reducer.task import ContractError, ReduceResult, Runtime, canonical_json
 from gradsharding_reducer.task.record_checksum import is_intact, with_checksum
 
 T = TypeVar("T")
@@ -159,6 +161,12 @@ class RoundStore:
         """Read all fields of a revision's outcome. Return None if it is missing or damaged."""
         return self._parsed(self.keys.outcome(revision), Manifest.from_outcome)
 
+    def warned(self, listing: Listing) -> dict[str, list[str]]:
+        """Read whom the plan's warnings concern, by code."""
+        if self.keys.warned not in listing.objects:
+            return {}
+        return self._parsed(self.keys.warned, partial(load, shape=WARNED)) or {}
+
     def _parsed(self, key: str, parse: Callable[[bytes], T]) -> T | None:
         try:
             return parse(self.bucket.get(key) or b"")
@@ -247,6 +255,9 @@ class RoundStore:
                 written = Plan.from_json(body)  # exactly what another process reads
                 self._plans[plan.revision] = written, written.digest
                 self._new_plan = written
+                # Earlier releases refuse a plan with a new field, so this has its own object.
+                if warned := warned_members(plan):
+                    self.bucket.put(self.keys.warned, canonical_json(warned))
                 return
         stored = self.bucket.get(self.keys.plan(plan.revision))
         if stored == body:

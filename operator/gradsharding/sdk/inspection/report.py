@@ -125,6 +125,7 @@ class RoundSummary:
         status_notices: What each member without an update last reported in this round: its
             `state`, and the `time`.
         noise_multiplier: The multiplier of the noise that the round added, or None without noise.
+        warned: The members that each of `warnings` concerns, by code.
     """
 
     round: int
@@ -152,6 +153,7 @@ class RoundSummary:
     warnings: Mapping[str, str] = field(default_factory=dict)
     status_notices: Mapping[str, StatusNotice] = field(default_factory=dict)
     noise_multiplier: float | None = None
+    warned: Mapping[str, list[str]] = field(default_factory=dict)
 
     @property
     def used(self) -> int:
@@ -626,9 +628,12 @@ class SeriesReader:
             prefix = self._series.updates_location(number)[1]
             clients = client_outcomes(manifest, prefix)
             warnings = manifest.warnings
+            warned = manifest.warned
             if state == "Succeeded":  # a failed round is added again at each update
                 self._repeats.add(manifest, prefix)
-                warnings += [(found.code, found.message) for found in self._repeats.warnings()]
+                for found in self._repeats.warnings():
+                    warnings.append((found.code, found.message))
+                    warned[found.code] = list(found.members)
             # Each manifest has its own copies of the names, which would take most of the memory.
             summary = replace(
                 summary,
@@ -639,6 +644,7 @@ class SeriesReader:
                 started_from=manifest.base.key if manifest.base else self._model,
                 clients={intern(name): outcome for name, outcome in clients.items()},
                 warnings={code: intern(message) for code, message in warnings},
+                warned={code: list(map(intern, names)) for code, names in warned.items()},
                 noise_multiplier=manifest.noise_multiplier,
                 ended=ended,
                 seconds=_elapsed(previous.ended if previous else None, ended),

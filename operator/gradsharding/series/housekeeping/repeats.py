@@ -30,9 +30,11 @@ class RepeatedUpdates:
     def warnings(self) -> Iterator[ModelWarning]:
         """Yield the current warning. It names no round, so that it is not repeated."""
         if len(self._latest) == _ROUNDS and (repeated := set.intersection(*self._latest)):
+            names = sorted(name for name, _ in repeated)
             yield ModelWarning(
                 WarningCode.REPEATED_UPDATE,
-                f"{listed(sorted(name for name, _ in repeated))} sent the same bytes in {_ROUNDS} "
+                f"{listed(names)} sent the same bytes in {_ROUNDS} "
                 "rounds in a row. Unless the training has converged, have each such site check "
                 "that its trainer loads the round's model, and saves its own result",
+                members=names,
             )

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-import pytest
 from support.html_page import Page
 
 from gradsharding.cli.ui.members import member_table, member_warnings
@@ -31,10 +30,10 @@ def notes(history):
     return [(row[0], row[-1]) for row in member_table(history)[1:] if row[-1]]
 
 
-@pytest.mark.parametrize("quoted", ["west", "west.safetensors", "study/2/updates/west.safetensors"])
-def test_warning_is_in_the_row_of_the_member_that_it_quotes(quoted):
-    warnings = {"Odd": f"the site's file '{quoted}' differs from 'north.weight', unlike east"}
-    history = report(summary(1), summary(2, warnings=warnings), summary(3, warnings=warnings))
+def test_warning_is_only_in_the_row_of_the_member_that_it_concerns():
+    warnings = {"Odd": "the setting 'north' differs"}
+    fields = {"warnings": warnings, "warned": {"Odd": ["west"]}}
+    history = report(summary(1), summary(2, **fields), summary(3, **fields))
     assert notes(history) == [("west", "named in warning Odd in rounds 2-3")]
     ((_, text),) = member_warnings(history)
     assert text.endswith(warnings["Odd"])

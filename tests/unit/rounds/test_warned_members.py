@@ -1,0 +1,46 @@
+"""A round stores whom its warnings concern, so that nobody has to read that from their text."""
+
+import json
+
+import pytest
+import safetensors.numpy
+from support.round_kit import OUTPUT, PREFIX, document, keys_under, make_round, run, spec, tensors
+
+from gradsharding.client.objects.manifest import ManifestCache
+from gradsharding.documents.manifest import Manifest
+from gradsharding.rounds.state.keys import Keys
+from gradsharding.rounds.state.step import Calls
+
+ALPHAS = {"8": None, "16": None, "north": "8", "south": "16"}
+
+
+def upload_alphas(bucket, alphas):
+    for seed, (name, alpha) in enumerate(alphas.items()):
+        metadata = {"num_examples": "1"} | ({"ss_network_alpha": alpha} if alpha else {})
+        bucket.put(f"{PREFIX}{name}.safetensors", safetensors.numpy.save(tensors(seed), metadata))
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_alphas_are_not_taken_for_the_members_with_those_names(bucket, platform, restarts):
+    upload_alphas(bucket, ALPHAS)
+    settings = spec(updates_minCount=4, updates_maxCount=4)
+    round_ = make_round(bucket, spec=settings)
+    plan_key = Keys(OUTPUT, "uid-1").plan(1)
+    while (plan := bucket.get(plan_key)) is None:
+        round_.reconcile(Calls())
+    assert [set(row) for row in json.loads(plan)["warnings"]] == [{"code", "message"}]
+
+    run(make_round(bucket, spec=settings) if restarts else round_, platform)
+
+    manifest = Manifest(document(bucket))
+    assert manifest.warned == {"ConfigMismatch": ["north", "south"]}
+    assert keys_under(bucket, f"{OUTPUT}.round/") == []
+    cache = ManifestCache()
+    cache._manifests[bucket.name, OUTPUT] = manifest
+    assert [name for name in ALPHAS if cache.warnings(name)] == ["north", "south"]
+
+
+def test_round_without_such_a_warning_stores_nothing(bucket, platform):
+    upload_alphas(bucket, dict.fromkeys(ALPHAS, "8"))
+    run(make_round(bucket, spec=spec(updates_minCount=4, updates_maxCount=4)), platform)
+    assert "warned" not in document(bucket)
