@@ -5,6 +5,7 @@ import re
 
 from simulation.best_model import is_behind, possible_rankings
 from simulation.evaluations import SCORES
+from simulation.features import evaluator_names
 from simulation.ledger import OUTPUT, POINTER, model_key, round_of
 from simulation.ranking import evaluated_score
 from simulation.scheduler import require
@@ -83,9 +84,25 @@ class Retention:
         require(
             not is_unlucky, f"{message}, although no model did as well on about as many examples"
         )
+        if evaluator_names(runner.adopted):
+            is_unscored = number in self._latest_unscored(runner.adopted)
+            require(not is_unscored, f"{message}, which is one of the latest unscored models")
         if all(ranking.best is None for ranking in rankings):
             require("best" not in runner.adopted, f"{message} before any model is ranked")
             require(number not in self._once_best, f"{message}, a best model without a successor")
+
+    def _latest_unscored(self, spec):
+        """Return the last ``retention.rounds`` expired models whose evaluations have no score."""
+        ledger = self._ledger
+        if "best" not in spec or "evaluation" not in spec or "rounds" not in spec["retention"]:
+            return set()
+        unscored = [
+            number
+            for number in sorted(set(ledger.frozen) & set(ledger.counted))
+            if not ledger.records[number]["sites"]
+            and _is_old(number, ledger.counted, spec, model_key(number))
+        ]
+        return set(unscored[-spec["retention"]["rounds"] :])
 
     def _has_lost_only_to_fewer_examples(self, number, spec):
         """Judge a single evaluator's scores by their values alone, without the ranking's rules."""
@@ -118,7 +135,7 @@ class Retention:
         if is_behind(world.status.standing):
             return  # a finished series does not retry a failed deletion, and says so
         specs = ledger.specs
-        spared = self._spared(rankings)
+        spared = self._spared(rankings) | self._latest_unscored(spec)
         for key, stored in ledger.objects.items():
             number = self._expires_with(key)
             if number is None or not _is_old(number, ledger.counted, spec, key):

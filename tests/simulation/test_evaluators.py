@@ -90,6 +90,28 @@ def test_slow_evaluator_skips_the_models_that_it_cannot_score_in_time(start, rou
     assert codes(world) == ["ModelsUnscored"]
 
 
+@pytest.mark.parametrize("adds_retention_later", [False, True])
+def test_retention_keeps_the_latest_unscored_models(start, adds_retention_later):
+    retention = {"rounds": 2}
+    world = start(
+        rounds=7,
+        members=members("a", "e"),
+        evaluation={"deadlineSeconds": 30},
+        best={"metric": "loss"},
+        retention=None if adds_retention_later else retention,
+    )
+    world.limits = HistoryLimits(min_rounds=2)
+    world.start_runner()
+    world.run_until(lambda: f"{POINTER}.evaluations/1/e.json" in world.ledger.objects)
+    world.sites["e"].stop()
+    assert world.settle() is Reason.FINISHED
+    world.edit(retention=retention)
+    world.start_runner()
+    assert world.settle() is Reason.FINISHED
+    assert scorers(world, range(1, 8)) == ["e", "", "", "", "", "", ""]
+    assert list(filter(world.ledger.has_model, range(1, 8))) == [1, 4, 5, 6, 7]
+
+
 def test_warning_about_unscored_models_survives_a_restart_and_ends(start):
     world = start(rounds=3, members=members("a", "e"), evaluation={"deadlineSeconds": 30})
     world.limits = HistoryLimits(min_rounds=2)

@@ -142,6 +142,8 @@ def _rules_digest(series: SeriesSpec) -> str:
         rules.append(_EVALUATION_RULES)
     if series.evaluators:
         rules.append("evaluators")
+    if series.evaluation and series.best and series.retention and series.retention.rounds:
+        rules.append(series.retention.rounds)  # it limits the unscored models that are remembered
     return _digest(rules)
 
 

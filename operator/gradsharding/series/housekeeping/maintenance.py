@@ -308,6 +308,7 @@ class Maintenance:
         if self._series.retention is not None:
             self._last_best.save(self._ranker.tracker.kept)
             keys |= self._last_best.spared()
+            keys |= self._unscored_models()
         self._queue.keep(KeptModels(keys, former=best is None, every=is_unranked))
         updates = self._retention.updates
         fewest = updates or self._retention.rounds
@@ -325,6 +326,12 @@ class Maintenance:
             self._update_queue.expire(self._kept[-updates], has_ended)
         if len(self._kept) == self._retention.rounds:
             self._expire_rounds(has_ended)
+
+    def _unscored_models(self) -> set[str]:
+        """Return the keys of the last ``retention.rounds`` expired models that have no score."""
+        expired = [number for number in self._ranker.tracker.unscored if number not in self._kept]
+        latest = expired[::-1][: self._retention.rounds]
+        return {self._series.output_key(number) for number in latest}
 
     def _expire_rounds(self, has_ended: bool) -> None:
         first = self._series.first_round

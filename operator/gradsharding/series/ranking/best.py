@@ -75,6 +75,8 @@ class BestTracker:
         self._exists = exists
         self.deleted: list[Best] = []
         """The best values whose models do not exist."""
+        self.unscored: list[int] = []
+        """The latest models that no evaluation has ranked, any of which may be the best."""
         self._previous: int | None = None
         self._reported: list[str] = []
         """Some of the names that rounds have reported, with ``spec.best.metric`` first."""
@@ -106,6 +108,7 @@ class BestTracker:
             "is_evaluated": self.is_evaluated,  # earlier releases require it
             "first_evaluated": self._first_evaluated,
             "scored_in_a_row": self._scored_in_a_row,
+            "unscored": self.unscored,
             "deleted": [asdict(best) for best in self.deleted],
             "rankings": [ranking.state() for ranking in self._by_updates],
             "by_evaluations": [ranking.state() for ranking in self._by_evaluations],
@@ -128,6 +131,7 @@ class BestTracker:
         self._awaits_evaluation = state["awaits_evaluation"]
         self._first_evaluated = state.get("first_evaluated")
         self._scored_in_a_row = state.get("scored_in_a_row")
+        self.unscored = list(state.get("unscored", ()))
         self.deleted = [best_from(best) for best in state["deleted"]]
         for index, by_updates in enumerate(self._by_updates):
             by_updates.restore(state["rankings"][index])
@@ -236,6 +240,7 @@ class BestTracker:
         self._note_names(goal.metric, frozen.metric_names)
         evaluated = evaluated_from(frozen, goal.metric)
         if evaluated is None:
+            self._note_unscored(frozen.number)
             return
         if self._first_evaluated is None:
             self._first_evaluated = frozen.number
@@ -247,6 +252,12 @@ class BestTracker:
             return
         for ranking in self._by_evaluations:
             ranking.add(evaluated)
+
+    def _note_unscored(self, number: int) -> None:
+        retention = self._series.retention
+        if self.is_evaluated and retention is not None and retention.rounds is not None:
+            # Up to half of them belong to rounds that have not expired yet.
+            self.unscored = [*self.unscored, number][-2 * retention.rounds :]
 
     def _note_deleted(self, value: Best) -> None:
         ordered = sorted([*self.deleted, value], key=lambda best: self._sign * best.value)
