@@ -121,6 +121,15 @@ class StoredTensor(NamedTuple):
         """Return the bytes of a part's values in C order, without reading the rest of the tensor."""
         return self._read_runs(*_runs(self.shape, part))
 
+    def read_into(self, buffer: memoryview) -> None:
+        """Fill a buffer with the stored bytes. Raises UpdateError if the file changes."""
+        if self.wait is not None:
+            self.wait(self.offset + buffer.nbytes)
+        with self.path.open("rb") as file:
+            file.seek(self.offset)
+            size = file.readinto(buffer)
+        self._check_unchanged(is_complete=size == buffer.nbytes)
+
     def check_values(self) -> None:
         """Raise UpdateError now if decoding the tensor would fail later."""
         if self.encoding in QUANTIZATIONS:

@@ -1,12 +1,13 @@
 """Load a file into a model: check everything first, then copy a few rows at a time.
 
 ``plan_load`` matches the names and raises every error about the file. ``copy_into`` changes one
-tensor, and takes the values from any function that returns a part of it.
-``write_back`` ends a load.
+tensor, and takes the values from any function that returns a part of it. ``read_directly`` is
+faster, where it applies. ``write_back`` ends a load.
 """
 
 from __future__ import annotations
 
+import ctypes
 import re
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,7 @@ from gradsharding.torch._tensors import (
     check_assignable,
     identity,
     read_part,
+    torch_dtype,
     without_ties,
 )
 from gradsharding.torch.state import State, state_of
@@ -166,6 +168,39 @@ def reader_of(source: Source) -> Reader:
         values = source.compute()
         return lambda part: values[part]
     return partial(read_part, source)
+
+
+def read_directly(target: torch.Tensor, source: Source) -> bool:
+    """Read a file's tensor straight into the model's memory, if that holds the same bytes.
+
+    Returns:
+        Whether it did. Otherwise the model is unchanged.
+    """
+    import torch
+
+    if isinstance(source, Converted) or source.encoding != source.dtype:
+        return False
+    if target.dtype != torch_dtype(source.dtype) or not _is_plain_memory(target):
+        return False
+    # ``target.numpy()`` would forbid resizing the storage, which offloading libraries do.
+    memory = (ctypes.c_char * target.nbytes).from_address(target.data_ptr())
+    # Otherwise autograd would not notice that a graph's saved values have changed.
+    torch.autograd.graph.increment_version(target)
+    source.read_into(memoryview(memory))
+    return True
+
+
+def _is_plain_memory(tensor: torch.Tensor) -> bool:
+    """Check that a tensor's values lie in the CPU's memory, as they are and in C order."""
+    import torch
+
+    if type(tensor) is not torch.Tensor or tensor.layout != torch.strided or not tensor.is_cpu:
+        return False
+    is_lazy = tensor.is_neg() or tensor.is_conj()
+    # An offloaded parameter keeps its shape, but not its memory.
+    end = tensor.storage_offset() * tensor.itemsize + tensor.nbytes
+    has_memory = 0 < end <= tensor.untyped_storage().nbytes()
+    return bool(has_memory and tensor.is_contiguous() and not is_lazy)
 
 
 def copy_into(target: torch.Tensor, read: Reader, *, is_added: bool) -> None:

@@ -51,9 +51,11 @@ class Ranks:
 
     Attributes:
         is_first: Whether this is rank 0, which talks to the store and has the files.
+        is_alone: Whether there is no other rank.
     """
 
     is_first = True
+    is_alone = True
 
     def from_first(self, call: str, compute: Callable[[], Any]) -> Any:  # noqa: ARG002
         """Run ``compute`` on rank 0, and return its JSON value or raise its error on every rank.
@@ -88,6 +90,8 @@ class Ranks:
 
 class DistributedRanks(Ranks):
     """One of the ranks of the default process group."""
+
+    is_alone = False
 
     def __init__(self) -> None:
         self._rank = dist.get_rank()
