@@ -62,7 +62,7 @@ class Workspace:
     """
 
     def __init__(self, folder: Path, series: str, shard_size: int | None = None) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # it will hold the raw update
         self._owns_model = False
         self.folder = folder
         self.series = series

@@ -21,7 +21,12 @@ from gradsharding.members.delivery import with_origin
 from gradsharding.members.signing import credentials_warnings
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.inspection.gateway import gateway_warnings
-from gradsharding.sdk.session.arguments import UsageError, check_range, optional_path
+from gradsharding.sdk.session.arguments import (
+    UsageError,
+    check_range,
+    check_url_file,
+    optional_path,
+)
 from gradsharding.sdk.session.connections import CheckTarget
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.runtime import Runtime
@@ -177,6 +182,7 @@ def _private_file(file: Path) -> Iterator[TextIO]:
     """Write a file with mode 0600 that replaces ``file`` atomically, unless the block raises."""
     if file.exists() and not file.is_file():
         raise UsageError(f"{file} is not a regular file: name a file for the invitation.")
+    check_url_file(file)
     try:
         descriptor, partial = tempfile.mkstemp(dir=file.parent, prefix=".invitation-")
     except OSError as error:

@@ -186,3 +186,15 @@ def test_all_names_every_member_whose_signal_was_not_written(invite, bucket):
     assert status == 0
     assert "north" in warnings
     assert "south" in warnings
+
+
+@pytest.mark.parametrize("arguments", ["south", "--all"])
+def test_unrelated_file_is_kept_and_nobody_is_invited(invite, bucket, tmp_path, arguments):
+    file = tmp_path / "south.json"
+    file.write_text('{"version": 1, "patients": 12}')
+    status, _, err = invite(arguments)
+    assert (status, list(bucket.list(""))) == (2, [])
+    assert "south.json" in err
+    assert json.loads(file.read_text())["patients"] == 12
+    file.unlink()
+    assert (invite(arguments)[0], invite(arguments)[0]) == (0, 0)

@@ -13,6 +13,7 @@ import typer
 
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import Endpoint, Profile
+from gradsharding.cli.ui.page_file import check_page, write_page
 from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.cli.wiring import Wiring
 
@@ -76,6 +77,7 @@ def watch(
     endpoint: Endpoint = None,
 ) -> int:
     """Follow a series live: its round, the time left, each site's state and the latest metrics."""
+    check_page(html)
     wiring: Wiring = context.obj
     advice = "the series is not affected"
     with (
@@ -157,7 +159,6 @@ class _Outputs:
 
     def write(self, snapshot: "Snapshot") -> str:
         """Bring all up to date, and describe those that failed."""
-        from gradsharding.cli.ui.page_file import write_page
         from gradsharding.cli.ui.series_page import series_page
         from gradsharding.watching.scalars import ExportFailed, scalars_of
 

@@ -7,6 +7,24 @@ from pathlib import Path
 
 import typer
 
+_START = b"""<!doctype html><html lang="en"><meta charset="utf-8">\
+<meta name="viewport" content="width=device-width">\
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'"""
+"""How every report begins, without the line breaks."""
+
+
+def check_page(file: Path | None) -> None:
+    """Refuse a file that holds anything but an earlier report."""
+    with suppress(OSError):  # writing the page reports it
+        if file is None or not file.is_file():
+            return
+        with file.open("rb") as opened:
+            start = b"".join(opened.read(2 * len(_START)).splitlines())
+        if start and not start.startswith(_START):
+            raise typer.BadParameter(
+                f"--html {file} exists, and is not a report. Specify another file, or delete it."
+            )
+
 
 def write_page(file: Path, text: str) -> None:
     """Replace ``file`` atomically, so that a browser never loads half a page."""

@@ -3,11 +3,14 @@
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from gradsharding.api.fields import describe_value
 from gradsharding.api.spec import RoundSpec
 from gradsharding.api.validation import Rule
+from gradsharding.documents.invitation import Invitation
+from gradsharding.documents.urls import UrlSet, read_file
 from gradsharding.errors import GradsShardingError, ResourceError
 from gradsharding.planning.inputs.noise import MIN_SECRET_BYTES
 
@@ -43,6 +46,20 @@ def optional_path(name: str, value: object) -> Path | None:
     if value is not None and not isinstance(value, str | os.PathLike):
         raise UsageError(f"{name} must be a path, not {describe_value(value)}.")
     return None if value is None else Path(value)
+
+
+def check_url_file(file: Path) -> None:
+    """Raise UsageError if a file holds anything but an invitation or a URL file."""
+    if not file.is_file() or not file.stat().st_size:
+        return
+    for parse in (Invitation.from_json, UrlSet.from_json):
+        with suppress(ResourceError):
+            parse(read_file(file), str(file))
+            return
+    raise UsageError(
+        f"{file} exists, and is neither an invitation nor a URL file: move it, or choose another "
+        "destination."
+    )
 
 
 def check_callback(name: str, value: object) -> None:
