@@ -83,7 +83,7 @@ class SteppedSeries:
             float(self._attempts),
             collecting,
         )
-        changes = {"restart_round": self._restart_round} | changes
+        changes = {"restart_round": self._restart_round, "instance": "stepped"} | changes
         self.bucket.put(POINTER, replace(stored, **changes).to_json())
 
     def aggregate(self, others=1):

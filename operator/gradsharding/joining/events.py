@@ -57,6 +57,13 @@ class ModelMoved:
 
 
 @dataclass(frozen=True, slots=True)
+class TrainerFolderMoved:
+    """The ``site.directory`` of an earlier series was moved into this folder."""
+
+    folder: Path
+
+
+@dataclass(frozen=True, slots=True)
 class LocalTensorsMoved:
     """The local tensors of another series were moved out of the way."""
 
@@ -148,6 +155,7 @@ Event = (
     | Problem
     | Reached
     | ModelMoved
+    | TrainerFolderMoved
     | LocalTensorsMoved
     | TransferStarted
     | TransferProgress

@@ -2,8 +2,6 @@
 
 import hashlib
 import json
-import os
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -28,8 +26,6 @@ class FinishedUpdate:
 
     path: Path
     metrics: dict[str, float]
-    was_stored: bool = False
-    """Whether an earlier ``join`` has uploaded it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +42,14 @@ class _Record:
     rejected_with: list[object] | None = None
     """The options with which the site's own check rejected the update, if it did."""
     trainer: str | None = None
-    """A hash of the trainer's command or name, and of the Python files that it mentions."""
+    """Unused. The records of 0.11.0 have it."""
 
 
 class UpdateRecord:
     """The record in a working directory. It is only a shortcut, so failing to write it is no error."""
 
-    def __init__(self, workspace: Workspace, trainer: str = "") -> None:
+    def __init__(self, workspace: Workspace) -> None:
         self._workspace = workspace
-        self._trainer = _trainer_digest(trainer)
         self._file = ReservedFile(workspace.folder / _RECORD)
 
     def reserve(self, current: Pointer) -> None:
@@ -74,7 +69,6 @@ class UpdateRecord:
                 sha256=retry_if_stale(lambda: _digest(update.path, checksum_of), update.path),
                 metrics=update.metrics,
                 unusable=list(current.unusable),
-                trainer=self._trainer,
             )
             self._write(record)
 
@@ -105,15 +99,11 @@ class UpdateRecord:
             return None
         if record.rejected_with == options or _may_be_unusable(record, current):
             return None
-        was_stored = record.etag is not None
-        # No work is lost: either the round still has that update, or its series was deleted.
-        if was_stored and record.trainer not in (None, self._trainer):
-            return None
         path = self._workspace.folder / record.name
         digests = (_digest(path, hash_file) for hash_file in (checksum_of, sha256_of))
         if not path.exists() or record.sha256 not in digests:
             return None
-        return FinishedUpdate(path, record.metrics, was_stored)
+        return FinishedUpdate(path, record.metrics)
 
     def _task(self, current: Pointer) -> list[object]:
         """Identify what the trainer was asked for. A retry changes only the round's deadline."""
@@ -125,9 +115,11 @@ class UpdateRecord:
             current.content,
             model,
         ]
-        # A round's settings never change, but the series may have been created again.
+        # Absent fields are left out, so that the records of earlier releases still match.
         if current.trainer_settings:
             task.append(current.trainer_settings)
+        if current.instance is not None:
+            task.append(current.instance)
         return task
 
     def _read(self) -> _Record | None:
@@ -145,14 +137,6 @@ class UpdateRecord:
 def forget_update(folder: Path) -> None:
     """Make the next ``join`` in a working directory train again."""
     remove_path(folder / _RECORD)
-
-
-def _trainer_digest(trainer: str) -> str:
-    digest = hashlib.sha256(os.fsencode(" ".join(trainer.split())))
-    for name in re.findall(r"[^\s'\"=]+\.py\b", trainer):
-        with suppress(OSError):  # the path may exist only in the trainer's container
-            digest.update(Path(name).read_bytes())
-    return digest.hexdigest()
 
 
 def _may_be_unusable(record: _Record, current: Pointer) -> bool:

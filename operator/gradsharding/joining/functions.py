@@ -36,8 +36,6 @@ from gradsharding.joining.weights import (
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
 
-_DIRECTORY = "trainer"
-"""A subfolder, because the site replaces files such as ``model.safetensors`` in its own."""
 _METRICS = 'a mapping such as {"loss": 0.31}'
 _READS_INDEX = (
     "reads site.index, which is 0 at every site that has not set it, so all would choose the same "
@@ -145,8 +143,6 @@ class _SiteFunction:
 
     def _site_for(self, task: Task, purpose: str, number: int) -> Site:
         assignment = task.assignment
-        directory = task.workspace.folder.absolute() / _DIRECTORY
-        directory.mkdir(exist_ok=True)
         is_placed = self.index is not None and self.count is not None
         site_type = Site if is_placed else _WatchedSite
         site = site_type(
@@ -156,7 +152,7 @@ class _SiteFunction:
             round=number,
             rounds=assignment.rounds,
             settings=assignment.settings,
-            directory=directory,
+            directory=task.workspace.trainer_folder(task.pointer, task.on_event),
             deadline=assignment.deadline,
             reset_state=assignment.reset_state,
             rng=_generator(self.seed, purpose, self.site, number),

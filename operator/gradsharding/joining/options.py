@@ -1,6 +1,6 @@
 """What a site runs, and how."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
@@ -17,8 +17,6 @@ class JoinOptions:
     weighted: bool = True
     state_dict: str | None = None
     keeps_local: bool = False
-    trainer_text: str = field(default="", kw_only=True)
-    """The value of ``--exec`` or ``--function``."""
     initial_values: Path | None = None
     """In a trial, the file with the first values of the local tensors, which later models lack."""
     is_secure: bool = False

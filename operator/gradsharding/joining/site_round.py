@@ -35,11 +35,6 @@ from gradsharding.secure.phases import ProtocolError
 
 T = TypeVar("T")
 
-_SENT_AGAIN = (
-    "round {} no longer had the update that an earlier join uploaded, so that was sent again "
-    "without training. After changing the trainer for a new series, delete {} before joining"
-)
-
 
 class Outcome(Enum):
     """How a site's round ended."""
@@ -73,7 +68,7 @@ class SiteRound:
         self.connection = Connection(federation, options, on_event)
         """Pass its ``tell`` to ``wait``, because the client repeats a message to another callback."""
         self._preflight = preflight
-        self._record = UpdateRecord(workspace, options.trainer_text)
+        self._record = UpdateRecord(workspace)
         self._local = LocalTensors(
             workspace,
             on_event,
@@ -264,9 +259,6 @@ class SiteRound:
         self._record.save_etag(sent.etag)
         if self._federation.participation.was_dropped:
             self._record.forget()  # or a restart would take the stored update for this one
-        # After a failed attempt, a site that cannot read its update replaces it in any case.
-        if update.was_stored and sent.bytes_sent and not current.unusable:
-            self._on_event(Problem(_SENT_AGAIN.format(current.round, update.path)))
         for warning in sent.warnings:
             self._on_event(Problem(warning.message))
         self.bytes_sent += sent.bytes_sent

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 
 from gradsharding.documents.keys import INDEX_SUFFIX, MODELS
 from gradsharding.joining.errors import SetupError
-from gradsharding.joining.events import OnEvent, Problem, ignore
+from gradsharding.joining.events import OnEvent, Problem, TrainerFolderMoved, ignore
 from gradsharding.model_files.filesystem import (
     LockHeld,
     best_available_lock,
     explain_full_disk,
     remove_path,
     replace_file,
+    replacing,
     sha256_of,
 )
 from gradsharding.model_files.libraries import library_stem
@@ -40,6 +41,12 @@ It names the series that they came from. Earlier releases left it empty, and the
 """
 
 _LOCK = ".gradsharding-lock"
+
+_TRAINER = "trainer"
+"""A function's own subfolder, because the site replaces files such as ``model.safetensors``."""
+
+_TRAINER_SERIES = ".gradsharding-trainer"
+"""Names the instance of the series for which that subfolder was last used."""
 
 
 class Workspace:
@@ -155,6 +162,21 @@ class Workspace:
                 _link(self.model / name, folder / name)
         _link(self.model / index, folder / f"{library_stem(folder)}{INDEX_SUFFIX}")
 
+    def trainer_folder(self, pointer: Pointer, on_event: OnEvent) -> Path:
+        """Create a function's ``site.directory``. That of an earlier series is moved aside."""
+        folder = self.folder.absolute() / _TRAINER
+        marker = self.folder / _TRAINER_SERIES
+        # The masks cover only the roster, so a coordinator could give one site another instance.
+        instance = (pointer.roster.id if pointer.roster else pointer.instance or "").encode()
+        earlier = marker.read_bytes() if marker.exists() else None
+        if instance and earlier not in (None, instance) and any(folder.glob("*")):
+            on_event(TrainerFolderMoved(self._move_aside([folder])))
+        folder.mkdir(exist_ok=True)
+        if earlier != instance:
+            with replacing(marker) as file:
+                file.write(instance)
+        return folder
+
     def remove_models(self) -> None:
         """Delete the model and the update, which an idle site of a trial has no use for."""
         for path in (self.model, self.update, *self.model_folder.glob("*")):
@@ -184,10 +206,13 @@ class Workspace:
             earlier.insert(0, self.model)  # first, because it is unmarked once the folders are gone
         if not earlier:
             return None
+        return self._move_aside(earlier)
+
+    def _move_aside(self, paths: list[Path]) -> Path:
         names = (self.folder / f"previous-{number}" for number in count(1))
         kept = next(name for name in names if not os.path.lexists(name))
         kept.mkdir()
-        for path in earlier:
+        for path in paths:
             replace_file(path, kept / path.name)
         return kept
 

@@ -60,6 +60,27 @@ def test_each_round_is_trained_once_and_leaves_no_model(series):
     assert left == ["1.safetensors", "2.safetensors"]
 
 
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_moved"),
+    [("a", "a", False), ("a", "b", True), (None, "b", True), ("a", None, False)],
+)
+def test_directory_of_an_earlier_series_is_moved_aside(series, earlier, later, is_moved):
+    found = []
+
+    def train(weights, site):
+        found.append([path.name for path in site.directory.iterdir()])
+        (site.directory / "optimizer").write_text(str(site.round))
+        return add_one(weights, site)
+
+    for instance in (earlier, later):
+        series.publish(instance=instance)
+        train_once(series, train)
+        series.close(others=0)
+    assert found == [[], [] if is_moved else ["optimizer"]]
+    moved = [path.read_text() for path in series.folder.glob("a/previous-*/trainer/optimizer")]
+    assert moved == (["1"] if is_moved else [])
+
+
 def test_local_tensors_outlast_the_call(tmp_path):
     seen = []
 

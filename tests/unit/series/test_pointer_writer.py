@@ -165,3 +165,28 @@ def test_buffers_that_do_not_fit_are_rejected():
     assert parse_series(series(template=template)).compression is None  # sites do not need them
     with pytest.raises(ResourceError, match=r"^spec\.template\.aggregation\.buffers .*pointer"):
         parse_series(series(compression="Int8", template=template))
+
+
+def instance_after(bucket, state, number):
+    collecting = SERIES.round(number, None) if state is COLLECTING else None
+    return write_pointer(bucket, SERIES, state, number, collecting=collecting).instance
+
+
+def test_instance_lasts_for_the_whole_series(bucket):
+    first = instance_after(bucket, COLLECTING, 1)
+    assert first is not None
+    later = [(AGGREGATING, 1), (SeriesState.FAILED, 1), (COLLECTING, 1), (COLLECTING, 2)]
+    assert {instance_after(bucket, *place) for place in later} == {first}
+
+
+@pytest.mark.parametrize("is_pointer_deleted", [True, False])
+def test_series_that_is_created_again_has_another_instance(bucket, is_pointer_deleted):
+    first = instance_after(bucket, COLLECTING, 1)
+    instance_after(bucket, SeriesState.FAILED, 2)
+    if is_pointer_deleted:
+        bucket.delete([POINTER])
+    assert instance_after(bucket, COLLECTING, 1) not in (first, None)
+
+
+def test_pointer_that_is_lost_in_a_later_round_announces_no_new_series(bucket):
+    assert instance_after(bucket, COLLECTING, 2) is None

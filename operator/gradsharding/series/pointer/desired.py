@@ -12,6 +12,7 @@ they rest. The invariants are:
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -97,10 +98,27 @@ def desired_pointer(
         restart_round=None if restart is None else restart.round,
         sample=contents.sample,
         evaluators=series.evaluators or None,
+        instance=_instance(series, announcement, stored),
     )
     pointer = _with_evaluation(series, pointer)
     pointer = _with_unusable(pointer, contents.unusable)
     return _with_config(pointer, contents.config)
+
+
+def _instance(series: SeriesSpec, announcement: Announcement, stored: Pointer | None) -> str | None:
+    """Draw an instance when the series begins. Sites start afresh when they see another."""
+    if announcement.number > series.first_round:
+        # The series goes on even if its pointer was deleted, so sites must keep their state.
+        return None if stored is None else stored.instance
+    if stored is None:
+        return secrets.token_hex(8)
+    collecting = announcement.collecting
+    is_left_by_earlier_series = (
+        collecting is not None
+        and stored.round >= announcement.number
+        and stored.prefix != collecting.updates.prefix
+    )
+    return secrets.token_hex(8) if is_left_by_earlier_series else stored.instance
 
 
 def _last_round(series: SeriesSpec, announcement: Announcement, stored: Pointer | None) -> int:

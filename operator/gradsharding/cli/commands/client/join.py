@@ -334,7 +334,6 @@ def join(
             is_secure=identity is not None,
             parallel=parallel,
             keeps_local=keep_local,
-            trainer_text=command or function or "",
         )
         display = SiteDisplay()
         with open_series(
