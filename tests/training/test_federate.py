@@ -447,7 +447,7 @@ class ScriptedSite:
         self.losses.append(metrics["loss"])
         self.submitted_at.append(self._trainer.state.global_step)
 
-    def submit_evaluation(self, *_):
+    def submit_evaluation(self, *_, **__):
         pass
 
     def _should_stop(self):

@@ -103,6 +103,23 @@ def own_blocks(tensor: torch.Tensor) -> list[Block] | None:
     return [Block(part, local[place]) for part, place in zip(in_whole, in_local, strict=True)]
 
 
+def own_pieces(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield small, dense views that cover this rank's values of any kind of tensor."""
+    import torch
+
+    if is_sharded(tensor):
+        yield from own_pieces(tensor.to_local())
+    elif hasattr(tensor, "__tensor_flatten__"):  # a wrapper, such as torchao's 8-bit moments
+        names, _ = tensor.__tensor_flatten__()
+        for name in names:
+            yield from own_pieces(getattr(tensor, name))
+    elif tensor.is_sparse:
+        yield from own_pieces(tensor._values())
+    elif tensor.layout == torch.strided and tensor.numel() and not tensor.is_meta:
+        for block in Block(whole(tensor.shape), tensor.detach()).split():
+            yield block.values
+
+
 def _own_spans(
     shape: Sequence[int],
     placements: Sequence[Any],

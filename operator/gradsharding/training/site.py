@@ -59,6 +59,12 @@ _OVERLAP_NEEDS_EVERY_ROUND = (
     "overlap=True cannot be used with sampling, because the site would train ahead for a round that "
     "may not sample it: remove overlap, or ask the series' owner to remove spec.sampling"
 )
+_SCORES_OWN_MODEL = (
+    "the weights have changed since the global model was loaded, so these scores would be filed "
+    "under a model that did not earn them: call submit_evaluation before training in each round, "
+    "and pass later scores to submit as metrics. If you adapt each global model on purpose before "
+    "scoring it, pass adapted=True"
+)
 _EVALUATOR_CANNOT_TRAIN = (
     "this member has the role Evaluator, so no round takes its update: loop over Site.models(), "
     "or ask the series' owner to change the role"
@@ -380,7 +386,11 @@ class Site:
                 self._carried.confirm()
 
     def submit_evaluation(
-        self, metrics: Mapping[str, Any], num_examples: float | None = None
+        self,
+        metrics: Mapping[str, Any],
+        num_examples: float | None = None,
+        *,
+        adapted: bool = False,
     ) -> None:
         """Report how the last loaded global model scores on this site's data.
 
@@ -390,10 +400,12 @@ class Site:
         Args:
             metrics: Up to 16 numbers, such as ``{"accuracy": 0.94}``.
             num_examples: The size of the test set, which weights this site in the mean.
+            adapted: The site has changed the model on purpose, as by fine-tuning it, and the scores
+                should count for the global model nevertheless.
 
         Raises:
             RuntimeError: No global model has been loaded yet.
-            SettingsError: The site uses overlap.
+            SettingsError: The site uses overlap, or has changed the model without ``adapted``.
             GradsShardingError: The site has ended, as ``rounds`` describes.
         """
         self._check_open()
@@ -405,6 +417,8 @@ class Site:
                 "`for round in site.rounds()`"
             )
         with self._ending_on_error():
+            if not adapted and self._weights.differs_from_scored_model():
+                raise SettingsError(_SCORES_OWN_MODEL)
             scores = _current_values(metrics)
             self._start(partial(Participant.evaluate, metrics=scores, num_examples=num_examples))
             self._await_result("submit_evaluation")

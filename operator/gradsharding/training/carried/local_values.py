@@ -9,7 +9,8 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 
 import torch
 
-from gradsharding.training.carried.tensor_memory import count_non_finite, own_pieces
+from gradsharding.torch._blocks import own_pieces
+from gradsharding.training.carried.tensor_memory import count_non_finite
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

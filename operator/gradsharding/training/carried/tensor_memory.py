@@ -1,31 +1,13 @@
-"""Read the memory that this rank holds of any tensor, without communication."""
+"""Look for NaNs and infinities in what this rank holds of a tensor, without communication."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import torch
-
-from gradsharding.model_files.reading import whole
-from gradsharding.torch._blocks import Block, is_sharded
+from gradsharding.torch._blocks import own_pieces
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-
-def own_pieces(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Yield small, dense views that cover this rank's values."""
-    if is_sharded(tensor):
-        yield from own_pieces(tensor.to_local())
-    elif hasattr(tensor, "__tensor_flatten__"):  # a wrapper, such as torchao's 8-bit moments
-        names, _ = tensor.__tensor_flatten__()
-        for name in names:
-            yield from own_pieces(getattr(tensor, name))
-    elif tensor.is_sparse:
-        yield from own_pieces(tensor._values())
-    elif tensor.layout == torch.strided and tensor.numel() and not tensor.is_meta:
-        for block in Block(whole(tensor.shape), tensor.detach()).split():
-            yield block.values
+    import torch
 
 
 def count_non_finite(tensor: torch.Tensor) -> int:

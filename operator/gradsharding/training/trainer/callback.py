@@ -314,7 +314,8 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             for name, value in _evaluate(self._trainer, self._ignored_keys).items()
             if name.startswith("eval_") and not name.endswith(_COST_METRICS)
         }
-        self._site.submit_evaluation(scores, size_of(dataset))
+        # No step has been taken yet, so only the user's own on_round can have changed the model.
+        self._site.submit_evaluation(scores, size_of(dataset), adapted=True)
 
     def _warn(self, message: str) -> None:
         if self._trainer.is_world_process_zero():
