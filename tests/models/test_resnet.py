@@ -205,7 +205,7 @@ def test_noise_leaves_statistics_unchanged(clients):
     # The base's statistics do not fit the trained weights, so compare using those of the batch.
     assert loss(model.train()).item() == pytest.approx(loss(noiseless.train()).item(), rel=0.02)
     assert improvement(reference.with_state(clients.initial, {}).train(), model) > 0
-    assert warning_codes(result) == {"StatisticsNotUpdated", "TensorsWithoutNoise"}
+    assert warning_codes(result) == {"StatisticsNotUpdated"}
 
 
 def test_mean_of_deltas_applies_to_model(clients):

@@ -402,6 +402,11 @@ class Manifest:
         return self._nested("noise", "multiplier")
 
     @property
+    def freezes_integers(self) -> bool:
+        """Whether a round with noise left the sites' integers and booleans out of its output."""
+        return self.document.get("noise", {}).get("freezes_integers") is True
+
+    @property
     def metrics(self) -> dict[str, Metric]:
         """The metrics that sites reported, by name."""
         rows = self.document.get("metrics", {})

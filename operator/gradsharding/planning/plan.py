@@ -109,6 +109,7 @@ class Plan(StoredPlan):
             self.work,
             has_base=has_base,
             has_noise=has_noise,
+            freezes_integers=self.freezes_integers,
             borders=borders,
             stale=self.stale,
             measures_statistics=not self.aggregation.needs_gram,

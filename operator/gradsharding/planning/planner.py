@@ -123,6 +123,7 @@ def first_plan(spec: RoundSpec, request: PlanRequest, tuning: Tuning = DEFAULT) 
             max_weight_share=spec.aggregation.max_weight_share,
             max_norm=spec.aggregation.max_norm,
             noise_multiplier=spec.aggregation.noise.multiplier if spec.aggregation.noise else None,
+            freezes_integers=spec.aggregation.noise is not None,
             base_model=request.base_model,
             split=request.split,
             warnings=tuple(request.warnings),

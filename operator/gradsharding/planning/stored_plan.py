@@ -58,6 +58,8 @@ class StoredPlan:
     max_norm: float | None = None
     """The clipping norm."""
     noise_multiplier: float | None = None
+    freezes_integers: bool = False
+    """Whether integers and booleans keep the base's values. Releases up to 0.11.0 averaged them."""
     distances: tuple[float, ...] | None = None
     """Pairwise squared distances, for a method that needs them. None until measured."""
     split: tuple[OutputFile, ...] = ()
@@ -157,6 +159,8 @@ class StoredPlan:
             fields["max_norm"] = self.max_norm
         if self.noise_multiplier is not None:
             fields["noise_multiplier"] = self.noise_multiplier
+        if self.freezes_integers:
+            fields["freezes_integers"] = True
         if self.distances is not None:
             fields["distances"] = list(self.distances)
         if self.split:
@@ -224,6 +228,7 @@ class StoredPlan:
                 base_model=BaseModelPlan.from_json(base, companions) if base else None,
                 max_norm=document.get("max_norm"),
                 noise_multiplier=document.get("noise_multiplier"),
+                freezes_integers=document.get("freezes_integers", False),
                 distances=tuple(map(float, measured)) if measured is not None else None,
                 split=tuple(OutputFile(*file) for file in document.get("split", ())),
                 warnings=tuple(map(ModelWarning.from_json, document.get("warnings", ()))),

@@ -10,7 +10,6 @@ class WarningCode(StrEnum):
     STATISTICS_NOT_UPDATED = "StatisticsNotUpdated"
     BUFFERS_UNMATCHED = "BuffersUnmatched"
     SPECTRAL_NORM = "SpectralNorm"
-    TENSORS_WITHOUT_NOISE = "TensorsWithoutNoise"
     LOW_PRECISION_BASE = "LowPrecisionBase"
     ROUNDED_WEIGHTS = "RoundedWeights"
     COARSE_ROUNDING = "CoarseRounding"

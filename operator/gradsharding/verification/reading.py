@@ -11,7 +11,7 @@ from typing import NamedTuple
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
 from gradsharding.formats import MODEL_HEADER_LIMIT, UpdateHeader, format_of, safetensors
 from gradsharding.formats.checkpoint import digest, joined, parse_index
-from gradsharding.formats.metadata.content import floating_only
+from gradsharding.formats.metadata.content import without_integers
 from gradsharding.formats.metadata.encoding import as_update
 from gradsharding.planning.inputs.layout import Selection, TensorLayout, extents, locate, placed
 from gradsharding.planning.inputs.participant import UpdateObject
@@ -125,7 +125,7 @@ def update_reader(
         if selection is not None:
             header = replace(header, tensors=selection.of(header.tensors))
         if omits_integers:
-            header = replace(header, tensors=floating_only(header.tensors))
+            header = replace(header, tensors=without_integers(header.tensors))
         located = locate(layout, header)
         if not participant.is_encoded:
             if located.spans:

@@ -24,7 +24,7 @@ class Role(Enum):
     STATISTIC = auto()
     """Bypasses the server optimizer."""
     FROZEN = auto()
-    """A statistic in a round with noise: the base's bytes, or zeros without a base."""
+    """A statistic or integer in a round with noise: the base's bytes, or zeros without a base."""
     QUANTIZED = auto()
     """The bytes that all participants and the base share."""
 
@@ -49,6 +49,9 @@ def roles_of(round_: CommittedRound, layout: TensorLayout) -> Roles:
     round_.require(all(reference.is_float(dtypes[name]) for name in statistics))
     has_noise = manifest.noise_multiplier is not None
     roles = dict.fromkeys(statistics, Role.FROZEN if has_noise else Role.STATISTIC)
+    if manifest.freezes_integers:
+        integers = (name for name, dtype in dtypes.items() if not reference.is_float(dtype))
+        roles |= dict.fromkeys(integers, Role.FROZEN)
     roles |= dict.fromkeys(quantized, Role.QUANTIZED)
     runs: list[tuple[Run, Role]] = []
     for name, dtype, _, start, end in layout.combined:

@@ -126,6 +126,7 @@ def verify(
     roles = roles_of(round_, layout)
     model = CheckedOutput("", layout, read_model)
     omits = any(code == WarningCode.TENSORS_LEFT_OUT for code, _ in manifest.warnings)
+    omits |= manifest.freezes_integers and not manifest.base
     open_update = partial(
         update_reader, updates, layout=layout, selection=selection, omits_integers=omits
     )

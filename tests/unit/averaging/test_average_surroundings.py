@@ -123,11 +123,14 @@ def test_kohya_settings_are_kept_and_compared(key, first, second, is_warned):
     assert output_metadata()[key] == first
 
 
-def test_average_keeps_every_entry_that_no_input_contradicts():
-    published = {"config": '{"layers": 2}', "license": "MIT", "epoch": "9"}
-    tuned = file("tuned", WEIGHT, {"epoch": "1"})
-    sdk.average([file("published", WEIGHT, published), tuned], OUTPUT)
-    assert published.items() - output_metadata().items() == {("epoch", "9")}
+@pytest.mark.parametrize("others", [0, 1, 2])
+def test_average_keeps_one_inputs_description_but_not_its_captions(others):
+    description = {"config": '{"layers": 2}', "modelspec.license": "MIT"}
+    captions = {"ss_tag_frequency": '{"ward 3": {"a private caption": 1}}'}
+    inputs = [file("own", WEIGHT, description | captions), *[file("other", WEIGHT)] * others]
+    sdk.average(inputs, OUTPUT)
+    assert output_metadata().items() >= description.items()
+    assert b"private caption" not in Path(OUTPUT).read_bytes()
 
 
 def test_long_training_log_does_not_crowd_out_what_loaders_need():

@@ -1,9 +1,10 @@
 """The mark that records whether a file holds weights or deltas."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import TensorEntry, quoted
+from gradsharding.formats.tensor_roles import quantized
 from gradsharding_reducer.task import DELTAS, WEIGHTS, has_state
 
 CONTENT = "gradsharding.content"
@@ -39,3 +40,9 @@ def wrong_content(marked: str | None, expected: str, cause: str = "") -> str | N
 def floating_only(tensors: Iterable[TensorEntry]) -> tuple[TensorEntry, ...]:
     """Return the floating-point tensors. In a delta, the others hold plain values."""
     return tuple(tensor for tensor in tensors if has_state(tensor.dtype))
+
+
+def without_integers(tensors: Sequence[TensorEntry]) -> tuple[TensorEntry, ...]:
+    """Drop the integer and boolean tensors, except those of quantized weights."""
+    packed = quantized(tensor[:3] for tensor in tensors)
+    return tuple(tensor for tensor in tensors if has_state(tensor.dtype) or tensor.name in packed)

@@ -44,6 +44,13 @@ def loader_entries(metadata: Mapping[str, str], names: Container[str]) -> dict[s
     }
 
 
+def torchao_keys(metadata: Mapping[str, str]) -> list[str]:
+    """Select torchao's list of tensors, and the entries that describe their types."""
+    if TORCHAO_NAMES not in metadata:
+        return []
+    return [TORCHAO_NAMES, *(key for key, value in metadata.items() if '"_type"' in value)]
+
+
 def kohya_settings(metadata: Mapping[str, str]) -> dict[str, str]:
     """Return the settings of kohya's scripts on which the sites should agree.
 

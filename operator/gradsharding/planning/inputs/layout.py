@@ -24,6 +24,7 @@ from gradsharding.formats.metadata.loaders import (
     LOADER_KEYS,
     TORCHAO_NAMES,
     loader_entries,
+    torchao_keys,
 )
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
 from gradsharding.formats.model_config import diffusers_meaning, encoded
@@ -313,13 +314,14 @@ def merge_metadata(
     headers: Sequence[UpdateHeader],
     starting: Mapping[str, str] | None = None,
     names: Container[str] = (),
-    needs_majority: bool = True,
+    keeps_description: bool = False,
 ) -> dict[str, str]:
     """Merge the clients' ``passthrough`` metadata, for a model with these tensor ``names``.
 
-    An entry is kept if it has no conflict and a majority has it. One site's own entry may describe
-    its data, as kohya's ``ss_tag_frequency`` does. Entries that loaders need require no majority,
-    nor do those that the ``starting`` model has already published.
+    An entry is kept if it has no conflict, and a majority of at least two has it. One site's own
+    entry may describe its data, as kohya's ``ss_tag_frequency`` does. Entries that loaders need
+    require no majority, nor do those that the ``starting`` model has already published. With
+    ``keeps_description``, neither do ``config`` and ``modelspec.*``, which describe the model.
 
     One of ``LOADER_KEYS`` gets its most common value despite a conflict, since equal settings have
     many spellings. A client that lacks a loader's entry of the starting model votes for it.
@@ -336,8 +338,10 @@ def merge_metadata(
     agreed = [key for key in votes if len(votes[key]) == 1 or key in LOADER_KEYS]
     agreed.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
     elected = {key: _most_common(key, votes[key], inherited.get(key)) for key in agreed}
-    needed = {*loader_entries(elected, names), *PYTORCH, OVERSIZED_CONFIG}
-    min_votes = len(headers) // 2 + 1 if needs_majority else 1
+    needed = {*loader_entries(elected, names), *torchao_keys(elected), *PYTORCH, OVERSIZED_CONFIG}
+    if keeps_description:
+        needed.update(key for key in elected if key == "config" or key.startswith("modelspec."))
+    min_votes = max(2, len(headers) // 2 + 1)
     kept = {
         key: value
         for key, value in elected.items()

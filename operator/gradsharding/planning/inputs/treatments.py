@@ -27,6 +27,7 @@ def treated(
     *,
     has_base: bool,
     has_noise: bool,
+    freezes_integers: bool = False,
     borders: Collection[int] = (),
     stale: Sequence[bool] = (),
     measures_statistics: bool = True,
@@ -38,6 +39,7 @@ def treated(
         work: The pass's measurement or method.
         has_base: Whether the round has a base model, even if this pass does not read it.
         has_noise: Whether the round adds noise, even if this pass does not.
+        freezes_integers: Whether integers and booleans keep the base's values.
         borders: The offsets between tensors at which to split as well.
         stale: Whether each update is a delta from an earlier model than the base.
         measures_statistics: Whether statistics count toward distances and norms.
@@ -46,9 +48,9 @@ def treated(
         The runs for the pass's parts and tasks. They cover the same bytes as ``layout.runs``.
     """
     special: dict[str, Treatment] = {}
+    integers = [tensor.name for tensor in layout.combined if not has_state(tensor.dtype)]
     if any(stale):
         # A stale delta could make a variance negative, and a stale integer is out of date.
-        integers = (tensor.name for tensor in layout.combined if not has_state(tensor.dtype))
         special = dict.fromkeys(
             (*layout.statistics, *integers), Treatment.FROZEN if all(stale) else Treatment.UNSTEPPED
         )
@@ -56,6 +58,8 @@ def treated(
         special |= dict.fromkeys(layout.statistics, Treatment.FROZEN)
     elif not special and (work.steps or work.patches):  # a step or residual could do so too
         special = dict.fromkeys(layout.statistics, Treatment.UNSTEPPED)
+    if freezes_integers:  # they take no noise, so their mean would reveal the sites' counts
+        special |= dict.fromkeys(integers, Treatment.FROZEN)
     # After a selection only the chosen updates are read, so the pass before it finds the majority.
     votes = isinstance(work, Distances) and not has_base
     compares = votes or not isinstance(work, Measurement)

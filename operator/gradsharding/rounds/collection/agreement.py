@@ -12,7 +12,7 @@ from gradsharding.abbreviation import and_more
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.formats import TensorEntry, quoted
-from gradsharding.formats.metadata.content import floating_only, wrong_content
+from gradsharding.formats.metadata.content import floating_only, without_integers, wrong_content
 from gradsharding.formats.model_config import encoded
 from gradsharding.formats.tensor_roles import quantized
 from gradsharding.planning.inputs.vote import ConfigTie, comparable
@@ -43,6 +43,7 @@ class ContentRules:
     requires_mark: bool = False
     """With a patch or late updates, a client that missed the setting would send weights."""
     measures_updates: bool = False
+    has_noise: bool = False
 
     @staticmethod
     def of(spec: RoundSpec) -> ContentRules:
@@ -54,6 +55,7 @@ class ContentRules:
             updates.model is not None,
             spec.output.patch is not None or spec.late_updates is not None,
             spec.aggregation.measures_updates,
+            spec.aggregation.noise is not None,
         )
 
     @property
@@ -82,6 +84,19 @@ def reject_other_content(updates: Sequence[Update], rules: ContentRules) -> list
 
 def _distorts_norms(encoding: str) -> bool:
     return encoding in QUANTIZATIONS and not QUANTIZATIONS[encoding].preserves_norms
+
+
+def without_any_integers(updates: Sequence[Update]) -> list[Update]:
+    """Drop the tensors that take no noise, from deltas that have no base to supply their values.
+
+    Zeros would not do, because a loader copies the integers of a delta into the model.
+    """
+    distinct = {id(update.header.tensors): update.header.tensors for update in updates}
+    kept = {identity: without_integers(tensors) for identity, tensors in distinct.items()}
+    return [
+        replace(update, header=replace(update.header, tensors=kept[id(update.header.tensors)]))
+        for update in updates
+    ]
 
 
 def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], dict[str, str]]:

@@ -19,6 +19,7 @@ from gradsharding.rounds.collection.agreement import (
     content_warnings,
     reject_other_configs,
     reject_other_content,
+    without_any_integers,
     without_unshared_integers,
 )
 from gradsharding.rounds.collection.collected import Accepted, Collected, Rejection, Update
@@ -109,7 +110,9 @@ def match_updates(
     if not updates:
         return Collected(len(checked), None, (), rejections())
     dropped: dict[str, str] = {}
-    if given is None:
+    if given is None and content.has_noise:
+        updates = without_any_integers(updates)
+    elif given is None:
         updates, dropped = without_unshared_integers(updates)
     layout = given or canonical_layout({update.key: update.header for update in updates})
     if isinstance(layout, Disagreement):

@@ -92,6 +92,8 @@ def _settings(plan: Plan) -> dict[str, Any]:
         fields["clipping"] = {"maxNorm": plan.max_norm}
     if plan.sigma is not None:
         fields["noise"] = {"multiplier": plan.noise_multiplier, "sigma": plan.sigma}
+        if plan.freezes_integers:
+            fields["noise"]["freezes_integers"] = True
     return fields
 
 

@@ -53,7 +53,7 @@ def test_noisy_round_matches_reference(bucket, platform, method, content):
     fill(bucket, content=content)
     assert go(bucket, platform, noisy(method, content=content)).succeeded
     found = document(bucket)
-    assert found["noise"] == {"multiplier": 0.5, "sigma": 0.5 * 1.5 / 6}
+    assert found["noise"] == {"multiplier": 0.5, "sigma": 0.5 * 1.5 / 6, "freezes_integers": True}
     assert verify(bucket, bucket, OUTPUT, noise_secret=SECRET).difference is None
     assert verify(bucket, bucket, OUTPUT, noise_secret=SECRET[::-1]).difference is not None
 
@@ -69,7 +69,7 @@ def test_noise_has_declared_sigma(bucket, platform):
     without = output_tensors(bucket, "round/plain.safetensors")
     noise = (with_noise - without["layer.weight"]).reshape(-1)
     assert abs(noise.std() / 0.125 - 1) < 5 / np.sqrt(2 * len(noise))
-    assert output_tensors(bucket)["steps"] == without["steps"]  # integers get none
+    assert output_tensors(bucket)["steps"] == output_tensors(bucket, BASE)["steps"]
 
 
 def test_unselected_tensors_get_no_noise_and_change_seed(bucket, platform):
@@ -180,6 +180,11 @@ def test_exclusion_changes_sigma(bucket, platform):
 def test_deltas_get_same_noise_for_any_method(bucket, platform):
     """Otherwise averaging both models would reduce the noise."""
     fill(bucket, content="Deltas")
+    # Without a base the output omits integers, and another layout gets other noise.
+    for key in [BASE, *(info.key for info in bucket.list(PREFIX))]:
+        values = output_tensors(bucket, key)
+        del values["steps"]
+        bucket.put(key, saved(values))
     keys = set()
     platform._script = lambda task, number: keys.add(task.noise and task.noise.key) and None
     for number, method in enumerate(("FedAvg", "FedAvgM")):

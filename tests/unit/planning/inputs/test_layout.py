@@ -161,7 +161,7 @@ def merged(*clients, starting=None):
 
 def test_shared_metadata_is_kept():
     assert merged() == {}
-    assert merged({"format": "pt", "b": "1"}) == {"format": "pt", "b": "1"}
+    assert merged(*[{"format": "pt", "b": "1"}] * 2) == {"format": "pt", "b": "1"}
     assert merged({"format": "pt", "b": "1"}, {"format": "pt", "b": "2"}, {"format": "pt"}) == {
         "format": "pt"
     }
@@ -169,7 +169,7 @@ def test_shared_metadata_is_kept():
 
 @pytest.mark.parametrize(
     ("having", "lacking", "is_kept"),
-    [(1, 0, True), (2, 0, True), (1, 1, False), (1, 2, False), (2, 1, True), (2, 2, False)],
+    [(1, 0, False), (2, 0, True), (1, 1, False), (1, 2, False), (2, 1, True), (2, 2, False)],
 )
 def test_entry_needs_a_majority(having, lacking, is_kept):
     assert ("a" in merged(*[{"a": "1"}] * having, *[{}] * lacking)) is is_kept
@@ -210,10 +210,10 @@ def test_metadata_size_is_limited():
     big = {"b": "x" * (METADATA_BYTES - 200), "a": "first", "c": "y" * 300, "d": "last"}
     assert merged(big, big).keys() == {"a", "b", "d", f"{DROPPED}c"}
     escaped = {"a": "\0" * (METADATA_BYTES // 6), "z": ""}  # six bytes each as JSON
-    assert merged(escaped).keys() == {"z", f"{DROPPED}a"}
+    assert merged(escaped, escaped).keys() == {"z", f"{DROPPED}a"}
 
 
 def test_repeated_values_and_marks_are_limited_too():
     repeated = {f"{i}": "x" * 512 for i in range(10_000)} | {"tensor_names": "[]"}
     marks = {f"{DROPPED}{i}{'k' * 500}": "v" * 500 for i in range(1000)}
-    assert len(canonical_json(merged(repeated | marks))) < 18 * METADATA_BYTES
+    assert len(canonical_json(merged(*[repeated | marks] * 2))) < 18 * METADATA_BYTES

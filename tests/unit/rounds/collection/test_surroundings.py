@@ -240,6 +240,14 @@ def torchao_metadata(layers):
     return dict.fromkeys(names, description) | {"tensor_names": json.dumps(names)}
 
 
+def test_round_with_one_update_publishes_only_what_loaders_need(bucket, platform):
+    needed = torchao_metadata(1) | {"ss_network_dim": "4"}
+    fill(bucket, LORA, needed | CAPTIONS)
+    aggregate(bucket, platform, updates_minCount=1, updates_maxCount=1)
+    assert output_metadata(bucket).items() >= needed.items()
+    assert b"private caption" not in bucket.get(OUTPUT)
+
+
 @pytest.mark.parametrize("layers", [1, 32, 80])
 def test_torchao_metadata_stays_loadable(bucket, platform, layers):
     metadata = torchao_metadata(layers)

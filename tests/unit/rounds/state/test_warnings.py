@@ -57,15 +57,13 @@ def test_suggested_patterns_never_select_other_tensors(bucket):
 
 
 @pytest.mark.parametrize(("deltas", "result"), [(False, "base model"), (True, "zero")])
-def test_noise_warns_about_statistics_and_unnoised_tensors(bucket, deltas, result):
+def test_noise_warns_about_statistics(bucket, deltas, result):
     fill(bucket, deltas)
     found = planned(bucket, **changes(deltas=deltas, **NOISE))
-    assert found.keys() == {"StatisticsNotUpdated", "TensorsWithoutNoise"}
+    assert found.keys() == {"StatisticsNotUpdated"}
     assert result in found["StatisticsNotUpdated"]
     assert "'bn.running_var'" in found["StatisticsNotUpdated"]
-    for name in ("bn.num_batches_tracked", "proj.qweight", "proj.scales"):
-        assert repr(name) in found["TensorsWithoutNoise"]
-    excluded = {"exclude": [*STATISTICS, "*.num_batches_tracked", "proj.*"]}
+    excluded = {"exclude": STATISTICS}
     assert planned(bucket, **changes(deltas=deltas, **NOISE), updates_tensors=excluded) == {}
 
 
