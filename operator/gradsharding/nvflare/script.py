@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 _JOB_ID = "gradsharding"
 _BEGINS_LATER = (
-    "this script begins after round 0, so it skips whatever it does only if current_round == 0. If "
-    "it attaches Opacus there, it now trains without privacy: stop it, and do that in its first "
-    "task instead. A restart also loses its optimizer's state and its record of the privacy spent"
+    "this script imports Opacus and begins after round 0. If it attaches Opacus only if "
+    "current_round == 0, it now trains without privacy: stop it, and do that in its first task "
+    "instead. A restart also loses its record of the privacy spent"
 )
 _TRAINS_FINAL_MODEL = (
     "this script does not ask flare.is_evaluate(), so it will train its last round again when the "
@@ -182,7 +182,7 @@ class SeriesAPI(InProcessClientAPI):
             )
             if _needs_training(offer) and not self._has_begun:
                 self._has_begun = True
-                if self._received.current_round > 0:
+                if self._received.current_round > 0 and "opacus" in sys.modules:
                     tell(_BEGINS_LATER)
         return self._received
 

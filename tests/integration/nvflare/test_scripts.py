@@ -95,13 +95,15 @@ def test_guide_learns_the_labels():
     np.testing.assert_allclose(load("trial/model.safetensors")["numpy_key"], range(8), atol=0.1)
 
 
-def test_killed_script_resumes_without_repeating_a_round_and_warns_of_its_setup():
-    Path("train.py").write_text(KILLED_ONCE)
+@pytest.mark.parametrize("uses_opacus", [False, True])
+def test_killed_script_resumes_without_repeating_a_round(uses_opacus):
+    Path("opacus.py").touch()
+    Path("train.py").write_text("import opacus\n" * uses_opacus + KILLED_ONCE)
     Path("kill").touch()
     np.savez("initial.npz", w=np.zeros(4))
     command = "gradsharding simulate initial.npz --sites 2 --rounds 3 --script 'python train.py'"
     assert "Opacus" not in shell(command, status=3)
-    assert "Opacus" in shell(command)
+    assert ("after round 0" in shell(command)) == uses_opacus
     np.testing.assert_array_equal(load("trial/model.safetensors")["w"], [111] * 4)
 
 

@@ -7,7 +7,6 @@ dropout would tell the coordinator something about the site's data.
 from __future__ import annotations
 
 import math
-import zlib
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -43,25 +42,10 @@ _WIDENED = (
     "error counts as training, and a server optimizer moves even frozen weights. Save them as "
     "{dtype}, which lets the site correct that error"
 )
-_DIVERGED = "in {name}, this site's update has {fault}: lower the learning rate, and check the data"
-_NOT_FINITE = "a value that is not finite, so no round can use it"
-_HUGE = "values over a million times the model's, which can ruin that model"
-_REPEATED = (
-    "this site's update repeats weights of an earlier one, although the round's model has "
-    "changed. Unless the training has converged, check that the trainer loads that model, and "
-    "saves its own result"
+_NOT_FINITE = (
+    "in {name}, this site's update has a value that is not finite, so no round can use it: lower "
+    "the learning rate, and check the data"
 )
-_UNRELATED = (
-    "this site's update does not resemble the round's model. Unless it holds gradients or "
-    "deltas, check that the trainer starts each round from that model: averaging unrelated "
-    "weights undoes the training"
-)
-_MAX_GROWTH = 1e6
-_MAX_FROM_ZERO = 1e12
-"""Zeros say nothing about a tensor's scale: a linear model may have to predict prices."""
-_MIN_CORRELATION = 0.2
-_MIN_CORRELATED_VALUES = 256
-"""Independent tensors of this size reach that correlation about once in a thousand."""
 _SCANNED_TILES = 256
 """Divergence spreads, so a large model's upload need not wait for a pass over all its values."""
 _SAMPLED_TENSORS = 32
@@ -71,11 +55,7 @@ _MIN_ROUNDED_VALUES = 16
 
 
 def check_training(
-    update: LocalUpdate,
-    base: Mapping[str, StoredTensor],
-    pointer: Pointer,
-    last_wait: LastWait,
-    checksums: dict[int, int],
+    update: LocalUpdate, base: Mapping[str, StoredTensor], pointer: Pointer, last_wait: LastWait
 ) -> None:
     """Compare an update with ``base``, the tensors of the model that the round aggregates."""
     # A forward pass changes statistics and counters without any training.
@@ -91,13 +71,9 @@ def check_training(
     has_base = pointer.validation is not None and pointer.validation.has_base
     if _is_untrained(pairs, is_delta=is_delta):
         last_wait.warn_once(_UNTRAINED)
-    elif diverged := _diverged_tensor(pairs):
-        name, fault = diverged
-        # Encoding and masking fail on a value that is not finite, and say so themselves.
-        if fault == _HUGE or not pointer.takes_marked_deltas:
-            last_wait.warn_once(_DIVERGED.format(name=quoted(name), fault=fault))
-    elif not is_delta and (sign := _ignored_model(pairs, pointer, checksums)):
-        last_wait.warn_once(sign)
+    # Encoding and masking fail on a value that is not finite, and say so themselves.
+    elif not pointer.takes_marked_deltas and (name := _diverged_tensor(pairs)):
+        last_wait.warn_once(_NOT_FINITE.format(name=quoted(name)))
     elif has_base and not is_delta and (dtype := _hidden_dtype(pairs)):
         last_wait.warn_once(_WIDENED.format(dtype=dtype))
 
@@ -124,45 +100,17 @@ def _changes(tensor: Tensor, original: StoredTensor, *, is_delta: bool) -> Itera
         yield not np.array_equal(values, floats.rounded(start, tensor.dtype))
 
 
-def _diverged_tensor(pairs: Pairs) -> tuple[str, str] | None:
-    """Return the name and fault of the first tensor with a huge value, or one that is not finite."""
+def _diverged_tensor(pairs: Pairs) -> str | None:
+    """Name the first tensor in which training has produced a value that is not finite."""
     tile_limit = math.ceil(_SCANNED_TILES / len(pairs))
     for tensor, original in pairs:
         for number, values in enumerate(islice(_tiles(tensor), tile_limit)):
-            largest = np.abs(values).max()
-            if largest <= _MAX_GROWTH:
+            if np.isfinite(values).all():
                 continue
-            scale = np.abs(next(islice(original.tiles(), number, None))).max()
-            if math.isfinite(scale) and not math.isfinite(largest):
-                return original.name, _NOT_FINITE
-            if largest / _MAX_GROWTH > (scale or _MAX_FROM_ZERO / _MAX_GROWTH):
-                return original.name, _HUGE
+            start = next(islice(original.tiles(), number, None))
+            if np.isfinite(start).all():
+                return original.name
     return None
-
-
-def _ignored_model(pairs: Pairs, pointer: Pointer, checksums: dict[int, int]) -> str | None:
-    """Describe weights that do not derive from the pointer's model."""
-    update_checksum = model_checksum = 0
-    correlations = []
-    for tensor, original in pairs[:: math.ceil(len(pairs) / _SAMPLED_TENSORS)]:
-        values = next(_tiles(tensor))
-        start = next(original.tiles())
-        # Frozen 16-bit weights repeat while the model changes by less than their precision.
-        loaded = floats.rounded(start, tensor.dtype)
-        update_checksum = zlib.crc32(values.tobytes(), update_checksum)
-        model_checksum = zlib.crc32(loaded.tobytes(), model_checksum)
-        with np.errstate(all="ignore"):  # constant and infinite values have no correlation
-            if values.size >= _MIN_CORRELATED_VALUES and values.std() * start.std() > 0:
-                correlations.append(np.corrcoef(values, start)[0, 1])
-    if checksums.setdefault(update_checksum, model_checksum) != model_checksum:
-        return _REPEATED
-    # Honest training can leave no trace of small initial values. A later round starts from them too
-    # if the earlier ones were skipped or discarded, and only a round's result has a digest.
-    is_initial = pointer.round == 1 or pointer.model is None or pointer.model.sha256 is None
-    if is_initial or not correlations:
-        return None
-    # Not the median: most tensors may be a method's own state, such as control variates.
-    return _UNRELATED if np.quantile(correlations, 0.75) < _MIN_CORRELATION else None
 
 
 def _hidden_dtype(pairs: Pairs) -> str | None:

@@ -125,25 +125,6 @@ def start_from(series, weights):
     series.publish()
 
 
-MISTAKES = {
-    "does not resemble": lambda _weights, number: noise(10 + number, 1),
-    "repeats weights": lambda _weights, number: trained(1 + number % 2)["w"],
-    "in 'w', this site's update has values over": lambda weights, _number: weights * 1e10,
-}
-
-
-@pytest.mark.parametrize("warning", MISTAKES)
-def test_mistake_in_training_is_named_once(series, warning):
-    [message] = take_part(series, MISTAKES[warning])
-    assert warning in message
-
-
-def test_warning_about_repeated_weights_allows_for_convergence(series):
-    # A site of k-means repeats its centers too, while the other sites still move the model.
-    [message] = take_part(series, MISTAKES["repeats weights"])
-    assert "Unless the training has converged" in message
-
-
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_value_that_is_not_finite_is_named_once(series, value):
     def train(weights, _number):
@@ -160,17 +141,14 @@ def test_value_that_is_not_finite_is_named_once(series, value):
         assert "in 'w', this site's update has a value that is not finite" in message
 
 
-def test_divergence_from_zeros_is_named(series):
-    start_from(series, noise(0, 0))
-    [message] = take_part(series, lambda _weights, _number: noise(1, 1e20), rounds=1)
-    assert "values over" in message
-
-
 HONEST = {
     "small steps": (1, lambda weights, number: weights + noise(number)),
     "steps as large as the model": (1, lambda weights, number: weights + noise(number, 1)),
     "tiny initial values": (1e-4, lambda weights, number: weights + noise(number, 1)),
     "prices from zeros": (0, lambda weights, number: weights + noise(number, 1e8 / number)),
+    "gradients": (1, lambda _weights, number: noise(10 + number, 1)),
+    "centers that have converged": (1, lambda _weights, _number: noise(1, 1)),
+    "large sums": (1, lambda _weights, number: noise(number, 1e10)),
 }
 
 
@@ -179,63 +157,3 @@ def test_honest_training_is_quiet(series, case):
     scale, train = HONEST[case]
     start_from(series, noise(0, scale))
     assert take_part(series, train) == []
-
-
-@pytest.mark.parametrize("is_discarded", [False, True], ids=["skipped", "discarded"])
-def test_tiny_initial_values_are_quiet_after_a_lost_first_round(series, is_discarded):
-    scale, train = HONEST["tiny initial values"]
-    start_from(series, noise(0, scale))
-    if is_discarded:
-        take_part(series, train, rounds=1)
-        series.close(others=0)
-        series.go_back(None)
-    else:
-        series.round = 2
-        series.publish()
-    messages = take_part(series, train, rounds=1)
-    assert not any(message.startswith("warning") for message in messages)
-
-
-def test_same_update_for_the_same_model_is_quiet(series):
-    client = series.client()
-    for _ in range(2):
-        enter(series, client).download(series.model)
-        client.upload(trained(1), num_examples=1)
-        series.go_back(None)
-    assert not any(message.startswith("warning") for message in series.messages)
-
-
-def rounds_of(series, model, train):
-    """Like ``take_part``, for a model with other tensors."""
-    series.bucket.put(model_key(0), safetensors.numpy.save(model))
-    series.publish()
-    client = series.client()
-    for number in (1, 2):
-        series.download(client)
-        client.upload(train(load(series.model), number), num_examples=1)
-        series.close(others=0)
-    return series.messages
-
-
-@pytest.mark.parametrize("series", ["plain"], indirect=True)
-def test_control_variates_are_quiet(series):
-    def train(tensors, number):
-        return tensors | {
-            "w": tensors["w"] + noise(number),
-            "first": noise(10 + number, 1),
-            "second": noise(20 + number, 1),
-        }
-
-    model = initial_tensors() | {"first": noise(0, 0), "second": noise(0, 0)}
-    assert rounds_of(series, model, train) == []
-
-
-@pytest.mark.parametrize("series", ["plain"], indirect=True)
-def test_frozen_weights_in_16_bits_do_not_count_as_repeated(series):
-    def train(tensors, number):
-        loaded = {name: values.astype(np.float16) for name, values in tensors.items()}
-        return loaded | {"layer01": loaded["layer01"] + np.float16(number)}
-
-    # So many tensors that the sample lacks the only one that is trained.
-    model = {f"layer{index:02}": noise(index, 1) for index in range(40)}
-    assert not any("repeats" in message for message in rounds_of(series, model, train))

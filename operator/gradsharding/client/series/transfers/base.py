@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -49,7 +49,6 @@ class TransferSetup:
     state_dir: Path | None
     shares_metrics: bool
     step_progress: StepProgress
-    checksums: dict[int, int] = field(default_factory=dict)
 
     def state_folder(self) -> StateFolder:
         """Choose the site's state folder. The pointer must have been read."""

@@ -58,7 +58,7 @@ def send_compared(
         except UpdateError:
             # ``upload`` accepts more, such as a file of any name, and explains the rest itself.
             return delivery.send_selected(pointer, update, None, options)
-        check_training(local, base, pointer, setup.last_wait, setup.checksums)
+        check_training(local, base, pointer, setup.last_wait)
         if has_base and not local.holds_deltas(pointer.content):
             opened = stack.enter_context(OpenFiles())
             restored = restored_weights(local, base, selection.takes, opened)

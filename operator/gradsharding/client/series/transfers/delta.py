@@ -175,7 +175,7 @@ class DeltaTransfer(PlainTransfer):
             base = self._base(lineage, pointer, tell, parallel)
             header = read_header(base, safetensors)
             tensors = aggregated_tensors(base, pointer)
-            check_training(local, tensors, pointer, self._setup.last_wait, self._setup.checksums)
+            check_training(local, tensors, pointer, self._setup.last_wait)
             if local.is_encoded:
                 sent = self._delivery.send_selected(pointer, update, header, options)
                 return self._remember(pointer, sent)

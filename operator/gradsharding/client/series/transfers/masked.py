@@ -285,7 +285,7 @@ class MaskedTransfer(Transfer):
             with collected_warnings() as left_out:
                 tensors = pair_tensors(local.weights, self._files.base, delta_rules(pointer))
             base = aggregated_tensors(self._files.base, pointer)
-            check_training(local, base, pointer, self._setup.last_wait, self._setup.checksums)
+            check_training(local, base, pointer, self._setup.last_wait)
             found = [*local.warnings, *left_out]
             model = local.model
             mark = {}
