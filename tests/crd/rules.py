@@ -28,7 +28,7 @@ def immutability_message(plural):
     """Return the message of the rules that reject changes to the spec."""
     rules = read_schema(plural)["properties"]["spec"][RULES]
     # These can change, although their rules compare with the old object too.
-    mutable = (".members", ".discardedRounds")
+    mutable = (".members", ".discardedRounds", ".rounds")
     (message,) = {
         rule["message"]
         for rule in rules

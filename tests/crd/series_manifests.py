@@ -56,6 +56,15 @@ LONGEST_SECRETS = [{"name": f"m{number}", "secretName": f"{number:0253}"} for nu
 EVALUATED = members("north") | {"spec.pointer": AT, EVALUATION: {}}
 EVALUATOR = {"name": "lab", "role": "Evaluator"}
 WITH_EVALUATOR = EVALUATED | {MEMBERS: [{"name": "north", "role": "Trainer"}, EVALUATOR]}
+SCORING = EVALUATED | {"spec.rounds": 0, MODEL: "digits/0/model.safetensors"}
+METRICS = "spec.template.updates.metrics"
+NOISY = {
+    "spec.template.aggregation": {
+        "weighting": "Uniform",
+        "clipping": {"maxNorm": 1},
+        "noise": {"multiplier": 1, "secretName": "noise"},
+    }
+}
 SAMPLING = "spec.sampling"
 SAMPLED = members("north", "south") | {"spec.pointer": AT, SAMPLING: {"count": 100}}
 MASKED = {
@@ -69,7 +78,6 @@ CUSTOM_SERIES = {METHOD: "Custom", CUSTOM: FUNCTION, MODEL: "digits/0.safetensor
 CUSTOM_OF_MEMBERS = without(CUSTOM_SERIES, MAX_COUNT)
 
 INTEGERS = {
-    "spec.rounds": (1, 1_000_000),
     "spec.firstRound": (0, 1_000_000),
     "spec.history": (0, 1000),
     "spec.maxRequestMiB": (5, 5120),
@@ -103,6 +111,11 @@ SERIES_ACCEPTED = [
     Good("late-compressed-adam", LATE_SERIES | COMPRESSED | ADAM),
     Good("late-deltas", LATE_SERIES | {"spec.template.updates.content": "Deltas"}),
     Good("evaluated", EVALUATED),
+    Good("evaluated-by-all", WITH_EVALUATOR | {EVALUATION: {"scorers": "All"}}),
+    Good("most-rounds", {"spec.rounds": 1_000_000}),
+    Good("scoring", SCORING),
+    Good("scoring-secure", SCORING | MASKED),
+    Good("scoring-with-noise", SCORING | NOISY | {METRICS: "Always"}),
     Good("sampled", SAMPLED),
     Good("sampled-best", SAMPLED | WITH_EVALUATOR | {"spec.best": {"metric": "loss", "patience": 2}}),
     Good("sampled-largest", SAMPLED | {SAMPLING: {"count": 256, "seed": 2**31 - 1}}),
@@ -446,6 +459,19 @@ SERIES_REJECTED = [
         )
         for number in (1, 22, 30)
     ),
+    Bad("negative-rounds", {"spec.rounds": -1}, "spec.rounds"),
+    Bad("too-many-rounds", {"spec.rounds": 1_000_001}, "spec.rounds"),
+    Bad("scoring-without-model", without(SCORING, MODEL), "spec.rounds", "only scores"),
+    Bad("scoring-without-evaluation", without(SCORING, EVALUATION), "spec.rounds", "only scores"),
+    Bad(
+        "scoring-from-round-0",
+        SCORING | {MODEL: "m.safetensors", "spec.firstRound": 0},
+        "spec.rounds",
+        "only scores",
+    ),
+    Bad("scoring-with-noise", SCORING | NOISY, "spec.rounds", "publishes scores"),
+    Bad("scoring-without-metrics", SCORING | {METRICS: "Never"}, "spec.rounds", "publishes scores"),
+    Bad("unknown-scorers", EVALUATED | {EVALUATION: {"scorers": "Some"}}, f"{EVALUATION}.scorers"),
     Bad("retention", {"spec.retention": {"rounds": 1}}, "spec.retention.rounds"),
     Bad("retention-empty", {"spec.retention": {}}, "spec.retention"),
     Bad("retention-no-updates", {"spec.retention": {"updates": 0}}, "spec.retention.updates"),

@@ -58,7 +58,7 @@ def _reported(ledger, spec, rounds, first):
 
 def _evaluated(ledger, spec, counted, frozen):
     """Yield the scores up to the first record that is open, once a round has counted."""
-    if "evaluation" not in spec or not (counted or ledger.dropped):
+    if "evaluation" not in spec or (spec["rounds"] and not (counted or ledger.dropped)):
         return
     for number in [0, *counted]:
         if number not in ledger.records or number in ledger.dropped:

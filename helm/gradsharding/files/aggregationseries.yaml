@@ -357,6 +357,22 @@ spec:
                     !has(m.weight))
                   message: must have no publicKey or weight outside the roster of secureAggregation
                   fieldPath: .members
+                - rule: self.rounds > 0 || oldSelf.rounds == 0
+                  message: >-
+                    must not be lowered to 0, which would end the series with its initial model: to score a model, start
+                    another series with gradsharding init --rounds 0
+                  fieldPath: .rounds
+                - rule: self.rounds > 0 || has(self.initialModel) && has(self.evaluation) && self.firstRound > 0
+                  message: >-
+                    can be 0 only with spec.initialModel, spec.evaluation and a spec.firstRound above 0, because such a
+                    series only scores its initial model
+                  fieldPath: .rounds
+                - rule: >-
+                    self.rounds > 0
+                    || (has(self.template.updates.metrics) && self.template.updates.metrics != 'Auto'
+                    ? self.template.updates.metrics == 'Always' : !has(self.template.aggregation.noise))
+                  message: "can be 0 only if the series publishes scores: set spec.template.updates.metrics to Always"
+                  fieldPath: .rounds
                 - rule: "!has(self.evaluation) || has(self.members) && has(self.pointer)"
                   message: requires spec.members and spec.pointer, which tells each site what to evaluate
                   fieldPath: .evaluation
@@ -406,8 +422,10 @@ spec:
                 rounds:
                   type: integer
                   format: int32
-                  description: rounds is the number of rounds to run. It can be changed at any time.
-                  minimum: 1
+                  description: >-
+                    rounds is the number of rounds to run. It can be changed at any time, but not lowered to 0. With 0,
+                    the members only score the initial model.
+                  minimum: 0
                   maximum: 1000000
                 members:
                   type: array
@@ -613,6 +631,12 @@ spec:
                     evaluation asks every member to score each global model on its own data, with join --evaluate. It
                     requires members and pointer. Unset means that only the metrics inside updates are collected.
                   properties:
+                    scorers:
+                      type: string
+                      description: >-
+                        scorers says who scores in a series with evaluators. With All, the members that train score too,
+                        but only the evaluators' scores rank the models. Unset means Evaluators.
+                      enum: [Evaluators, All]
                     deadlineSeconds:
                       type: integer
                       format: int32

@@ -65,6 +65,8 @@ RETRY = "Retry"
 SKIP = "Skip"
 FAIL = "Fail"
 WAIT = "Wait"
+EVALUATORS = "Evaluators"
+ALL = "All"
 MIN = "Min"
 MAX = "Max"
 _MAX_ROUNDS = 1_000_000
@@ -125,7 +127,20 @@ SECURE_NEEDS = (
 NO_RETRY = "must not be Retry with secureAggregation, because a round exchanges its keys only once"
 USE_HISTORY = "must not be set: use spec.history to limit how many finished rounds are kept"
 
+SCORING_NEEDS = (
+    "can be 0 only with spec.initialModel, spec.evaluation and a spec.firstRound above 0, because "
+    "such a series only scores its initial model"
+)
+SCORING_PUBLISHES = (
+    "can be 0 only if the series publishes scores: set spec.template.updates.metrics to Always"
+)
+HAS_TRAINED = (
+    "must not be lowered to 0, which would end the series with its initial model: to score a "
+    "model, start another series with gradsharding init --rounds 0"
+)
 STAYS_DISCARDED = "must keep its entries, because a discarded model never counts again"
+
+ONLY_SCORES = "the series has no rounds, and only scores its model"
 
 MORE_ROUNDS = "Fix the cause, then raise spec.rounds: a secure round never runs again"
 """The remedy for a secure series whose rounds have all failed."""
@@ -169,15 +184,17 @@ class RetentionSpec:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationSpec:
-    """The longest wait for the sites' evaluations of a model. It defaults to a round's deadline."""
+    """The longest wait for the sites' evaluations of a model, and who scores beside evaluators."""
 
     deadline_seconds: int
+    scorers: str = EVALUATORS
 
 
 @dataclass(frozen=True, slots=True)
 class SeriesSpec:
     """A validated series of ``rounds`` rounds, numbered from ``first_round``.
 
+    Without rounds, its members only score the initial model.
     ``initial_model`` is the key, in the output bucket, of the model that the first round starts
     from. If ``on_round_failure`` is Retry, a failed round is retried up to ``retries`` times. The
     operator keeps the last ``history`` finished rounds in the cluster. With ``compression``, Int8,
@@ -245,8 +262,16 @@ class SeriesSpec:
 
     @property
     def scorers(self) -> tuple[str, ...]:
-        """The names of the members whose evaluations count: the evaluators, or else all."""
-        return self.evaluators or tuple(member.name for member in self.members or ())
+        """The names of the members that are asked for scores."""
+        if self.trainers_score:
+            return tuple(member.name for member in self.members or ())
+        return self.evaluators
+
+    @property
+    def trainers_score(self) -> bool:
+        """Whether an evaluation includes the members that train. Beside evaluators, it must say so."""
+        asks_all = self.evaluation is not None and self.evaluation.scorers == ALL
+        return asks_all or not self.evaluators
 
     @property
     def trainer_names(self) -> tuple[str, ...]:
@@ -313,9 +338,9 @@ class SeriesSpec:
 
     def scorers_among(self, offered: Collection[str]) -> tuple[str, ...]:
         """Return who scores a model, given the members that it was first ``offered`` to."""
-        if self.sampling is None or self.evaluators:
+        if self.sampling is None:
             return self.scorers
-        sample = set(offered)
+        sample = {*offered, *self.evaluators}
         return tuple(name for name in self.scorers if name in sample)
 
     def round_name(self, number: int) -> str:
@@ -439,7 +464,7 @@ def parse_series(document: object) -> SeriesSpec:
         )
     series = SeriesSpec(
         name=series_name,
-        rounds=spec.integer("rounds", range(1, _MAX_ROUNDS + 1)),
+        rounds=spec.integer("rounds", range(_MAX_ROUNDS + 1)),
         first_round=spec.integer("firstRound", range(_MAX_ROUNDS + 1), 1),
         initial_model=_model(spec),
         on_round_failure=policy,
@@ -462,6 +487,8 @@ def parse_series(document: object) -> SeriesSpec:
     )
     _check(series, spec)
     _check_published(series, spec)
+    if not series.rounds:
+        _check_scoring(series, spec)
     return replace(series, evaluation=_evaluation(spec, series))
 
 
@@ -524,11 +551,22 @@ def _evaluation(spec: Fields, series: SeriesSpec) -> EvaluationSpec | None:
         if series.evaluators:
             raise ResourceError(f"spec.evaluation {EVALUATOR_NEEDS}")
         return None
-    at = spec.section("evaluation", ("deadlineSeconds",))
+    at = spec.section("evaluation", ("deadlineSeconds", "scorers"))
     if series.members is None or series.pointer is None:
         raise ResourceError(f"spec.evaluation {EVALUATION_NEEDS}")
     default = series.round(series.first_round, None).updates.deadline_seconds
-    return EvaluationSpec(at.integer("deadlineSeconds", _SECONDS, default))
+    return EvaluationSpec(
+        deadline_seconds=at.integer("deadlineSeconds", _SECONDS, default),
+        scorers=at.choice("scorers", (EVALUATORS, ALL), EVALUATORS),
+    )
+
+
+def _check_scoring(series: SeriesSpec, spec: Fields) -> None:
+    """Validate a series without rounds. Its model has the number before ``firstRound``."""
+    if series.initial_model is None or not spec.given("evaluation") or not series.first_round:
+        raise ResourceError(f"spec.rounds {SCORING_NEEDS}")
+    if not series.round(series.first_round, None).publishes_metrics:
+        raise ResourceError(f"spec.rounds {SCORING_PUBLISHES}")
 
 
 def _check_secure(spec: Fields, policy: str) -> None:
@@ -595,7 +633,7 @@ def _check(series: SeriesSpec, spec: Fields) -> None:
         )
     _check_key_collisions(series)
     first = series.first_round
-    last = series.last_round
+    last = max(first, series.last_round)
     try:
         _check_raw_template(series)
         series.round(first, None)

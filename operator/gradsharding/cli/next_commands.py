@@ -39,6 +39,16 @@ _TRAINER = ("--exec", "python train.py")
 _EVALUATOR = ("--evaluate", "python evaluate.py")
 
 
+def steps_of(series: SeriesTemplate, steps: dict[str, str]) -> dict[str, str]:
+    """Adapt the steps to a series without rounds, which has scores for its result."""
+    if series.rounds:
+        return steps
+    return {step: comment for step, comment in steps.items() if step != "download"} | {
+        "join": "Each site joins with its file and its own scoring command:",
+        "report": "Show the scores. Name several series files to compare their models:",
+    }
+
+
 def series_commands(
     series: SeriesTemplate, file: Path, profile: str | None, app: FlowerApp | None = None
 ) -> Arguments:
@@ -61,6 +71,8 @@ def series_commands(
         # Only the pointer knows the final model of a series that finishes early or goes back.
         "download": [bucket + series.pointer_key, "--final", "final/", *store],
     }
+    if not series.rounds:
+        commands["report"] = [path_argument(file), *credentials]
     if series.public_keys:
         commands["roster"] = [path_argument(file)]
     return commands
@@ -93,8 +105,8 @@ def _example_programs(series: SeriesTemplate, member: str, app: FlowerApp | None
     trainers = series.members or ()
     if app is not None and member in trainers:
         return app.at_partition(trainers.index(member), len(trainers)).arguments()
-    if series.evaluators:
-        return _EVALUATOR if member in series.evaluators else _TRAINER
+    if member in series.evaluators or not series.rounds:
+        return _EVALUATOR
     return _TRAINER + _EVALUATOR if series.has_evaluation else _TRAINER
 
 

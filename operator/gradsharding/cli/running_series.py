@@ -51,7 +51,11 @@ def show_series(series: SeriesSpec, result: SeriesResult, as_json: bool) -> None
 def _rows(series: SeriesSpec, result: SeriesResult) -> Iterator[tuple[str, str]]:
     in_this_run = sum(attempt.succeeded for attempt in result.rounds)
     done = f"{result.completed} of {series.rounds} rounds are done"
-    yield "series", f"{series.name}: {done}, {in_this_run} in this run"
+    if series.rounds:
+        yield "series", f"{series.name}: {done}, {in_this_run} in this run"
+    else:
+        yield "series", f"{series.name}: {result.message}"
+        yield "scores", "gradsharding report shows them"
     if result.finished_early:
         yield "finished early", "spec.best.patience has run out"
     if result.discarded:

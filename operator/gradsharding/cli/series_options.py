@@ -70,7 +70,13 @@ Seed = Annotated[
     ),
 ]
 Rounds = Annotated[
-    int, typer.Option(min=1, metavar="N", help="Number of rounds.", rich_help_panel=ROUNDS)
+    int,
+    typer.Option(
+        min=0,
+        metavar="N",
+        help="Number of rounds. With 0, the sites only score MODEL.",
+        rich_help_panel=ROUNDS,
+    ),
 ]
 KeepUpdates = Annotated[
     int | None,

@@ -6,6 +6,7 @@ the same best model.
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
@@ -20,8 +21,16 @@ def publishes_evaluations(series: SeriesSpec) -> bool:
     return series.round(series.first_round, None).publishes_metrics
 
 
+def with_current_members(series: SeriesSpec, opened: ModelEvaluations) -> ModelEvaluations:
+    """Apply the spec's members and their roles to an open record."""
+    members = series.scorers_among(opened.members)
+    evaluators = series.evaluators
+    unranked = [name for name in members if name not in evaluators] if evaluators else []
+    return replace(opened, members=members, unranked=tuple(unranked))
+
+
 class FrozenEvaluations:
-    """Yields each record once. ``home`` is the pointer's bucket. Not thread-safe."""
+    """Yields each record once, for the ranking. ``home`` is the pointer's bucket. Not thread-safe."""
 
     def __init__(self, series: SeriesSpec, output: Bucket, home: Bucket | None) -> None:
         self._series = series
@@ -48,7 +57,7 @@ class FrozenEvaluations:
         found = read_record(self._home, self._series.pointer.key, number)
         if found is None or found.frozen is None or not self._is_current(found):
             return None
-        return found
+        return found.ranked()
 
     @property
     def damage(self) -> list[str]:
@@ -86,7 +95,7 @@ class FrozenEvaluations:
             if found is not None and self._is_current(found):
                 if found.frozen is None:
                     return
-                yield found
+                yield found.ranked()
             elif self._next == last:
                 return  # it is about to be opened; an earlier model is never offered again
             elif found is None:

@@ -23,7 +23,7 @@ from gradsharding.documents.evaluation import (
     with_arrivals,
 )
 from gradsharding.errors import StoreError, StoreUnreachable
-from gradsharding.evaluation.frozen import publishes_evaluations
+from gradsharding.evaluation.frozen import publishes_evaluations, with_current_members
 from gradsharding.members.documents import concurrently
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.state.timing import HANG_SECONDS
@@ -226,7 +226,7 @@ class EvaluationKeeper:
 
     def _collect(self, opened: ModelEvaluations) -> None:
         is_overdue = self._is_overdue(opened)  # before the listing, which then misses nothing
-        current = replace(opened, members=self._members(opened))
+        current = with_current_members(self.series, opened)
         known = self._objects.setdefault(opened.number, {})
         seen = {key for key, _etag in known}
         listed_at = self._clock()

@@ -90,7 +90,8 @@ class FlowerSite:
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
         """Send an evaluate message if the strategy would. As in Flower, a failure only warns."""
         assert task.pointer.evaluation is not None  # or no score would be due
-        number = evaluated_model(task.pointer.evaluation)
+        # Flower's clients never score the initial model, so they take it for that of round 1.
+        number = 1 if task.pointer.only_scores else evaluated_model(task.pointer.evaluation)
         instructions = read_instructions(task.workspace.model_folder)
         metrics: Config = {}
         weight = 0

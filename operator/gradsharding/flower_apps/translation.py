@@ -96,7 +96,7 @@ def translate(run: StrategyRun, request: Request, folder: Path) -> tuple[SeriesT
     elif ".py" in series.method:
         require_buffers(list(weights), series.buffers, "a custom method")
     run.mark()
-    instructions, counts = _record_rounds(run, series.rounds, list(weights))
+    instructions, counts = _record_rounds(run, max(1, series.rounds), list(weights))
     series = _with_sites(series, run, request, counts)
     if run.runs_subclass:
         _require_memory(run, series, request, weights)
@@ -207,7 +207,9 @@ def _with_sites(
     if request.is_secure and not request.is_trial:
         return series  # Scores are not masked, so real sites are asked only with --evaluation.
     scores = bool(counts[EVALUATE]) or (run.evaluates and request.is_trial)
-    return replace(series, has_evaluation=series.has_evaluation or scores)
+    if scores and not series.evaluators:
+        return replace(series, has_evaluation=True)
+    return series
 
 
 def _require_memory(

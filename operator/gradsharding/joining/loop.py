@@ -124,7 +124,13 @@ class JoinLoop:
         time.sleep(idle_pause(options.poll_seconds, idle_seconds, is_secure=options.is_secure))
 
     def _finish(self, current: Pointer) -> None:
-        self._on_event(Reached(Step.FINISHED, current))
+        if not current.only_scores:
+            self._on_event(Reached(Step.FINISHED, current))
+        elif current.evaluation is not None and self._options.scorer is None:
+            raise SetupError(
+                f"series {current.series} has no rounds, and only asks for scores of its model: "
+                "pass --test or --evaluate" + (" --share-metrics" if current.roster else "")
+            )
         self._site.finish(current)
         if self._options.wait_for_rounds:
             self._on_event(Reached(Step.AWAITING_ROUNDS, current))

@@ -47,8 +47,7 @@ class Scoring:
     def score_if_due(self, current: Pointer) -> bool:
         """Score the downloaded model if that is due, and return whether the scorer ran.
 
-        A failure only warns, except at an evaluator whose scorer has never worked: that site
-        would do nothing else.
+        A failure only warns, unless the site does nothing else and its scorer has never worked.
         """
         if not self.is_due(current):
             return False
@@ -56,7 +55,8 @@ class Scoring:
         try:
             self.score(current)
         except (TrainerFailed, SetupError, UpdateError) as error:
-            if self._federation.is_evaluator and not self._has_succeeded:
+            only_scores = self._federation.is_evaluator or current.only_scores
+            if only_scores and not self._has_succeeded:
                 raise
             self._on_event(Problem(f"no evaluation: {error}", error.__cause__))
         except StoreError as error:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ModelWarning, RoundFailed
@@ -194,7 +194,7 @@ def execute_series(
 
     async def run_all() -> SeriesEnd:
         with pool:  # closed in the thread that started its reducers
-            return await series_run.run(check_platform)
+            return await series_run.run(check_platform if series.rounds else None)
 
     with runtime.cluster_hint(first):
         end = run(run_all())
@@ -230,6 +230,9 @@ def _result(series: SeriesSpec, bucket: str, end: SeriesEnd, seconds: float) -> 
     if failure is not None:
         reason = failure.reason
         message = f"round {failure.round}: {failure.message}"
+    elif not series.rounds:
+        reason = Reason.SUCCEEDED
+        message = ONLY_SCORES
     elif progress.succeeded:
         reason = Reason.SUCCEEDED
         message = f"{progress.succeeded} of {series.rounds} rounds are done"

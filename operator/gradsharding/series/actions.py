@@ -161,6 +161,8 @@ def next_action(
     if progress.missing_model is not None:
         number = series.last_round if progress.current is None else progress.current
         return Defer(number, progress.missing_model)
+    if series.suspend and not series.rounds:
+        return Defer(series.first_round)
     if progress.current is None:
         return Finish()
     tries = recorded[1] if recorded[0] == progress.current else 1

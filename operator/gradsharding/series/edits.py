@@ -7,7 +7,7 @@ operator then opens a new session, and ``run`` has to be restarted.
 from dataclasses import replace
 
 from gradsharding.api.members import Member, in_sample
-from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, SeriesSpec
+from gradsharding.api.series import CANNOT_CHANGE, HAS_TRAINED, IMMUTABLE, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
 from gradsharding.secure.roster import default_threshold
@@ -23,6 +23,8 @@ def check_edit(running: SeriesSpec, edited: SeriesSpec) -> None:
             "spec.members must stay set, or any update would count: write 'members: []' to admit "
             "nobody"
         )
+    if running.rounds and not edited.rounds:
+        raise ResourceError(f"spec.rounds {HAS_TRAINED}")
     old = immutable_fields(running)
     new = immutable_fields(edited)
     for path in IMMUTABLE:

@@ -32,7 +32,7 @@ class RejectionReader:
         self, series: SeriesSpec, report: SeriesReport, pointer: Pointer | None
     ) -> dict[str, str]:
         """Return the cause for each member that has only rejected updates. Raises StoreError."""
-        current = report.rounds[-1]
+        current = report.latest
         delivered = [name for name, client in current.clients.items() if client.status == "Waiting"]
         is_collecting = pointer is None or pointer.collects(current.round)
         if series.members is None or not delivered or not is_collecting:

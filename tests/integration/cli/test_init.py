@@ -303,8 +303,23 @@ def test_init_writes_members(init_with, names, majority):
     assert "maxCount" not in Path("series.yaml").read_text()
 
 
-def test_init_adds_evaluators(init_with):
+def test_init_asks_trainers_for_scores_beside_an_evaluator(init_with):
     _, out, _ = init_with("--members", "north", "--evaluators", "lab", "--evaluation")
+    assert load_series(Path("series.yaml").read_text(), "series.yaml").scorers == ("north", "lab")
+    assert 'north.json --exec "python train.py" --evaluate "python evaluate.py"' in out
+
+
+def test_init_without_rounds_needs_no_trainer(init_with):
+    _, out, _ = init_with("--members", "north,south", "--rounds", "0")
+    series = load_series(Path("series.yaml").read_text(), "series.yaml")
+    assert (series.rounds, series.scorers) == (0, ("north", "south"))
+    assert 'gradsharding join --urls north.json --evaluate "python evaluate.py"' in out
+    assert "gradsharding report series.yaml" in out
+    assert "train" not in out
+
+
+def test_init_adds_evaluators(init_with):
+    _, out, _ = init_with("--members", "north", "--evaluators", "lab")
     series = read_series()
     assert series.evaluators == ("lab",)
     assert series.round(1, None).updates.min_count == 1

@@ -2,6 +2,7 @@
 
 import json
 import time
+from dataclasses import replace
 
 import pytest
 from support.access_world import BOTH, COLLECTING, POINTER, World, series
@@ -9,6 +10,7 @@ from support.memory_store import MemoryStore
 from support.round_kit import keys_under
 from support.stepped_series import model_key
 
+from gradsharding.api.members import Member
 from gradsharding.client import Federation
 from gradsharding.documents.evaluation import (
     MAX_BYTES,
@@ -19,12 +21,13 @@ from gradsharding.documents.evaluation import (
     record_key,
     with_arrivals,
 )
-from gradsharding.errors import StoreRefused
+from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.reason import WarningCode
 from gradsharding.reason.rejection_code import OTHER_MODEL
 from gradsharding.rounds.collection.config_files import config_files
 from gradsharding.sdk.inspection.report import SeriesReader
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.series.edits import check_edit
 from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.session import PointerChanged
 
@@ -448,3 +451,48 @@ def test_time_with_rejected_keys_does_not_count_against_evaluations(world):
     assert world.results(0).frozen is None
     world.settle(WAIT / 4)
     assert world.results(0).frozen is not None
+
+
+def start_beside_evaluator(world, **fields):
+    document = series(BOTH, evaluation={"deadlineSeconds": WAIT, **fields}, best={"metric": "loss"})
+    lab = Member("lab", is_evaluator=True)
+    world.spec = replace(document, members=(*document.members, lab))
+    world.clock.now = time.time()
+    north = world.invite("north", world.spec)
+    world.restart()
+    return north
+
+
+def test_trainers_score_beside_an_evaluator_but_only_it_ranks(world, tmp_path):
+    north = start_beside_evaluator(world, scorers="All")
+    world.score(0, north=9.0, south=9.0, lab=0.5)
+    world.train()
+    world.score(1, north=0.1, south=0.1, lab=0.6)
+    assert world.agreed_best() == model_key(0)
+    assert world.settle().best.value == 0.5
+    scores = world.reader().read().evaluations[1].metrics["loss"]
+    assert scores.sites == {"lab": 0.6, "north": 0.1, "south": 0.1}
+    with Federation(urls=north, state_dir=tmp_path) as site:
+        site.download(tmp_path / "model.safetensors")
+        assert site.submit_evaluation({"loss": 0.2})
+
+
+def test_trainers_reveal_no_scores_beside_an_evaluator_unless_the_series_asks(world, tmp_path):
+    north = start_beside_evaluator(world)
+    world.score(0, north=9.0, lab=0.5)
+    world.settle()
+    assert list(world.results(0).sites) == ["lab"]
+    assert world.read(north).to_json().count(b".evaluations/") == 0
+    with Federation(urls=north, state_dir=tmp_path) as site:
+        assert site.poll().evaluation is None
+
+
+def test_series_that_has_trained_cannot_be_left_without_rounds(world):
+    world.start().train()
+    pointer = world.bucket.get(POINTER)
+    without_rounds = replace(world.spec, rounds=0)
+    with pytest.raises(ResourceError, match="lowered to 0"):
+        check_edit(world.spec, without_rounds)
+    with pytest.raises(ResourceError, match="lowered to 0"):
+        world.session(without_rounds).observe()
+    assert world.bucket.get(POINTER) == pointer

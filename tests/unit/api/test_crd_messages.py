@@ -8,7 +8,13 @@ from crd.manifests import MINIMAL, MISSING, REJECTED, manifest
 from crd.rules import immutability_message, read_schema, rules_by_field
 from crd.series_manifests import SERIES, SERIES_REJECTED
 
-from gradsharding.api.series import CANNOT_CHANGE, IMMUTABLE, STAYS_DISCARDED, parse_series
+from gradsharding.api.series import (
+    CANNOT_CHANGE,
+    HAS_TRAINED,
+    IMMUTABLE,
+    STAYS_DISCARDED,
+    parse_series,
+)
 from gradsharding.api.spec import parse_round
 from gradsharding.errors import ResourceError
 
@@ -60,4 +66,5 @@ def test_series_crd_names_each_immutable_field():
     found = {path: rule["message"] for path, rule in rules if "oldSelf" in rule["rule"]}
     assert "members: []" in found.pop("spec.members")  # it can change, but not be unset
     assert found.pop("spec.discardedRounds") == STAYS_DISCARDED  # it can only grow
+    assert found.pop("spec.rounds") == HAS_TRAINED
     assert found == {f"spec.{path}": CANNOT_CHANGE for path in IMMUTABLE}

@@ -131,7 +131,7 @@ def test_crd_defaults_match_parser():
 @pytest.mark.parametrize(
     ("changes", "path", "keyword"),
     [
-        ({"rounds": 0}, "spec.rounds", "1 to 1000000, not 0"),
+        ({"rounds": -1}, "spec.rounds", "0 to 1000000, not -1"),
         ({"round": 1}, "spec.round", "rounds?"),
         ({"template": None}, "spec.template", "required"),
         ({"onRoundFailure": "Never"}, "spec.onRoundFailure", "Stop, Retry or Skip"),

@@ -125,7 +125,7 @@ def _read_run(path: Path, runtime: Runtime, names: FunctionNames) -> Run:
     if source.trial is not None and series.sampling is None:
         settings = _with_trial_seed(settings, TrialFolder(path))
     if source.trial is not None:
-        settings = names.add_to(settings, TrialFolder(path), report.rounds[-1].round)
+        settings = names.add_to(settings, TrialFolder(path), report.latest.round)
     return Run(str(path), replace(report, trial=source.trial), settings)
 
 

@@ -1,7 +1,7 @@
 """Read and summarize the sites' evaluations for a report."""
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from sys import intern
 from typing import Any
 
@@ -12,6 +12,7 @@ from gradsharding.documents.evaluation import (
     read_record,
     with_arrivals,
 )
+from gradsharding.evaluation.frozen import with_current_members
 from gradsharding.series.ranking.best import usual_mode
 from gradsharding.store import Bucket
 
@@ -108,7 +109,7 @@ class StoredEvaluations:
         if found is not None and self._etags.get(number) not in (None, found.model.etag):
             found = None
         if found is not None and found.frozen is None:
-            found = replace(found, members=series.scorers_among(found.members))
+            found = with_current_members(series, found)
             found = with_arrivals(
                 bucket, series.pointer.key, found, known, best_metric=series.best_metric
             )

@@ -278,7 +278,7 @@ def _default_round(series: SeriesSpec, output: Bucket) -> int:
     current = current_round(series, output, newest)
     if current is not None:
         return current
-    return series.last_round if newest is None else newest
+    return max(series.first_round, series.last_round) if newest is None else newest
 
 
 def _estimate(row: EstimateRow) -> CostEstimate:

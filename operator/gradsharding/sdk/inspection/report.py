@@ -217,6 +217,18 @@ class SeriesReport:
         """The members that are not evaluators."""
         return tuple(name for name in self.members if name not in self.evaluators)
 
+    @property
+    def only_scores(self) -> bool:
+        """Whether the series has no rounds, and only scores `model`."""
+        return self.last_round < self.first_round
+
+    @property
+    def latest(self) -> RoundSummary:
+        """The last of `rounds`. Without rounds, an empty one stands for the initial model."""
+        if self.only_scores:
+            return RoundSummary(self.last_round, "Succeeded", self.model or "")
+        return self.rounds[-1]
+
     def to_dict(self) -> dict[str, Any]:
         """Return the object that `gradsharding report --json` prints for a series."""
         return _document(self, list)
@@ -447,6 +459,10 @@ class SeriesReader:
         self.expired = self._read_expired()
         if self.expired:
             warnings["expired"] = expiry_warning(self.expired).message
+        model = None if self._newest is None else self._rounds[self._newest].key
+        if not series.rounds:
+            model = series.initial_model
+            state = "Finished" if self._evaluations.summaries else "Unfinished"
         pause = self._pause(current) if state == "Unfinished" else None
         self._current = current
         return SeriesReport(
@@ -456,7 +472,7 @@ class SeriesReader:
             first_round=series.first_round,
             last_round=series.last_round,
             rounds=tuple(map(self._with_waiting_late_updates, self._rounds.values())),
-            model=None if self._newest is None else self._rounds[self._newest].key,
+            model=model,
             best_metric=None if series.best is None else series.best.metric,
             best=best,
             warnings=tuple(warnings.values()),

@@ -70,11 +70,12 @@ def desired_pointer(
 ) -> Pointer:
     """Build the pointer that replaces ``stored``. Raises ResourceError if pinned files do not fit."""
     collecting = announcement.collecting
-    spec = collecting or series.round(announcement.number, None)
+    spec = collecting or series.round(max(announcement.number, series.first_round), None)
     roster = _roster(series, announcement, stored)
     # The masks of that version do not cover the settings, so sites would reject them.
     allows_settings = roster is None or roster.version != 1
     restart = series.restarts.latest
+    min_count = max(spec.updates.min_count, roster.threshold if roster else 0)
     pointer = Pointer(
         series=series.name,
         state=announcement.state,
@@ -82,7 +83,7 @@ def desired_pointer(
         rounds=_last_round(series, announcement, stored),
         bucket=spec.updates.bucket,
         prefix=spec.updates.prefix,
-        min_count=max(spec.updates.min_count, roster.threshold if roster else 0),
+        min_count=min_count if series.rounds else 0,
         max_count=spec.updates.max_count,
         deadline=announcement.deadline,
         content=series.content,
@@ -99,6 +100,7 @@ def desired_pointer(
         sample=contents.sample,
         evaluators=series.evaluators or None,
         instance=_instance(series, announcement, stored),
+        trainers_score=True if series.evaluators and series.trainers_score else None,
     )
     pointer = _with_evaluation(series, pointer)
     pointer = _with_unusable(pointer, contents.unusable)

@@ -123,7 +123,8 @@ class Replay:
             self.read_manifests(self.next_unread + limit - 1)
             return False
         self.read_manifests(end)
-        if end < self._series.first_round or self.first_pending is None:
+        awaits_first_round = end < self._series.first_round <= self._series.last_round
+        if awaits_first_round or self.first_pending is None:
             return True
         stop = self.first_pending + limit
         self._refusal = None

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from gradsharding.api.restarts import Restart
-from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.series.actions import Defer, OwnedRound, RetryRound
@@ -162,7 +162,9 @@ def finished(series: SeriesSpec, progress: SeriesProgress) -> SeriesPosition:
         message += f"; discarded or abandoned: {len(progress.dropped)}"
     if progress.stop is not None:
         message += f"; {progress.stop.describe()}"
-    if progress.succeeded:
+    if not series.rounds:
+        message = ONLY_SCORES
+    if progress.succeeded or not series.rounds:
         return SeriesPosition(Reason.FINISHED, message, ended=True, number=number, event="Normal")
     if progress.dropped:
         message = ALL_DISCARDED

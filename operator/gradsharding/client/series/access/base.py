@@ -96,7 +96,7 @@ class SeriesAccess:
             self.manifests.clear()
         if response.status == 200:  # a 304 may lack the ETag
             self._cached = response
-        if pointer.evaluators and not self.is_evaluator(pointer):
+        if pointer.evaluators and not (pointer.trainers_score or self.is_evaluator(pointer)):
             return replace(pointer, evaluation=None)
         return pointer
 
