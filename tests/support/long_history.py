@@ -16,6 +16,7 @@ from support.memory_content import md5
 
 from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId, record_key
 from gradsharding.documents.keys import MANIFEST_SUFFIX, SERIES_SUFFIX
+from gradsharding.documents.site_values import SITES_SUFFIX, site_values_json
 from gradsharding.formats.metadata.metrics import METRICS
 from gradsharding.series.housekeeping.retention import MARKER_SUFFIX
 from gradsharding.series.records import RoundRecord, immutable_fields, settings_of
@@ -62,6 +63,15 @@ def write_history(bucket, series, rounds, loss=falling_loss, test_size=None):
     for number in {0, history.best, *range(first_kept, rounds + 1)}:
         body = _model(number)
         bucket.store.write(bucket.name, history.model_id(number).key, body, md5(body), {})
+
+
+def add_round(bucket, series, number, losses):
+    """Store the records of one more successful round, with each member's own loss."""
+    history = _History(series, number, falling_loss, bucket.store.now(), None)
+    key = series.output_key(number)
+    bucket.put(key + MANIFEST_SUFFIX, history.manifest(number).encode())
+    bucket.put(key + SERIES_SUFFIX, history.record(number).encode())
+    bucket.put(key + SITES_SUFFIX, site_values_json(md5(_model(number)), {"loss": losses}))
 
 
 def update_body(loss):

@@ -31,7 +31,6 @@ class MlflowExport:
         self._location = location
         self._run: tuple[MlflowClient, str] | None = None
         self._status = ""
-        self._written: set[ScalarId] = set()
 
     def write(self, scalars: Sequence[Scalar], state: str) -> None:
         """Add the scalars that the run lacks, and set its status. Raises ExportFailed."""
@@ -52,22 +51,25 @@ class MlflowExport:
             experiment = found.experiment_id if found else client.create_experiment(self._name)
             if not scalars and status == "RUNNING":
                 return  # only its values tell which run a series has
-            self._run = client, self._resume(client, experiment, scalars)
+            run, held = self._resume(client, experiment, scalars)
+            self._run = client, run
+            scalars = [scalar for scalar in scalars if scalar.identity not in held]
         client, run = self._run
-        new = [scalar for scalar in scalars if scalar.identity not in self._written]
-        if new:
+        if scalars:
             metrics = [
-                Metric(scalar.tag, scalar.value, scalar.milliseconds, scalar.step) for scalar in new
+                Metric(scalar.tag, scalar.value, scalar.milliseconds, scalar.step)
+                for scalar in scalars
             ]
             client.log_batch(run, metrics, synchronous=True)
-            self._written.update(scalar.identity for scalar in new)
         if status != self._status:
             set_status = client.update_run if status == "RUNNING" else client.set_terminated
             set_status(run, status)
             self._status = status
 
-    def _resume(self, client: MlflowClient, experiment: str, scalars: Sequence[Scalar]) -> str:
-        """Find or create the run, read what it holds, and return its ID."""
+    def _resume(
+        self, client: MlflowClient, experiment: str, scalars: Sequence[Scalar]
+    ) -> tuple[str, set[ScalarId]]:
+        """Find or create the run, and return its ID and what it holds."""
         # A key may contain quotes, which a search filter cannot escape.
         digest = hashlib.sha256(self._location.encode()).hexdigest()[:32]
         runs = client.search_runs([experiment], f"tags.`{_TAG}` = '{digest}'")
@@ -77,8 +79,7 @@ class MlflowExport:
             tags = {_TAG: digest, "gradsharding.output": self._location}
             run_id = str(client.create_run(experiment, tags=tags, run_name=self._name).info.run_id)
         self._status = client.get_run(run_id).info.status
-        self._written = histories.get(run_id, set())
-        return run_id
+        return run_id, histories.get(run_id, set())
 
 
 def _history(client: MlflowClient, run: Run) -> set[ScalarId]:

@@ -3,10 +3,13 @@
 import hashlib
 import re
 from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import replace
+from sys import intern
 from typing import NamedTuple, Protocol, TypeVar
 
 from gradsharding.documents.site_values import NORM, SECONDS
 from gradsharding.errors import GradsShardingError
+from gradsharding.sdk.inspection.evaluations import EvaluationSummary
 from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
 
 # MLflow rejects "@", and its file store cannot hold both "a" and "a/b".
@@ -19,6 +22,7 @@ _MAX_SITES = 100
 
 
 Run = TypeVar("Run")
+Summary = TypeVar("Summary", RoundSummary, EvaluationSummary)
 ScalarId = tuple[str, int, int]
 
 
@@ -44,7 +48,11 @@ class Export(Protocol):
     """An experiment tracker."""
 
     def write(self, scalars: Sequence[Scalar], state: str) -> None:
-        """Add the scalars that the tracker lacks. ``state`` is the report's. Raises ExportFailed."""
+        """Add scalars, and set the report's ``state``. Raises ExportFailed.
+
+        The first call, and the one after a failure, gets all scalars and skips those that the
+        tracker has. The others get only new ones.
+        """
         ...
 
 
@@ -54,10 +62,31 @@ def choose_run(runs: Mapping[Run, Set[ScalarId]], scalars: Sequence[Scalar]) -> 
     Names and keys do not identify a series: two stores can have the same ones, and a series can be
     deleted and started again. The times of its values do.
     """
-    own = {scalar.identity for scalar in scalars}
-    continued = [run for run, held in runs.items() if not own.isdisjoint(held)]
+    continued = [run for run, held in runs.items() if any(own.identity in held for own in scalars)]
     empty = [run for run, held in runs.items() if not held]
     return next(iter(continued + empty), None)
+
+
+def new_scalars(report: SeriesReport, before: SeriesReport | None) -> list[Scalar]:
+    """List the scalars that an earlier report lacks, without converting what has not changed."""
+    if before is None:
+        return list(scalars_of(report))
+    known = set(scalars_of(_changed(before, report)))
+    return [scalar for scalar in scalars_of(_changed(report, before)) if scalar not in known]
+
+
+def _changed(report: SeriesReport, other: SeriesReport) -> SeriesReport:
+    return replace(
+        report,
+        rounds=_differing(report.rounds, other.rounds),
+        evaluations=_differing(report.evaluations, other.evaluations),
+    )
+
+
+def _differing(own: Sequence[Summary], others: Sequence[Summary]) -> tuple[Summary, ...]:
+    by_round = {other.round: other for other in others}
+    pairs = ((summary, by_round.get(summary.round)) for summary in own)
+    return tuple(summary for summary, other in pairs if summary is not other and summary != other)
 
 
 def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
@@ -82,7 +111,7 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
             values = {"mean": metric.mean, "worst": metric.sites[metric.worst]}
             values |= {f"sites/{site}": value for site, value in metric.sites.items()}
             for suffix, value in values.items():
-                tag = f"evaluation/{_tag_part(name)}/{suffix}"
+                tag = intern(f"evaluation/{_tag_part(name)}/{suffix}")
                 yield Scalar(tag, model.round, round(model.frozen_at * 1000), value)
 
 
@@ -91,7 +120,7 @@ def _site_values(summary: RoundSummary) -> dict[str, float]:
     for name, metric in summary.sites.items():
         # Not under training/NAME, which MLflow's file store already has as a file.
         folder = _MEASURED.get(name) or f"sites/{_tag_part(name)}"
-        values |= {f"{folder}/{site}": value for site, value in metric.sites.items()}
+        values |= {intern(f"{folder}/{site}"): value for site, value in metric.sites.items()}
     return values
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from itertools import count
 from pathlib import Path
+from sys import intern
 
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
@@ -23,7 +24,6 @@ class TensorBoardExport:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._file: Path | None = None
-        self._written: set[ScalarId] = set()
 
     def write(self, scalars: Sequence[Scalar], state: str) -> None:  # noqa: ARG002 - runs have no state
         """Add the scalars that the run lacks. Raises ExportFailed."""
@@ -32,20 +32,19 @@ class TensorBoardExport:
                 self._directory.mkdir(parents=True, exist_ok=True)
                 if not scalars:
                     return  # only its values tell which run a series has
-                self._file = self._resume(scalars)
-            new = [scalar for scalar in scalars if scalar.identity not in self._written]
-            if new:
-                _append(self._file, new)
+                self._file, held = self._resume(scalars)
+                scalars = [scalar for scalar in scalars if scalar.identity not in held]
+            if scalars:
+                _append(self._file, scalars)
         except OSError as error:
             # Readers stop at a partial record, so the next attempt starts another file.
             self._file = None
             raise ExportFailed(
                 f"--tensorboard: {self._directory} cannot be written: {error.strerror}"
             ) from None
-        self._written.update(scalar.identity for scalar in new)
 
-    def _resume(self, scalars: Sequence[Scalar]) -> Path:
-        """Find or create the run, and name a file that sorts after those of earlier processes."""
+    def _resume(self, scalars: Sequence[Scalar]) -> tuple[Path, set[ScalarId]]:
+        """Find or create the run. Return a file that sorts after its others, and what they hold."""
         pattern = re.escape(self._directory.name) + "(_[0-9]+)?"
         runs = {
             folder: _read(folder)
@@ -53,8 +52,8 @@ class TensorBoardExport:
             if re.fullmatch(pattern, folder.name) and folder.is_dir()
         }
         run = choose_run(runs, scalars) or self._create_run()
-        self._written = runs.get(run, set())
-        return run / f"events.out.tfevents.{time.time():.6f}.{os.getpid()}"
+        file = run / f"events.out.tfevents.{time.time():.6f}.{os.getpid()}"
+        return file, runs.get(run, set())
 
     def _create_run(self) -> Path:
         # No series has an underscore in its name, so these are not the first runs of other series.
@@ -66,7 +65,7 @@ class TensorBoardExport:
 
 def _read(run: Path) -> set[ScalarId]:
     return {
-        (value.tag, event.step, round(event.wall_time * 1000))
+        (intern(value.tag), event.step, round(event.wall_time * 1000))
         for file in run.glob("*tfevents*")
         for event in LegacyEventFileLoader(str(file.absolute())).Load()
         for value in event.summary.value

@@ -136,7 +136,7 @@ def export_two_series(start_export):
     exports = {started: start_export() for started in (600, 1200)}
     for rounds in (0, 1, 2):
         for started, export in exports.items():
-            export.write(scalars_of_series(started, rounds), "Unfinished")
+            export.write(scalars_of_series(started, rounds)[-1:], "Unfinished")
     for started in (1200, 600):
         start_export().write(scalars_of_series(started, 3), "Finished")
 

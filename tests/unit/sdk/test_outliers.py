@@ -1,10 +1,10 @@
 """Who stands out from a round's median, and since when."""
 
 import pytest
+from support.outliers import find_outliers
 
 from gradsharding.sdk import LateUpdate, Outlier, RoundSummary
 from gradsharding.sdk.inspection.evaluations import site_metric
-from gradsharding.sdk.inspection.outliers import find_outliers
 
 HEALTHY = {"a": 1.0, "b": 1.02, "c": 0.98, "d": 1.01, "e": 1.0}
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import count
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -35,6 +36,9 @@ EPILOG = """[bold]Examples[/bold]
 It only reads the store, and prints one line per change if stdout is not a terminal. It exits when the \
 series has finished and its evaluations are final, or with status 3 when the series has failed. After \
 a restart, the exports continue without duplicates."""
+
+_PAGE_SECONDS = 10
+"""The page of a long series is slow to render, so it is written no more often than it reloads."""
 
 _MLFLOW_DEFAULTS = {
     # Importing MLflow starts its usage reports, so this must be set first.
@@ -155,28 +159,43 @@ class _Outputs:
     def __init__(self, html: Path | None, exports: Sequence["Export"]) -> None:
         self._html = html
         self._exports = exports
-        self._written: Snapshot | None = None
+        self._on_page: Snapshot | None = None
+        self._page_due = -inf
+        self._exported: dict[Export, Snapshot] = {}
 
     def write(self, snapshot: "Snapshot") -> str:
         """Bring all up to date, and describe those that failed."""
-        from gradsharding.cli.ui.series_page import series_page
-        from gradsharding.watching.scalars import ExportFailed, scalars_of
+        from gradsharding.watching.scalars import ExportFailed
 
-        if snapshot == self._written:
-            return ""
-        report = snapshot.report
         problems = []
-        if self._html is not None:
-            try:
-                write_page(self._html, series_page(report, reloads=not snapshot.has_ended))
-            except typer.BadParameter as error:
-                problems.append(error.message)
+        try:
+            self._write_page(snapshot)
+        except typer.BadParameter as error:
+            problems.append(error.message)
         for export in self._exports:
             try:
-                export.write(
-                    list(scalars_of(report)), report.state if snapshot.has_ended else "Unfinished"
-                )
+                self._export(export, snapshot)
             except ExportFailed as error:
                 problems.append(str(error).rstrip("."))
-        self._written = None if problems else snapshot
         return "; ".join(problems)
+
+    def _write_page(self, snapshot: "Snapshot") -> None:
+        from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS
+        from gradsharding.cli.ui.series_page import series_page
+
+        is_due = snapshot.has_ended or time.monotonic() >= self._page_due
+        if self._html is None or snapshot == self._on_page or not is_due:
+            return
+        write_page(self._html, series_page(snapshot.report, reloads=not snapshot.has_ended))
+        self._on_page = snapshot
+        if len(snapshot.report.rounds) > TERMINAL_ROUNDS:
+            self._page_due = time.monotonic() + _PAGE_SECONDS
+
+    def _export(self, export: "Export", snapshot: "Snapshot") -> None:
+        from gradsharding.watching.scalars import new_scalars
+
+        before = self._exported.pop(export, None)  # after a failure, it needs all scalars again
+        if snapshot != before:
+            scalars = new_scalars(snapshot.report, before and before.report)
+            export.write(scalars, snapshot.report.state if snapshot.has_ended else "Unfinished")
+        self._exported[export] = snapshot

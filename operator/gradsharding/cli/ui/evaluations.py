@@ -38,6 +38,8 @@ def evaluation_names(report: SeriesReport) -> list[str]:
 
 def only_evaluator(report: SeriesReport) -> str | None:
     """Name the evaluator if it alone has scored the models. There are then no sites to compare."""
+    if not report.evaluators:
+        return None
     scorers = {name for evaluation in report.evaluations for name in evaluation.members}
     if len(scorers) == 1 and scorers.issubset(report.evaluators):
         return scorers.pop()

@@ -56,7 +56,7 @@ def member_table(report: SeriesReport) -> list[list[str]]:
         columns["rounds used"][name] = f"{len(used)}/{len(rounds)}"
         columns["last used"][name] = str(used[-1]) if used else "never"
     columns["examples"], columns["share"] = total_cells(report)
-    columns |= training_columns(report)
+    columns |= training_columns(report, names)
     columns |= {f"test {metric}": cells for metric, cells in scores.items()}
     rows = [
         [name, *(cells.get(name, "-") for cells in columns.values()), "; ".join(notes[name])]
@@ -72,12 +72,13 @@ def training_names(report: SeriesReport) -> list[str]:
     return metrics[:MAX_METRIC_COLUMNS] + [name for name in _MEASURED if name in stored]
 
 
-def training_columns(report: SeriesReport) -> dict[str, Column]:
+def training_columns(report: SeriesReport, members: Iterable[str]) -> dict[str, Column]:
     """Format the values of each member's latest round."""
-    latest = latest_rounds(report.rounds)
+    shown = training_names(report)
+    latest = latest_rounds(report.rounds, members if shown else ())
     marked = {(outlier.member, outlier.metric) for outlier in report.outliers if outlier.is_current}
     columns: dict[str, Column] = {}
-    for name in training_names(report):
+    for name in shown:
         cells = columns[_MEASURED.get(name, f"train {name}")] = {}
         for member, summary in latest.items():
             if name in summary.sites and member in summary.sites[name].sites:

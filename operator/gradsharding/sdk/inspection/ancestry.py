@@ -17,7 +17,7 @@ from gradsharding.rounds.results import committed_manifest
 from gradsharding.sdk.inspection.shares import (
     MemberShare,
     MemberTotal,
-    member_totals,
+    MemberTotals,
     round_shares,
 )
 from gradsharding.series.records import RoundRecord, read_record
@@ -98,6 +98,7 @@ class AncestryReader:
         """None stands for a round before ``firstRound`` that has no manifest."""
         self._traced: tuple[int | None, list[int]] | None = None
         self._ancestry = Ancestry()
+        self._totals = MemberTotals()
 
     def add(self, number: int, manifest: Manifest, started_from: str | None) -> None:
         """Register a successful round. Its record overrules ``started_from``."""
@@ -113,11 +114,17 @@ class AncestryReader:
         set_aside = sorted(number for number in discarded if self._links.get(number))
         if self._traced != (final, set_aside):
             rounds, gap = self._trace(final)
+            known = len(self._ancestry.rounds)
+            if tuple(rounds[:known]) != self._ancestry.rounds:  # the model has other ancestors
+                self._totals = MemberTotals()
+                known = 0
+            for ancestor in rounds[known:]:
+                self._totals.add(ancestor.members)
             links = filter(None, map(self._links.get, set_aside))
             self._ancestry = Ancestry(
                 rounds=tuple(rounds),
                 discarded=tuple(map(self._with_known_parent, links)),
-                totals=member_totals([ancestor.members for ancestor in rounds]),
+                totals=self._totals.by_member(),
                 gap=gap,
             )
             self._traced = final, set_aside

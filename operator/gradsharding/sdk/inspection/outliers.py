@@ -3,9 +3,9 @@
 Sites with different data differ too, so an outlier is not necessarily faulty.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import dropwhile
 from math import inf
 from statistics import median
 from typing import Any, Protocol
@@ -59,70 +59,106 @@ class Outlier:
     is_current: bool
 
 
-def find_outliers(rounds: Sequence[_RoundValues]) -> tuple[Outlier, ...]:
-    """List the outliers in the rounds that count, the furthest first."""
-    counted = [summary for summary in rounds if not summary.discarded]
-    latest = latest_rounds(counted)
-    peaks: dict[Outlier, float] = {}
-    for name in {name for summary in counted for name in summary.sites}:
-        for member, streak in _streaks(name, counted):
-            is_current = max(streak) == latest[member].round
-            outlier = Outlier(member, name, min(streak), max(streak), is_current)
-            peaks[outlier] = max(streak.values())
-    return tuple(sorted(peaks, key=lambda found: (-peaks[found], found.member, found.metric)))
+@dataclass(slots=True)
+class _Streak:
+    """An unbroken run of one member's distances above 1."""
+
+    first_round: int
+    last_round: int = 0
+    last: float = 0.0
+    peak: float = 0.0
+    total: float = 0.0
+
+    def add(self, number: int, distance: float) -> None:
+        self.last_round = number
+        self.last = distance
+        self.peak = max(self.peak, distance)
+        self.total += distance
+
+    def ends_at(self, distance: float) -> bool:
+        """A site with merely different data may also diverge, which needs its own date."""
+        is_jump = self.last < _LARGE_DISTANCE and distance > self.last * _LARGE_DISTANCE
+        return distance <= 1 or is_jump
 
 
-def latest_rounds(rounds: Sequence[_RoundValues]) -> dict[str, _RoundValues]:
-    """Map each member to the last round that counts and used its update.
+class OutlierSearch:
+    """Reads each round's values once, so that a new round costs the same in a long series."""
+
+    def __init__(self) -> None:
+        self._medians: dict[str, dict[int, float]] = defaultdict(dict)
+        """By metric and round."""
+        self._open: dict[tuple[str, str], _Streak] = {}
+        """By member and metric."""
+        self._ended: dict[Outlier, float] = {}
+        """The peak of each past outlier."""
+
+    def add(self, summary: _RoundValues) -> None:
+        """Take the next round that has values."""
+        if summary.discarded:
+            return
+        for name in summary.sites:
+            for member, distance in _distances(name, summary, self._medians[name]):
+                streak = self._open.get((member, name))
+                if streak is not None and streak.ends_at(distance):
+                    del self._open[member, name]
+                    if streak.total >= _LARGE_DISTANCE:
+                        past = Outlier(member, name, streak.first_round, streak.last_round, False)
+                        self._ended[past] = streak.peak
+                if distance > 1:
+                    streak = self._open.setdefault((member, name), _Streak(summary.round))
+                    streak.add(summary.round, distance)
+
+    def outliers(self, rounds: Sequence[_RoundValues]) -> tuple[Outlier, ...]:
+        """List the outliers, the furthest first. ``rounds`` include those without values."""
+        latest = latest_rounds(rounds, (member for member, _ in self._open))
+        peaks = dict(self._ended)
+        for (member, name), streak in self._open.items():
+            is_current = member in latest and streak.last_round == latest[member].round
+            found = Outlier(member, name, streak.first_round, streak.last_round, is_current)
+            peaks[found] = streak.peak
+        return tuple(sorted(peaks, key=lambda found: (-peaks[found], found.member, found.metric)))
+
+
+def latest_rounds(
+    rounds: Sequence[_RoundValues], members: Iterable[str]
+) -> dict[str, _RoundValues]:
+    """Map each of the members to the last round that counts and used its update.
 
     That round may lack its values, as after a NaN loss. Earlier ones must not pass for current.
     """
+    missing = set(members)
     latest: dict[str, _RoundValues] = {}
-    for summary in dropwhile(lambda early: not early.sites, rounds):
+    for summary in reversed(rounds):
+        if not missing:
+            break
         if not summary.discarded:
-            used = [name for name, outcome in summary.clients.items() if outcome.status == "Used"]
-            measured = [name for metric in summary.sites.values() for name in metric.sites]
-            latest |= dict.fromkeys(used + measured, summary)
+            found = [member for member in missing if _has_used(summary, member)]
+            latest |= dict.fromkeys(found, summary)
+            missing.difference_update(found)
     return latest
 
 
-def _streaks(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[str, dict[int, float]]]:
-    """Yield a member and its distance by round, for each unbroken run of distances above 1."""
-    streaks: dict[str, dict[int, float]] = {}
-    for number, member, distance in _distances(name, rounds):
-        streak = streaks.get(member)
-        if streak and (distance <= 1 or _is_jump(streak, distance)):
-            del streaks[member]
-            if sum(streak.values()) >= _LARGE_DISTANCE:
-                yield member, streak
-        if distance > 1:
-            streaks.setdefault(member, {})[number] = distance
-    yield from streaks.items()
+def _has_used(summary: _RoundValues, member: str) -> bool:
+    outcome = summary.clients.get(member)
+    if outcome is not None and outcome.status == "Used":
+        return True
+    return any(member in metric.sites for metric in summary.sites.values())
 
 
-def _is_jump(streak: dict[int, float], distance: float) -> bool:
-    """Notice that a site with merely different data has diverged, which needs its own date."""
-    previous = streak[next(reversed(streak))]
-    return previous < _LARGE_DISTANCE and distance > previous * _LARGE_DISTANCE
-
-
-def _distances(name: str, rounds: Sequence[_RoundValues]) -> Iterator[tuple[int, str, float]]:
-    """Yield a round, a member, and its distance from the median as a multiple of the limit."""
-    medians: dict[int, float] = {}
-    for summary in rounds:
-        metric = summary.sites.get(name)
-        if metric is None:
-            continue
-        fresh = [value for site, value in metric.sites.items() if site not in summary.late_updates]
-        if len(fresh) >= _MIN_SITES:
-            medians[summary.round] = 2 * median(value / 2 for value in fresh)  # cannot overflow
-        for member, value in metric.sites.items():
-            late = summary.late_updates.get(member)
-            origin = summary.round if late is None else late.origin
-            if origin in medians:
-                first = next(iter(medians.values()))
-                distance = _distance(name, metric.mode, value, medians[origin], first)
-                yield summary.round, member, distance
+def _distances(
+    name: str, summary: _RoundValues, medians: dict[int, float]
+) -> Iterator[tuple[str, float]]:
+    """Yield each member's distance from the median, which is added to ``medians``."""
+    metric = summary.sites[name]
+    fresh = [value for site, value in metric.sites.items() if site not in summary.late_updates]
+    if len(fresh) >= _MIN_SITES:
+        medians[summary.round] = 2 * median(value / 2 for value in fresh)  # cannot overflow
+    for member, value in metric.sites.items():
+        late = summary.late_updates.get(member)
+        origin = summary.round if late is None else late.origin
+        if origin in medians:
+            first = next(iter(medians.values()))
+            yield member, _distance(name, metric.mode, value, medians[origin], first)
 
 
 def _distance(name: str, mode: str | None, value: float, middle: float, first: float) -> float:

@@ -1,6 +1,7 @@
 """Read the history of a series from the store."""
 
 import json
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
@@ -28,7 +29,7 @@ from gradsharding.rounds.secure import progress
 from gradsharding.rounds.state.outcome import stored_attempts
 from gradsharding.sdk.inspection.ancestry import Ancestry, AncestryReader
 from gradsharding.sdk.inspection.evaluations import EvaluationSummary, SiteMetric, StoredEvaluations
-from gradsharding.sdk.inspection.outliers import Outlier, find_outliers
+from gradsharding.sdk.inspection.outliers import Outlier, OutlierSearch
 from gradsharding.sdk.inspection.site_values import MAX_UPDATES, read_site_values
 from gradsharding.sdk.series import pointer_bucket
 from gradsharding.sdk.session.resources import Resource, read_series
@@ -343,6 +344,9 @@ class SeriesReader:
         self._rounds: dict[int, RoundSummary] = {}
         self._unread_sites: dict[int, str | None] = {}
         """The model's ETag, for each round whose members' values are still to be read."""
+        self._with_values: deque[int] = deque()
+        """The rounds that hold their members' values, oldest first."""
+        self._search = OutlierSearch()
         self._outliers: tuple[Outlier, ...] = ()
         self._newest: int | None = None
         """The last successful round that is not discarded."""
@@ -550,21 +554,33 @@ class SeriesReader:
         """Add the members' values to the new rounds."""
         unread = self._unread_sites
         found = [summary for summary in pool.map(self._with_sites, unread) if summary.sites]
-        self._rounds |= {summary.round: summary for summary in found}
+        for summary in found:
+            self._rounds[summary.round] = summary
+            self._with_values.append(summary.round)
+            self._search.add(summary)
+        while self._with_values and self._omits_values(self._with_values[0]):
+            oldest = self._with_values.popleft()
+            self._rounds[oldest] = replace(self._rounds[oldest], sites={})
         if found or current != self._current:
-            self._outliers = find_outliers(list(self._rounds.values()))
+            self._outliers = self._search.outliers(list(self._rounds.values()))
         # The record is written at the same time as the manifest, so it can appear just after it.
         newest = current - 1
         is_awaited = newest in unread and not self._rounds[newest].sites
         self._unread_sites = {newest: unread[newest]} if is_awaited else {}
 
+    def _omits_values(self, number: int) -> bool:
+        """Check whether a round is too old for its members' values to be held, and warn if so."""
+        later_rounds = self._series.first_round + len(self._rounds) - 1 - number
+        if later_rounds * len(self._rounds[number].members) <= MAX_UPDATES:
+            return False
+        self._warnings["old sites"] = (
+            f"the members' own metrics cover only the newest {MAX_UPDATES:,} updates"
+        )
+        return True
+
     def _with_sites(self, number: int) -> RoundSummary:
         summary = self._rounds[number]
-        later_rounds = self._series.first_round + len(self._rounds) - 1 - number
-        if later_rounds * len(summary.members) > MAX_UPDATES:
-            self._warnings["old sites"] = (
-                f"the members' own metrics cover only the newest {MAX_UPDATES:,} updates"
-            )
+        if self._omits_values(number):
             return summary
         etag = self._unread_sites[number]
         try:

@@ -1,7 +1,7 @@
 """Work out each member's share of a round's weight, and its total over several rounds. No I/O."""
 
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import fsum
 from sys import intern
@@ -83,23 +83,33 @@ def has_shares(members: Mapping[str, MemberShare]) -> bool:
     return any(member.share is not None for member in members.values())
 
 
-def member_totals(rounds: Sequence[Mapping[str, MemberShare]]) -> dict[str, MemberTotal]:
-    """Add up the shares of several rounds, with the largest total first."""
-    by_member: dict[str, list[MemberShare]] = defaultdict(list)
-    for members in rounds:
-        for name, member in members.items():
-            by_member[name].append(member)
-    shared_rounds = sum(map(has_shares, rounds))
-    totals = {name: _total(updates, shared_rounds) for name, updates in by_member.items()}
-    order = sorted(totals, key=lambda name: (-(totals[name].share or 0), name))
-    return {name: totals[name] for name in order}
+class MemberTotals:
+    """Adds up the shares of one round after another."""
 
+    def __init__(self) -> None:
+        self._rounds: Counter[str] = Counter()
+        self._examples: dict[str, int | None] = {}
+        self._shares: dict[str, list[float]] = defaultdict(list)
+        self._shared_rounds = 0
 
-def _total(updates: Sequence[MemberShare], shared_rounds: int) -> MemberTotal:
-    examples = [update.examples for update in updates if update.examples is not None]
-    shares = [update.share / shared_rounds for update in updates if update.share is not None]
-    return MemberTotal(
-        rounds=len(updates),
-        examples=sum(examples) if len(examples) == len(updates) else None,
-        share=fsum(shares) if shares else None,
-    )
+    def add(self, members: Mapping[str, MemberShare]) -> None:
+        """Take a round's updates."""
+        self._shared_rounds += has_shares(members)
+        for name, update in members.items():
+            self._rounds[name] += 1
+            before = self._examples.get(name, 0)
+            if before is None or update.examples is None:
+                self._examples[name] = None
+            else:
+                self._examples[name] = before + update.examples
+            if update.share is not None:
+                self._shares[name].append(update.share)
+
+    def by_member(self) -> dict[str, MemberTotal]:
+        """Return the totals, with the largest share first."""
+        shares = {name: fsum(own) / self._shared_rounds for name, own in self._shares.items()}
+        order = sorted(self._rounds, key=lambda name: (-shares.get(name, 0), name))
+        return {
+            name: MemberTotal(self._rounds[name], self._examples[name], shares.get(name))
+            for name in order
+        }

@@ -17,7 +17,7 @@ from gradsharding.sdk import (
     SeriesReport,
     SiteMetric,
 )
-from gradsharding.sdk.inspection.shares import member_totals
+from gradsharding.sdk.inspection.shares import MemberTotals
 
 
 def report(rounds, names, **fields):
@@ -37,6 +37,9 @@ def report(rounds, names, **fields):
         )
         for n in numbers
     )
+    totals = MemberTotals()
+    for _ in numbers:
+        totals.add(shares)
     return SeriesReport(
         "digits",
         "Finished",
@@ -45,7 +48,7 @@ def report(rounds, names, **fields):
         rounds,
         tuple(RoundSummary(n, "Succeeded", f"{n}/model") for n in numbers),
         members=tuple(names),
-        ancestry=Ancestry(made, totals=member_totals([shares] * rounds)),
+        ancestry=Ancestry(made, totals=totals.by_member()),
         **fields,
     )
 

@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 from support.html_page import Page
+from support.outliers import find_outliers
 
 from gradsharding.cli.ui.members import member_table, member_warnings
 from gradsharding.cli.ui.series_page import series_page
 from gradsharding.cli.ui.series_table import aligned
 from gradsharding.sdk import Participation, RoundSummary, SeriesReport
 from gradsharding.sdk.inspection.evaluations import site_metric
-from gradsharding.sdk.inspection.outliers import find_outliers
 
 SITES = ("east", "north", "west")
 

@@ -1,0 +1,10 @@
+"""Search a whole history for outliers, as a report does."""
+
+from gradsharding.sdk.inspection.outliers import OutlierSearch
+
+
+def find_outliers(rounds):
+    search = OutlierSearch()
+    for summary in rounds:
+        search.add(summary)
+    return search.outliers(rounds)
