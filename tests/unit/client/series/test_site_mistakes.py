@@ -147,7 +147,7 @@ HONEST = {
     "tiny initial values": (1e-4, lambda weights, number: weights + noise(number, 1)),
     "prices from zeros": (0, lambda weights, number: weights + noise(number, 1e8 / number)),
     "gradients": (1, lambda _weights, number: noise(10 + number, 1)),
-    "centers that have converged": (1, lambda _weights, _number: noise(1, 1)),
+    "centers that recur": (1, lambda _weights, number: noise(1 + number % 2, 1)),
     "large sums": (1, lambda _weights, number: noise(number, 1e10)),
 }
 
