@@ -6,15 +6,19 @@ import hashlib
 import json
 import os
 import random
+import re
 import shlex
 import signal
 import socket
+import ssl
 import stat
 import subprocess
 import sys
 import sysconfig
 import time
+from contextlib import ExitStack, suppress
 from importlib import metadata
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -24,6 +28,7 @@ from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store import embedded
 from gradsharding.store.credentials import static
 from gradsharding.store.embedded import EmbeddedStore, find_weed, supervisor
+from gradsharding.store.embedded.seaweedfs import Ports
 from gradsharding.store.s3.s3_bucket import S3Bucket
 
 pytestmark = pytest.mark.server
@@ -87,12 +92,73 @@ def test_store_exits_with_parent_and_keeps_credentials_and_data(tmp_path):
     store.stop()
 
 
+def ports_of(directory):
+    """Return the ports on the command line of the server that uses this directory."""
+    arguments = Path(f"/proc/{processes(directory)[0]}/cmdline").read_text()
+    return {name: int(port) for name, port in re.findall(r"-(\w+)\.port=(\d+)", arguments)}
+
+
+def chunks(directory, path):
+    """Ask the server how it stores an object, as the owner of its directory."""
+    ports = ports_of(directory)
+    addresses = [f"-{name}=127.0.0.1:{ports[name]}" for name in ("master", "filer")]
+    names = ("CA", "CLIENT_CERT", "CLIENT_KEY")
+    output = subprocess.check_output(
+        [find_weed(), "shell", *addresses],
+        input=f"fs.meta.cat /buckets/{path}",
+        env={f"WEED_GRPC_{name}": str(directory / "internal.pem") for name in names},
+        text=True,
+        timeout=60,
+    )
+    return json.JSONDecoder().raw_decode(output[output.index("{") :])[0]["chunks"]
+
+
 def chunk_sizes(directory, path):
-    """Ask the filer of the server that uses this directory how it stores an object."""
-    arguments = Path(f"/proc/{processes(directory)[0]}/cmdline").read_text().split("\0")
-    [port] = [one.partition("=")[2] for one in arguments if one.startswith("-filer.port=")]
-    entry = urllib3.request("GET", f"http://127.0.0.1:{port}/buckets/{path}?metadata=true").json()
-    return [chunk["size"] for chunk in entry["chunks"]]
+    return [int(chunk["size"]) for chunk in chunks(directory, path)]
+
+
+def speaks_grpc(port, context=None):
+    """Check whether a port answers the preface of HTTP/2 with its settings."""
+    with ExitStack() as stack, suppress(ssl.SSLError, ConnectionError):
+        connection = stack.enter_context(socket.create_connection(("127.0.0.1", port), 30))
+        if context is not None:
+            connection = stack.enter_context(context.wrap_socket(connection))
+        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        return connection.recv(9)[3:4] == b"\x04"
+    return False
+
+
+def test_no_port_gives_out_or_changes_data_without_the_keys(tmp_path):
+    body = b"a raw update " * 1000
+    tmp_path.chmod(0o755)
+    with EmbeddedStore.start(tmp_path) as store:
+        bucket = store.create_bucket("kept")
+        bucket.put("update", body)
+        ports = ports_of(tmp_path)
+        [chunk] = [chunk["fileId"] for chunk in chunks(tmp_path, "kept/update")]
+        paths = {
+            "s3": ["kept/update"],
+            "filer": ["buckets/kept/update", "buckets/kept/"],
+            "volume": [chunk],
+            "master": [f"dir/lookup?fileId={chunk}", "dir/assign", "col/delete?collection=kept"],
+        }
+        for name, port in ports.items():
+            for path, method in product(paths[name], ("GET", "PUT", "DELETE")):
+                url = f"http://127.0.0.1:{port}/{path}"
+                assert urllib3.request(method, url).status in (401, 403, 404), (name, method, path)
+
+        stranger, owner = (ssl._create_unverified_context() for _ in range(2))
+        owner.load_cert_chain(tmp_path / "internal.pem")
+        for context in (stranger, owner):
+            context.set_alpn_protocols(["h2"])
+        for name, port in ports.items():
+            answers = [speaks_grpc(port + 10_000, context) for context in (None, stranger, owner)]
+            assert answers == [False, False, True], name
+
+        sockets = Ports(**ports, s3_grpc=ports["s3"] + 10_000).sockets()
+        for file in (tmp_path / "data", tmp_path / "internal.pem", *map(Path, sockets)):
+            assert file.stat().st_mode & 0o077 == 0, file
+        assert bucket.get("update") == body
 
 
 def test_store_writes_small_chunks_and_reads_a_directory_with_larger_ones(tmp_path):

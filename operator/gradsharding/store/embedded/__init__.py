@@ -23,6 +23,7 @@ from gradsharding.store.credentials import static
 from gradsharding.store.embedded import supervisor
 from gradsharding.store.embedded.compaction import Compaction
 from gradsharding.store.embedded.durability import make_durable
+from gradsharding.store.embedded.internal_keys import new_internal_keys
 from gradsharding.store.embedded.seaweedfs import (
     DATA,
     HOST,
@@ -31,6 +32,7 @@ from gradsharding.store.embedded.seaweedfs import (
     command,
     find_weed,
     is_free,
+    shell_command,
 )
 from gradsharding.store.s3.s3_bucket import S3Bucket
 
@@ -62,12 +64,12 @@ class EmbeddedStore:
         access_key: str,
         secret_key: str,
         process: subprocess.Popen[bytes],
-        master: str = "",
+        compaction: Compaction,
     ) -> None:
         self.endpoint = endpoint
         self.access_key = access_key
         self.secret_key = secret_key
-        self.compaction = Compaction(master)
+        self.compaction = compaction
         self.started_at = time.time()
         self._process = process
         # A bucket with 40 GB in it takes more than ten seconds to remove.
@@ -149,15 +151,17 @@ class EmbeddedStore:
             ports = choose_ports(port)
             if durable:
                 make_durable(directory / DATA)
+            environment = environment | new_internal_keys(directory)
             process = subprocess.Popen(  # noqa: S603
                 [sys.executable, "-I", supervisor.__file__, ":".join(ports.sockets()), *command(weed, directory, ports)],
                 stdin=subprocess.PIPE, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
                 cwd=directory,
+                umask=0o077,  # for its files, and its sockets in /tmp
                 pass_fds=(lock.fileno(),),  # keeps the lock for as long as the server runs
                 env=environment | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "2"},
             )  # fmt: skip
-        master = f"http://{HOST}:{ports.master}"
-        store = cls(f"http://{HOST}:{ports.s3}", *keys, process, master)
+        compaction = Compaction(process, shell_command(weed, ports), environment)
+        store = cls(f"http://{HOST}:{ports.s3}", *keys, process, compaction)
         try:
             store._wait_until_ready(log, deadline)
         except BaseException:

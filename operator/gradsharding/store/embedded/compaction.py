@@ -7,12 +7,14 @@ start either finishes that replacement or discards the copy.
 """
 
 import logging
+import subprocess
+import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
-import urllib3
-from urllib3.exceptions import HTTPError
+from gradsharding.store.embedded import supervisor
 
 _log = logging.getLogger(__name__)
 
@@ -27,13 +29,18 @@ _DELETION_SECONDS = 1.5
 """The server passes deletions on to its volumes in batches, a little over a second apart."""
 
 _TIMEOUT_SECONDS = 300.0
+_POLL_SECONDS = 0.1
 
 
 class Compaction:
-    """Compacts the store whose master has this URL. A failure costs only space, so it is logged."""
+    """Compacts a store through its ``shell``. A failure costs only space, so it is logged."""
 
-    def __init__(self, master: str) -> None:
-        self._master = master
+    def __init__(
+        self, server: subprocess.Popen[bytes], shell: Sequence[str], environment: Mapping[str, str]
+    ) -> None:
+        self._server = server
+        self._shell = shell
+        self._environment = environment
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -66,12 +73,21 @@ class Compaction:
                 self._compact(_BUSY_SHARE)
 
     def _compact(self, deleted_share: float) -> None:
-        url = f"{self._master}/vol/vacuum?garbageThreshold={deleted_share}"
-        try:
-            with urllib3.PoolManager(retries=False, timeout=_TIMEOUT_SECONDS) as pool:
-                status = pool.request("GET", url).status
-        except HTTPError as error:
-            _log.info("the embedded store was not compacted: %s", error)
-            return
-        if status != 200:
-            _log.warning("the embedded store was not compacted: HTTP %d", status)
+        script = f"lock; volume.vacuum -garbageThreshold={deleted_share}; unlock"
+        piped = ["/bin/sh", "-c", 'echo "$0" | "$@"', script, *self._shell]
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        # The shell would wait forever for a server that has exited, so it needs the supervisor too.
+        with subprocess.Popen(  # noqa: S603
+            [sys.executable, "-I", supervisor.__file__, "", *piped],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env=self._environment,
+            start_new_session=True,
+        ) as shell:
+            while self._server.poll() is None and time.monotonic() < deadline:
+                with suppress(subprocess.TimeoutExpired):
+                    shell.wait(_POLL_SECONDS)
+                    break
+        if shell.returncode:
+            _log.info("the embedded store was not compacted")

@@ -119,8 +119,11 @@ def command(weed: Path, directory: Path, ports: Ports) -> list[str]:
     for old in data.glob("m[0-9]*"):
         shutil.rmtree(old)
     data.mkdir(exist_ok=True)
+    data.chmod(0o700)  # the user may have chosen a directory that others can read
     return [
         str(weed), "-logtostderr=true", "server", f"-dir={data.name}", f"-ip={HOST}", f"-ip.bind={HOST}",
+        # The master and the filer would delete objects for anyone. S3 reaches them through gRPC.
+        "-disableHttp", "-filer.disableHttp",
         f"-master.port={ports.master}", "-master.telemetry=false", "-master.volumePreallocate=false",
         f"-master.volumeSizeLimitMB={_VOLUME_MB}",
         # Without an election, the master is ready for the volume server's first heartbeat. The next
@@ -131,6 +134,11 @@ def command(weed: Path, directory: Path, ports: Ports) -> list[str]:
         "-s3", f"-s3.port={ports.s3}", f"-s3.port.grpc={ports.s3_grpc}", f"-s3.config={directory / 's3.json'}",
         "-s3.autoCreateBucket=false", "-s3.port.iceberg=0", "-s3.port.lance=0",
     ]  # fmt: skip
+
+
+def shell_command(weed: Path, ports: Ports) -> list[str]:
+    """Build the command of an administrator's shell, which reads its script from standard input."""
+    return [str(weed), "shell", f"-master={HOST}:{ports.master}", f"-filer={HOST}:{ports.filer}"]
 
 
 def choose_ports(s3: int | None, sockets: Path = _SOCKETS) -> Ports:
