@@ -9,6 +9,7 @@ import yaml
 from support.round_kit import manifest
 from support.series_kit import series
 
+from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import load_round, parse_round
 from gradsharding.errors import ResourceError, StoreRefused
@@ -199,3 +200,61 @@ def test_secret_supplies_noise_and_certificates(monkeypatch):
     assert (secret_for(spec), certificates(spec)) == (PASSWORD.encode(), "PEM")
     monkeypatch.setenv(VARIABLE, "x" * 32)
     assert secret_for(spec) == b"x" * 32
+
+
+def nested_aliases():
+    levels = (f"a{n}: &a{n} [{f'*a{n - 1},' * 9}]\n" for n in range(1, 12))
+    return f"kind: ConfigMap\na0: &a0 x\n{''.join(levels)}"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"kind: AggregationSeries\na: &a {'x' * 100_000}\nb: [{'*a,' * 40_000}]",
+        f"kind: List\nitems: [&a {{kind: Secret, data: {'x' * 100_000}}}, {'*a,' * 40_000}]",
+        f"&a {{kind: List, items: [{'*a,' * 40_000}]}}",
+        nested_aliases(),
+    ],
+    ids=["text", "secret", "itself", "nested"],
+)
+def test_aliases_that_expand_too_far_are_rejected(text):
+    with pytest.raises(ResourceError, match=r"^a.yaml, line \d+.*aliases.*1048576"):
+        load_series(text, "a.yaml")
+
+
+def test_certificate_may_be_repeated_by_aliases():
+    other = f"kind: ConfigMap\ndata: {{a: &ca {'x' * 128_000}, b: *ca, c: *ca}}\n"
+    assert load_round(f"{other}---\n{yaml.safe_dump(ROUND)}", "a.yaml") == parse_round(ROUND)
+
+
+def test_secret_with_many_keys_is_read_in_one_pass():
+    class Counted(dict):
+        reads = 0
+
+        def items(self):
+            self.reads += 1
+            return super().items()
+
+    keys = Counted({f"k{number}": "x" for number in range(25_000)})
+    found = resource_in_mapping(as_list(secret() | {"stringData": keys}, ROUND))
+    assert (found.secrets.get("store", "k24999"), keys.reads) == ("x", 1)
+
+
+@pytest.mark.parametrize("folder", ["UDEADBEEF", "U00110000"])
+def test_windows_path_with_an_invalid_escape_is_located(folder):
+    with pytest.raises(ResourceError, match=r"^a.yaml, line 2, column 4: .*single quotes"):
+        load_round(f'kind: A\na: "C:\\{folder}"', "a.yaml")
+    assert resource_in_yaml(f"a: 'C:\\{folder}'", "a.yaml").document == {"a": f"C:\\{folder}"}
+
+
+@pytest.mark.parametrize(
+    ("body", "pattern"),
+    [
+        ("kind: Ä".encode("latin-1"), "not UTF-8"),
+        ("kind: A\nb: \x01".encode("utf-16"), r"line 2, column 4.*U\+0001"),
+    ],
+)
+def test_undecodable_file_is_rejected(tmp_path, body, pattern):
+    (tmp_path / "a.yaml").write_bytes(body)
+    with pytest.raises(ResourceError, match=pattern):
+        read_resource(tmp_path / "a.yaml")

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from gradsharding.api.fields import describe_value
-from gradsharding.api.files.resource_yaml import YamlFile, field_names, field_of, position_of
+from gradsharding.api.files.resource_yaml import YamlFile, field_of, fields_of, position_of
 from gradsharding.api.members import normalize_members
 from gradsharding.api.secrets import FileSecrets, SecretValue
 from gradsharding.errors import ResourceError
@@ -91,9 +91,9 @@ def _secrets(objects: Sequence[object], namespace: str) -> FileSecrets:
         is_visible = not namespace or own in ("", namespace)
         if _text(resource, "kind") == "Secret" and name and is_visible:
             found[name] = {
-                key: SecretValue(field_of(field_of(resource, section), key), section == "data")
+                key: SecretValue(value, section == "data")
                 for section in ("data", "stringData")  # Kubernetes prefers stringData
-                for key in field_names(field_of(resource, section))
+                for key, value in fields_of(field_of(resource, section)).items()
             }
     return FileSecrets(found)
 

@@ -19,6 +19,8 @@ from gradsharding.reason import WarningCode
 
 MAX_CHARACTERS = 256 * 1024
 """Leaves room for a Secret with a CA bundle next to the resource."""
+MAX_EXPANDED = 4 * MAX_CHARACTERS
+"""The limit if each alias is replaced by what it stands for."""
 MAX_DEPTH = 20
 _MAX_OTHER_DEPTH = 100
 """The limit for objects that are not used, such as a CRD."""
@@ -27,6 +29,20 @@ _NULL = "tag:yaml.org,2002:null"
 _INT = "tag:yaml.org,2002:int"
 # A single digit means the same in both bases, and no field accepts a number beyond 64 bits.
 _OCTAL = re.compile(r"(?P<sign>[-+]?)0+(?P<digits>[1-7][0-7]{1,21})")
+
+
+class _Decoder(yaml.reader.Reader):
+    def check_printable(self, data: str) -> None:
+        """Leave this to the parser, whose error gets a line and a column."""
+
+
+def decoded(body: bytes, where: str) -> str:
+    """Decode a file as YAML does, which includes PowerShell's UTF-16. Raises ResourceError."""
+    try:
+        text: str = _Decoder(body).buffer
+    except yaml.reader.ReaderError:
+        raise ResourceError(f"{where} is not UTF-8 text") from None
+    return text.removeprefix("\ufeff").removesuffix("\0")
 
 
 class YamlFile:
@@ -112,25 +128,27 @@ class YamlFile:
 
 
 def field_of(mapping: object, name: str) -> object:
-    """Read a field of a mapping or mapping node, or return None.
+    """Read a field of a mapping or mapping node, or return None."""
+    return fields_of(mapping).get(name)
+
+
+def fields_of(mapping: object) -> dict[str, object]:
+    """Read the fields with string keys. Anything but a mapping or mapping node has none.
 
     From a node, a scalar is returned as written, and a sequence as a list of nodes.
     """
-    if isinstance(mapping, Mapping):
-        return mapping.get(name)
-    if not isinstance(mapping, yaml.MappingNode):
-        return None
-    found = next((value for key, value in reversed(mapping.value) if key.value == name), None)
-    if found is None or found.tag == _NULL:
-        return None
-    return found if isinstance(found, yaml.MappingNode) else found.value
-
-
-def field_names(mapping: object) -> list[str]:
-    """List the string keys of a mapping or mapping node. Anything else has none."""
     if isinstance(mapping, yaml.MappingNode):
-        return [key.value for key, _ in mapping.value if isinstance(key.value, str)]
-    return [key for key in mapping if isinstance(key, str)] if isinstance(mapping, Mapping) else []
+        pairs = mapping.value
+        return {key.value: _value(node) for key, node in pairs if isinstance(key.value, str)}
+    if isinstance(mapping, Mapping):
+        return {key: value for key, value in mapping.items() if isinstance(key, str)}
+    return {}
+
+
+def _value(node: yaml.Node) -> object:
+    if node.tag == _NULL:
+        return None
+    return node if isinstance(node, yaml.MappingNode) else node.value
 
 
 def position_of(node: object) -> str:
@@ -167,6 +185,44 @@ def _code(error: yaml.reader.ReaderError) -> str:
     return f"U+{character if isinstance(character, int) else ord(character):04X}"
 
 
+def _bounded_events(text: str) -> Iterator[yaml.Event]:
+    """Parse the text, but stop if its aliases stand for too much. Raises MarkedYAMLError."""
+    expanded = 0
+    sizes: dict[str | None, int] = {}
+    unclosed: list[tuple[str | None, int]] = []
+    """The anchor of each enclosing collection, and the size before it."""
+    for event in yaml.parse(text, _Scanner):
+        if isinstance(event, yaml.ScalarEvent):
+            sizes[event.anchor] = len(event.value) + 1
+            expanded += sizes[event.anchor]
+        elif isinstance(event, yaml.CollectionStartEvent):
+            sizes[event.anchor] = len(text)  # it may contain itself
+            unclosed.append((event.anchor, expanded))
+            expanded += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, before = unclosed.pop()
+            sizes[anchor] = expanded - before
+        elif isinstance(event, yaml.AliasEvent):
+            expanded += sizes.get(event.anchor, 0)
+        if expanded > MAX_EXPANDED:
+            raise yaml.MarkedYAMLError(
+                problem=f"aliases expand the file beyond {MAX_EXPANDED} characters: remove some",
+                problem_mark=event.start_mark,
+            )
+        yield event
+
+
+class _Scanner(yaml.SafeLoader):
+    def fetch_double(self) -> None:
+        start = self.get_mark()
+        try:
+            super().fetch_double()
+        except (ValueError, OverflowError):  # PyYAML passes any eight hex digits to chr
+            raise ScannerError(
+                problem="invalid \\U escape: put the value in single quotes", problem_mark=start
+            ) from None
+
+
 def _unsupported(text: str) -> list[tuple[int, yaml.MarkedYAMLError]]:
     """Locate unsupported YAML in the event stream, without recursion or building objects."""
     found: list[tuple[int, yaml.MarkedYAMLError]] = []
@@ -179,7 +235,7 @@ def _unsupported(text: str) -> list[tuple[int, yaml.MarkedYAMLError]]:
         found.append((event.start_mark.index, error))
         return error
 
-    for event in yaml.parse(text, yaml.SafeLoader):
+    for event in _bounded_events(text):
         if isinstance(event, yaml.DocumentStartEvent):
             anchors.clear()
         if isinstance(event, yaml.CollectionStartEvent):
@@ -233,7 +289,7 @@ class _PlainLoader(yaml.SafeLoader):
             found = super().construct_object(node, deep)
             # Match kubectl's conversion to JSON: 1e3 and 1000.0 both become 1000.
             return int(found) if isinstance(found, float) and found.is_integer() else found
-        except ValueError:  # a malformed number such as 0x_, or one with more than 4300 digits
+        except (ValueError, OverflowError):  # such as 0x_, or a number of 5,000 digits
             raise ConstructorError(
                 problem="invalid number: quote it if it is a string", problem_mark=node.start_mark
             ) from None

@@ -220,6 +220,10 @@ def _module_folders(folder: Path) -> set[str]:
         return {module["path"].partition("/")[0] for module in modules}
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return set()
+    except RecursionError:
+        raise UpdateError(
+            f"{folder / 'modules.json'} is nested too deeply: save the model again"
+        ) from None
 
 
 def _no_model(folder: Path, names: Sequence[str], nested: dict[str, list[str]]) -> UpdateError:

@@ -1,5 +1,6 @@
 """Convert an ``.npz`` archive to safetensors in bounded memory, without pickle."""
 
+import io
 import math
 import shutil
 import tempfile
@@ -19,6 +20,7 @@ from gradsharding.model_files.mapped import map_or_read
 from gradsharding.model_files.writing import TensorToWrite, write_update
 
 _CHUNK_BYTES = 4 << 20
+_MAX_HEADER_BYTES = 16 << 10
 
 
 def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
@@ -70,9 +72,17 @@ def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) ->
 
 def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
     """Return the shape, whether the order is Fortran's, and the dtype. Raises ValueError."""
-    if np.lib.format.read_magic(file) == (1, 0):
-        return np.lib.format.read_array_header_1_0(file)
-    return np.lib.format.read_array_header_2_0(file)
+    # NumPy reads as many bytes as a header declares, before it applies its own limit.
+    front = io.BytesIO(file.read(_MAX_HEADER_BYTES))
+    try:
+        if np.lib.format.read_magic(front) == (1, 0):
+            header = np.lib.format.read_array_header_1_0(front)
+        else:
+            header = np.lib.format.read_array_header_2_0(front)
+    except Exception:  # noqa: BLE001 - NumPy evaluates the header, and passes on any error
+        raise ValueError("the header of an array is damaged or too long") from None
+    file.seek(front.tell())
+    return header
 
 
 def _chunks(
