@@ -66,6 +66,12 @@ class LocalFolder:
         """Whether any values are stored."""
         return self._kept.exists() or self._unconfirmed.exists()
 
+    @property
+    def has_noted_update(self) -> bool:
+        """Whether an update has values that are yet to be stored."""
+        training = self.training()
+        return training is not None and training.update is not None
+
     def training(self) -> Training | None:
         """Read the record. Returns None if it is missing or damaged."""
         try:

@@ -63,12 +63,14 @@ class _Excluded(NamedTuple):
 
 
 class LocalTensors:
-    """The excluded tensors of one ``join``. Without ``keeps``, it only warns about losing them.
+    """The excluded tensors of one ``join``, which it keeps once a trainer's values would be lost.
+
+    A secure site only warns then, because such state between rounds needs its consent.
 
     Args:
         workspace: The working directory.
         on_event: Receives warnings.
-        keeps: Whether ``--keep-local`` was given.
+        keeps: Whether ``--keep-local`` was given, which keeps them from the start.
         is_secure: Whether the site has pinned a roster.
         state_dict: The value of ``--state-dict``.
         initial_values: In a trial, the file with the first values. The site starts from them in any
@@ -108,6 +110,8 @@ class LocalTensors:
         self._leave_other_series(pointer)
         if resets or self._repeats_secure_round(pointer):
             folder.discard_unconfirmed()
+        if not self._is_secure and (folder.has_values or folder.has_noted_update):
+            self._keeps = True
         if self._keeps:
             self._store()  # after a crash, or if the flag is new
         elif folder.has_values:
@@ -154,10 +158,10 @@ class LocalTensors:
     def take_update(self, pointer: Pointer, update: Path) -> None:
         """Store the values of the noted update, or warn that they are lost. Raises UpdateError."""
         rules = pointer.validation or Validation()
+        if not self._keeps and (rules.include or rules.exclude):
+            self._prevent_loss(pointer, rules, update)
         if self._keeps:
             self._store()
-        elif not self._has_warned and (rules.include or rules.exclude):
-            self._warn_of_loss(pointer, rules, update)
 
     def check_upload(self, header: UpdateHeader) -> tuple[()]:
         """Raise UpdateError if an upload has a local tensor, as after a change of the patterns."""
@@ -301,7 +305,8 @@ class LocalTensors:
         given = self._model_tensors() | self._folder.values()
         return [name for name, tensor in tensors.items() if _has_diverged(tensor, given.get(name))]
 
-    def _warn_of_loss(self, pointer: Pointer, rules: Validation, update: Path) -> None:
+    def _prevent_loss(self, pointer: Pointer, rules: Validation, update: Path) -> None:
+        """Start keeping values that the next model would not have, or warn if that is impossible."""
         with self._excluded(update, TensorPatterns(rules.include, rules.exclude)) as found:
             if found is None:
                 return
@@ -313,13 +318,18 @@ class LocalTensors:
                 for name, tensor in found.tensors.items()
                 if not is_unchanged(tensor, initial.get(name), is_delta=are_deltas)
             ]
+        if not lost or are_deltas:
+            self._folder.forget_update()
         if not lost:
+            return
+        if not are_deltas and not self._is_secure:
+            self._keeps = True
             return
         fate = "have their initial values" if rules.has_base else "lack them"
         # The next round may open at once, and its training deletes this update.
-        advice = "To keep the values that it trains from now on, restart join with --keep-local"
+        advice = "A secure site keeps them only if it consents: restart join with --keep-local"
         if are_deltas:
-            advice = f"{_NEEDS_WEIGHTS}, so the trainer must save and restore them"
+            advice = "join cannot keep them from deltas, so the trainer must save and restore them"
         self._warn_once(
             f"the trainer's values of {listed(sorted(lost))} will be lost: the series does not "
             f"aggregate these tensors, so later models {fate}. {advice}"

@@ -130,7 +130,7 @@ class Preflight:
         self._check_disk(least, usual)
 
     def _stored_local(self, tensors: Sequence[TensorKind] | None) -> LocalBytes:
-        values = LocalFolder(self._workspace.folder).values() if self._keeps_local else {}
+        values = LocalFolder(self._workspace.folder).values()
         kept = sum(tensor.bytes for tensor in values.values())
         if tensors is None:
             return LocalBytes(kept)

@@ -176,30 +176,60 @@ def test_local_values_reach_each_round_and_the_final_model(start, capsys, kind, 
     np.testing.assert_equal(models_in(series.directory)["b"], head(3))
 
 
-@pytest.mark.parametrize("kind", ["plain", "compressed"])
-def test_without_flag_join_warns_once(start, capsys, kind):
+@pytest.mark.parametrize("kind", KINDS)
+def test_values_are_kept_without_the_flag_also_across_a_restart(start, capsys, kind):
     series = start(kind)
+    series.join(until=3, keeps_local=False)
     series.join(keeps_local=False)
-    [warning] = warnings_in(capsys)
-    assert "'b'" in warning
-    initial = None if kind == "plain" else initial_tensors()["b"]
-    np.testing.assert_equal(series.seen(2).get("b"), initial)
+    heads = [series.seen(2)["b"], series.seen(3)["b"], models_in(series.directory)["b"]]
+    np.testing.assert_equal(heads, [head(1), head(2), head(3)])
+    for number in (1, 2, 3):
+        assert "b" not in safetensors.numpy.load(series.bucket.get(update_key(number)))
+    assert "warning" not in capsys.readouterr().err
 
 
-def test_frozen_tensor_that_the_model_keeps_is_no_loss(start, capsys):
+def test_frozen_tensor_is_copied_only_once_it_has_changed(start, capsys):
     series = start("compressed")
     series.prepare(1, b=initial_tensors()["b"].astype(np.float16))
     series.join(until=2, keeps_local=False)
+    assert not LocalFolder(series.directory).has_values
+    series.join(keeps_local=False)
+    np.testing.assert_equal(series.seen(2)["b"], initial_tensors()["b"], strict=True)
+    np.testing.assert_equal(series.seen(3)["b"], head(2))
     assert warnings_in(capsys) == []
-    series.join(until=3, keeps_local=False)
-    assert len(warnings_in(capsys)) == 1
 
 
-def test_restart_with_flag_rescues_the_last_update(start):
+def test_first_values_survive_a_failure_while_they_are_stored(start):
     series = start()
-    series.join(until=2, keeps_local=False)
-    series.join(until=3)
+    obstacle = series.directory / LOCAL / "tensors.safetensors.partial"
+    command = ["sh", "-ec", f"mkdir -p {obstacle}; {TRAINER}", str(series.folder)]
+    with pytest.raises(IsADirectoryError):
+        series.join(keeps_local=False, trainer=CommandTrainer("t", command))
+    obstacle.rmdir()
+    series.skip_first_round()
+    series.join(until=3, keeps_local=False)
     np.testing.assert_equal(series.seen(2)["b"], head(1))
+
+
+def test_trainer_of_deltas_is_warned_once_without_the_flag(start, capsys):
+    series = start("compressed")
+    for number in (1, 2, 3):
+        series.prepare(number, {"gradsharding.content": "Deltas"}, b=head(number))
+    series.join(keeps_local=False)
+    assert capsys.readouterr().err.count("must save and restore") == 1
+    assert not LocalFolder(series.directory).has_values
+
+
+def test_secure_site_keeps_values_only_with_the_flag(start, capsys):
+    series = start()
+    series.join(until=3, keeps_local=False, is_secure=True)
+    [warning] = warnings_in(capsys)
+    assert "'b'" in warning
+    assert "b" not in series.seen(2)
+    assert not LocalFolder(series.directory).has_values
+
+    series.join(is_secure=True)
+    np.testing.assert_equal(series.seen(3)["b"], head(2))
 
 
 def test_initial_values_outlast_a_missed_first_round(start, capsys):
@@ -229,10 +259,10 @@ def test_secure_site_never_keeps_the_values_of_a_model(start):
     assert not LocalFolder(series.directory).has_values
 
 
-def test_run_without_flag_leaves_kept_values_alone(start, capsys):
+def test_secure_run_without_flag_leaves_kept_values_alone(start, capsys):
     series = start()
     series.join(until=2)
-    series.join(until=3, keeps_local=False)
+    series.join(until=3, keeps_local=False, is_secure=True)
     [warning] = warnings_in(capsys)
     assert LOCAL in warning
     series.join()
@@ -371,9 +401,8 @@ def test_disk_check_counts_local_tensors(start, monkeypatch):
     options = {"num_examples": 1, "weighted": True, "state_dict": None, "checks_sizes": True}
     with series.client() as site:
         pointer = site.poll()
-        Preflight(site, workspace, "a", **options).check_model(pointer)
         with pytest.raises(DiskFull):
-            Preflight(site, workspace, "a", **options, keeps_local=True).check_model(pointer)
+            Preflight(site, workspace, "a", **options).check_model(pointer)
         usage.free = 3 * size
         Preflight(site, workspace, "a", **options, keeps_local=True).check_model(pointer)
 

@@ -173,8 +173,8 @@ def join(
         bool,
         typer.Option(
             "--keep-local",
-            help="Carry the trainer's values of the tensors that the series excludes into each "
-            "round's model and the final one.",
+            help="In a secure series too, carry the trainer's values of the tensors that the series "
+            "excludes into each round's model and the final one.",
         ),
     ] = False,
     shard_size: ShardSize = None,
