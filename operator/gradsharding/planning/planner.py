@@ -275,9 +275,8 @@ def shard_count(plan: Plan, spec: RoundSpec, tuning: Tuning = DEFAULT) -> int:
     platform = declared(function.platform).capabilities
     if function.shards or not platform.requests_cost:
         return function.shards or function.max_concurrency
-    # Counting on a second buffer, files or kernels would change the plans of existing rounds.
-    plain = replace(tuning, assumes_second_buffer=False, allows_files=False, is_cautious=True)
-    work = workload(plan, function.timeout_seconds, plain)
+    # The plan may have no sizing yet, so only the search can tell whether it needs files.
+    work = replace(workload(plan, function.timeout_seconds, tuning), tuning=tuning)
     rates = aws_rates(platform, FOR_SHARD_COUNTS)
     return soonest_shards(work, function.memory_mib, function.max_concurrency, rates)
 

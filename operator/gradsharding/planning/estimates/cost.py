@@ -318,7 +318,7 @@ def _with_second_buffer(
     work: Work, sizing: memory.Sizing, memory_mib: int, shards: int
 ) -> memory.Sizing:
     tasks = work.tasks
-    if tasks is None or not (work.tuning.assumes_second_buffer and tasks.wants_second_buffer):
+    if tasks is None or not tasks.wants_second_buffer:
         return sizing
     task_bytes = tasks.at_most(shards, work.tuning).memory_bytes
     return tasks.with_second_buffer(sizing, task_bytes, memory_mib)

@@ -49,5 +49,5 @@ and distances are the exception: their times are fixed in ``sizing/cheapest.py``
 FOR_SHARD_COUNTS = CpuTimes(
     CPU_TO_READ, CPU_TO_WRITE, decode={}, quantize={}, hashes_while_sending=False
 )
-"""The coefficients from which the planner chooses a shard count. They describe the reducer of
-0.6.0 on a faster processor. Do not calibrate them again: that would change existing rounds' plans."""
+"""The coefficients from which the planner chooses a shard count. They describe a faster processor.
+With ``XEON``, it would choose more shards for many rounds, and so raise their price."""

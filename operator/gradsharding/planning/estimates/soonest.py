@@ -6,6 +6,7 @@ only decides between counts that are about equally fast.
 
 from gradsharding.errors import RoundFailed
 from gradsharding.planning.estimates.cost import Rates, Work, effort
+from gradsharding.planning.sizing.memory import Sizing
 
 TOLERANCE = 1.03
 """Fewer shards are preferred if they take at most this multiple of the shortest time."""
@@ -28,12 +29,16 @@ def soonest_shards(work: Work, memory_mib: int, limit: int, rates: Rates) -> int
     chosen = limit
     candidate = limit
     shortest = float("inf")
+    widest = None
     # Time falls with more shards until their own overhead outweighs the gain. The search starts at
     # the limit, because most rounds never reach that point.
     while candidate:
         try:
             found = effort(work, memory_mib, candidate, limit, rates)
         except RoundFailed:  # only the smaller tasks of more shards fit
+            break
+        widest = widest or found.sizing
+        if _needs(found.sizing) != _needs(widest):
             break
         shortest = min(shortest, found.seconds)
         if found.seconds > shortest * TOLERANCE or _has_large_tasks(work, candidate):
@@ -42,6 +47,11 @@ def soonest_shards(work: Work, memory_mib: int, limit: int, rates: Rates) -> int
         # A small model has fewer parts than the limit allows shards.
         candidate = found.shards - max(1, int(found.shards * STEP))
     return chosen
+
+
+def _needs(sizing: Sizing) -> tuple[bool, bool]:
+    """Return what a function may lack. Saving shards must not make a round depend on it."""
+    return sizing.has_parts_in_files, sizing.assumes_kernels
 
 
 def _has_large_tasks(work: Work, shards: int) -> bool:

@@ -207,8 +207,8 @@ class Tasks:
     ) -> memory.Sizing:
         """Choose the sizing for ``shards`` functions. Raises RoundFailed with a suggested fix.
 
-        A cautious assumption is dropped only if it would refuse the round. Dropping it always
-        would change the plans of existing rounds.
+        A cautious assumption is dropped only if it would refuse the round, because it leaves a
+        margin. For example, a reducer may lack the native kernels.
         """
         limits = (memory_mib, shards, timeout_seconds, tuning, platform)
         if tuning.is_cautious or self._less_cautious is None:

@@ -30,9 +30,6 @@ class Tuning:
     is_on_aws: bool = False
     """Whether sites upload to AWS S3 itself, in fewer parts. Only estimates use it."""
 
-    assumes_second_buffer: bool = True
-    """Whether estimates count on a second part buffer where it fits, as reducers have from 0.8.0."""
-
     allows_files: bool = True
     """Whether parts that exceed a function's memory may go to temporary files."""
 

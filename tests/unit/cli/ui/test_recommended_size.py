@@ -132,14 +132,6 @@ def test_plan_shows_the_disk_space_and_the_memory_that_avoids_it(bucket, plan, p
     assert "disk_mib" not in plan(int1_series(enough), "--estimate")["function"]
 
 
-def test_second_buffer_shortens_the_estimate(bucket, plan, wired):
-    put_model(bucket)
-    with_two = plan(int1_series(1769), "--estimate")["estimate"]
-    wired["tuning"] = replace(DEFAULT, assumes_second_buffer=False)
-    with_one = plan(int1_series(1769), "--estimate")["estimate"]
-    assert with_two["seconds"] < with_one["seconds"]
-
-
 def test_estimate_counts_fewer_parts_if_sites_upload_to_aws(bucket):
     put_model(bucket, f"{PREFIX}a.safetensors", size=500 << 20)
 
