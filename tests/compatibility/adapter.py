@@ -264,3 +264,16 @@ def is_sit_out_notice(body):
     from gradsharding.documents.sit_out import is_notice
 
     return is_notice(body)
+
+
+def status_notices():
+    """Return the content of the notice for each state."""
+    from gradsharding.documents.status_notice import SiteState
+
+    return {state.value: state.body.decode() for state in SiteState}
+
+
+def state_in_notice(body):
+    from gradsharding.documents.status_notice import STATE_OF_SIZE
+
+    return STATE_OF_SIZE[len(body)]

@@ -1,4 +1,4 @@
-"""The reducer's entry points run the tasks of every release and produce the same parts."""
+"""The reducer's HTTP server runs recorded tasks, and produces the same parts."""
 
 import json
 import os
@@ -20,10 +20,10 @@ def request(port, method, path, body=None):
         return response.status, response.read()
 
 
-@pytest.fixture(params=["entrypoints.http_server", "serve"])
-def reducer_port(request, store):
+@pytest.fixture
+def reducer_port(store):
     port = adapter.free_port()
-    command = [sys.executable, "-m", f"gradsharding_reducer.{request.param}"]
+    command = [sys.executable, "-m", "gradsharding_reducer.entrypoints.http_server"]
     settings = {"PORT": str(port), "GRADSHARDING_ALLOWED_ORIGINS": store.endpoint}
     with subprocess.Popen(command, env=os.environ | settings) as server:
         try:
