@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0  # the upgrade test exports earlier releases
+          fetch-depth: 0  # the upgrade test exports the last release
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
@@ -155,7 +155,6 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0  # one test runs the reducer of an earlier release
       - uses: actions/setup-python@v7
         with:
           python-version: "3.11"

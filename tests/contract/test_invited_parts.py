@@ -1,4 +1,4 @@
-"""Sites of every release upload in parts through presigned URLs, and survive a restart."""
+"""Sites of this release and the last upload in parts through presigned URLs, and survive a restart."""
 
 import json
 import subprocess
@@ -48,12 +48,12 @@ print(json.dumps([resumed.bytes - resumed.bytes_sent, resumed.etag[-2:], south.e
 """
 
 
-@pytest.mark.parametrize("release", ["46e23b21", soak("db02e346"), soak("current")])
+@pytest.mark.parametrize("release", ["last", soak("current")])
 def test_invited_sites_upload_in_parts(desk, tmp_path_factory, release):
     source = ROOT
     if release != "current":
         folder = tmp_path_factory.mktemp("release")
-        source = export(folder, "operator", "reducer_image", release=release)
+        source = export(folder, "operator", "reducer_image")
     initial = {"w": np.zeros(12 << 20, np.float32)}
     desk.bucket.put(MODEL.format(round=0), safetensors.numpy.save(initial))
     runner = CliRunner(desk, {})

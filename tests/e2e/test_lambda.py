@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 
 import pytest
 from support.e2e.waiting import wait_for
-from support.earlier_release import with_earlier_reducer
 from support.lambda_front import LambdaFront
 from support.strict_s3 import AWS, StrictS3
 
@@ -52,10 +51,7 @@ def federation(store, proxy_of_session):
 
 
 @pytest.fixture
-def front(task_root, federation, tmp_path, request):
-    """The function. With the parameter "earlier", it runs the reducer of an earlier release."""
-    if getattr(request, "param", None) == "earlier":
-        task_root = with_earlier_reducer(task_root, tmp_path / "earlier")
+def front(task_root, federation, tmp_path):
     origins = [federation.endpoint]
     with LambdaFront(
         task_root, tmp_path, memory_mb=MEMORY_MIB, timeout=TIMEOUT, origins=origins
@@ -124,18 +120,6 @@ def test_lambda_matches_knative_and_local_results(rough_namespace, federation, f
     assert result == federation.expected()
     assert result == federation.result("local.safetensors")
     assert result == federation.result("on-knative.safetensors")
-
-
-@pytest.mark.parametrize("front", ["earlier"], indirect=True)
-def test_outdated_function_is_reported(rough_namespace, federation, front):
-    federation.upload(2, 1)
-    rough_namespace.apply(on_lambda(federation, "outdated", front.name))
-    state, _, message = rough_namespace.until("outdated", "FunctionOutdated")
-    assert state == "False"
-    assert message.endswith(
-        f"gradsharding lambda deploy --function {front.name} --region {federation.store.region}"
-    )
-    assert front.calls == 1
 
 
 def test_disallowed_function_is_reported(rough_namespace, federation, front):

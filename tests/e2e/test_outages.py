@@ -1,6 +1,6 @@
 """A series from ``init`` meets an outage in every round, and nobody restarts anything.
 
-The sites are ``join`` processes, and north runs release 14a216d6.
+The sites are ``join`` processes, and north runs the last release.
 """
 
 import os
@@ -18,7 +18,7 @@ from support.e2e.operator_process import CLI
 from support.e2e.outages import DOCUMENT_BYTES, Outages
 from support.e2e.training import POINTER, model_key
 from support.e2e.waiting import wait_for
-from support.earlier_release import export
+from support.earlier_release import LAST_VERSION, export
 from support.member_scenario import PATIENCE, START, STEPS, Site
 
 from gradsharding.api.pointer import Pointer
@@ -141,12 +141,12 @@ class Study:
 def start_from_release(site, release):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", guarded_path(release / "operator", release / "reducer_image"))
-        assert "0.7.0" in subprocess.check_output([*CLI, "--version"], text=True)
+        assert LAST_VERSION in subprocess.check_output([*CLI, "--version"], text=True)
         site.start()
 
 
 def fill_store_for_sites(study, outages, number):
-    study.deliver(number, "north")  # its release exits when the store is full
+    study.deliver(number, "north")
     with outages.fill_store():
         study.release(number)
         for name in ("south", "west"):
@@ -186,7 +186,7 @@ OUTAGES = (fill_store_for_sites, fill_store_for_functions, cut_functions, cut_si
 
 @pytest.mark.usefixtures("operator")
 def test_outages_cost_no_round_and_change_no_bit(namespace, store, proxy, tmp_path):
-    release = export(tmp_path / "release", "operator", "reducer_image", release="14a216d6")
+    release = export(tmp_path / "release", "operator", "reducer_image")
     with closing(Outages(store.address, proxy.host)) as outages, ExitStack() as stack:
         undisturbed = Study(stack, namespace, store, tmp_path / "undisturbed")
         undisturbed.start(outages, release)

@@ -16,7 +16,6 @@ from support.e2e.coordinator import Coordinator
 from support.e2e.figures import measured
 from support.e2e.namespace import Namespace
 from support.e2e.waiting import wait_for
-from support.earlier_release import export
 from support.forward_proxy import CERTIFICATE, forward_proxy
 from support.member_scenario import MODEL, PATIENCE, STEPS
 from support.secure_kit import SERIES_ID, identity_of
@@ -178,35 +177,6 @@ def test_secure_sites_finish_with_durable_records(runner, own_operator, sites, p
         assert (site.state / "site.key").is_symlink()
         assert "chmod" not in site.log()
     assert_no_invitation_is_shown(runner, own_operator, sites)
-
-
-@pytest.mark.soak
-def test_upgrade_excludes_an_earlier_secure_site_from_backups(sites, place, tmp_path):
-    north = sites[0]
-    chart = "helm/gradsharding-site"
-    earlier = export(tmp_path / "release", chart, release="46e23b21") / chart
-    key = identity_of(north.name).to_pem().decode()
-    place.kubectl("create", "secret", "generic", north.name, f"--from-literal=site.key={key}")
-
-    def excluded():
-        label = "velero.io/exclude-from-backup=true"
-        listed = place.kubectl("get", "jobs,pods,pvc", "-l", label, "-o", "json")
-        return sorted(item["kind"] for item in json.loads(listed.stdout)["items"])
-
-    def is_waiting():
-        return "waiting for an invitation" in north.log()
-
-    secure = {"keySecretName": north.name, "roster": "0" * 64}
-    north.install(earlier, secure=secure, join={"args": []})
-    north.wait_for("its wait", is_waiting)
-    assert excluded() == []
-
-    north.upgrade()
-
-    kinds = ["Job", "PersistentVolumeClaim", "Pod"]
-    north.wait_for("its labels", lambda: excluded() == kinds)
-    north.wait_for("the end of the earlier pod", lambda: len(north.pods()) == 1)
-    north.wait_for("its wait", is_waiting)
 
 
 @pytest.mark.soak

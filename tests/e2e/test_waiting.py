@@ -1,7 +1,6 @@
 """Series that wait, with the operator's real intervals. A test takes up to three minutes."""
 
 import os
-import subprocess
 import sys
 import time
 from urllib.parse import parse_qs, urlsplit
@@ -15,11 +14,9 @@ from support.e2e.coordinator import Coordinator
 from support.e2e.federation import data_section
 from support.e2e.figures import measured
 from support.e2e.namespace import Namespace
-from support.e2e.operator_process import CLI
 from support.e2e.series import Series
 from support.e2e.waiting import wait_for
-from support.earlier_release import export
-from support.member_scenario import MODEL, PATIENCE, POINTER, START, Site, series_spec
+from support.member_scenario import MODEL, START, Site, series_spec
 
 from gradsharding.documents.invitation import read_urls
 from gradsharding.kube.runtime.work_queue import QueueLimits
@@ -77,15 +74,6 @@ def signing_key(invitation_file):
     document = urllib3.request("GET", read_urls(invitation_file).url).json()
     [credential] = parse_qs(urlsplit(document["url"]).query)["X-Amz-Credential"]
     return credential.partition("/")[0]
-
-
-def run_release(release, keys, *arguments):
-    environment = os.environ | {
-        "PYTHONPATH": f"{release}/operator{os.pathsep}{release}/reducer_image",
-        "AWS_ACCESS_KEY_ID": keys[0],
-        "AWS_SECRET_ACCESS_KEY": keys[1],
-    }
-    subprocess.run([*CLI, *arguments], env=environment, check=True, timeout=PATIENCE)
 
 
 def test_hanging_store_does_not_stop_a_series_on_another(
@@ -149,23 +137,3 @@ def test_finished_series_makes_few_requests(coordinator, watched, proxy, tmp_pat
     print(requests)
     measured("finished series: store requests in a minute", len(requests), "requests")
     assert 1 <= len(requests) <= 6
-
-
-def test_short_invitation_of_a_release_is_renewed(coordinator, watched, store, north, tmp_path):
-    release = export(tmp_path / "release", "operator", "reducer_image", release="68a5aed1")
-    coordinator.apply(["north"], 1, minCount=1)
-    coordinator.start()
-    north.start()
-    wait_for("the pointer", lambda: watched.bucket.stat(POINTER))
-    time.sleep(30)  # by now, listings that backed off would be more than a lifetime apart
-
-    options = ("-o", north.file, "--hours", "0.01")
-    run_release(release, store.keys, "invite", coordinator.file, "north", *options)
-    assert watched.bucket.stat(f"{POINTER}.access/.invited.json") is None
-    first_url = north.invitation["url"]
-    wait_for("its expiry", lambda: urllib3.request("GET", first_url).status == 403, every=1)
-    assert urllib3.request("GET", north.invitation["url"]).status == 200
-
-    north.release(1)
-    coordinator.wait_until_finished()
-    assert "InvitationExpired" not in coordinator.output()

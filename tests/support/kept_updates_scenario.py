@@ -1,7 +1,7 @@
 """A series with ``retention.updates`` gives the models of one without retention, for any runner.
 
 North delivers in every round. South and west take turns to deliver one round late, so each round
-has exactly the two updates that it needs, however slow the machine is. West runs release 0.9.0.
+has exactly the two updates that it needs, however slow the machine is. West runs the last release.
 """
 
 import json
@@ -16,7 +16,6 @@ from support.earlier_release import export
 from support.member_scenario import MODEL, PATIENCE, START, Site
 from support.strict_s3 import Fault
 
-RELEASE = "31a0c8e9"
 LAST = 5
 _SPEC = {
     "optimizer": {"method": "FedAdam"},
@@ -64,7 +63,7 @@ def compare(runner, front, bucket, folder, forget_series=lambda: None):
 
 def _python_of_release(folder):
     """Return a Python executable that imports the release."""
-    export(folder, "operator", "reducer_image", release=RELEASE)
+    export(folder, "operator", "reducer_image")
     python = folder / "python"
     path = f"{folder}/operator:{folder}/reducer_image:$PYTHONPATH"
     python.write_text(f'#!/bin/sh\nPYTHONPATH="{path}" exec "{sys.executable}" "$@"\n')

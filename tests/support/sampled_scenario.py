@@ -1,6 +1,6 @@
 """A sampled series with an evaluator, for any runner of ``member_scenario``.
 
-North runs release 1c6ed214, which knows neither sampling nor evaluators.
+North runs the last release.
 """
 
 import json
@@ -44,7 +44,7 @@ _SEED = 9
 
 
 def play(runner, bucket, folder):
-    earlier = export(folder / "release", "operator", "reducer_image", release="1c6ed214")
+    earlier = export(folder / "release", "operator", "reducer_image")
     bucket.put(MODEL.format(round=0), safetensors.numpy.save({"w": np.zeros(4, np.float32)}))
     runner.changes = {"sampling": {"count": 1, "seed": _SEED}, "evaluation": {}}
     runner.apply(["north", "south", {"name": "lab", "role": "Evaluator"}], 3, minCount=1)

@@ -5,7 +5,7 @@ import subprocess
 import numpy as np
 import pytest
 import safetensors.numpy
-from support.earlier_release import RELEASE, ReleaseMissingError, export
+from support.earlier_release import LAST_RELEASE, ReleaseMissingError, export
 from upgrade.outputs import differences, fingerprint
 
 
@@ -25,5 +25,5 @@ def test_comparison_ignores_only_metadata():
 
 def test_clone_without_release_is_reported(tmp_path):
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    with pytest.raises(ReleaseMissingError, match=f"{RELEASE}.*git fetch --unshallow"):
+    with pytest.raises(ReleaseMissingError, match=f"{LAST_RELEASE}.*git fetch --unshallow"):
         export(tmp_path / "source", repository=tmp_path)

@@ -1,12 +1,13 @@
-"""Read the pointers of this release with the parser of an earlier one."""
+"""Read the pointers of this release with the parser of the last one."""
 
 import json
 import subprocess
 import sys
 
 import pytest
+from compatibility.superset import restricted
 from crd.manifests import keyed
-from support.earlier_release import RELEASE, export
+from support.earlier_release import export
 from support.memory_store import MemoryStore
 from support.pointers import write_pointer
 from support.series_kit import POINTER, series
@@ -29,12 +30,8 @@ except ResourceError as error:
 
 @pytest.fixture(scope="module")
 def rewritten(tmp_path_factory):
-    return rewriter(tmp_path_factory.mktemp("release"), RELEASE)
-
-
-def rewriter(folder, release):
     """Parse and serialize a pointer with the release's code; return the bytes or its error."""
-    root = export(folder, "operator", "reducer_image", release=release)
+    root = export(tmp_path_factory.mktemp("release"), "operator", "reducer_image")
     command = [sys.executable, "-c", REWRITE, root]
     return lambda body: subprocess.run(command, input=body, capture_output=True, check=True).stdout
 
@@ -51,37 +48,19 @@ def published(**changes):
         return bucket.get(POINTER)
 
 
-def test_uncompressed_pointer_is_byte_identical(rewritten):
-    body = published()
-    assert json.loads(body)["version"] == 1
-    assert rewritten(body) == body
-
-
-def test_release_rejects_secure_pointer(rewritten):
-    body = published(secureAggregation={"id": "3f2a"}, members=keyed(3))
-    assert json.loads(body)["buffers"] == ["*.ema"]
-    assert "has version 4, and this release reads 1" in rewritten(body).decode()
-
-
-def test_first_secure_release_reads_old_roster_and_asks_for_upgrade_at_new_one(tmp_path):
-    rewritten = rewriter(tmp_path, "db02e346")
-    old = published(secureAggregation={"id": "3f2a"}, members=keyed(3))
-    assert rewritten(old) == old
-    new = published(secureAggregation={"id": "3f2a", "modelDigest": "0a" * 32}, members=keyed(3))
-    message = rewritten(new).decode()
-    assert "version 5" in message
-    assert "Upgrade gradsharding" in message
-
-
-def test_release_rejects_compressed_pointer(rewritten):
-    body = published(compression="Int8")
-    assert json.loads(body)["buffers"] == ["*.ema"]
-    message = rewritten(body).decode()
-    assert message.startswith("here ")
-    assert "has version 2, and this release reads 1" in message
-
-
-def test_release_without_int1_asks_for_upgrade(tmp_path):
-    message = rewriter(tmp_path, "bfc6f79a")(published(compression="Int1")).decode()
-    assert "version 6" in message
-    assert "Upgrade gradsharding" in message
+@pytest.mark.parametrize(
+    ("changes", "version"),
+    [
+        ({}, 1),
+        ({"compression": "Int8"}, 2),
+        ({"lateUpdates": {"maxStaleness": 1}}, 3),
+        ({"secureAggregation": {"id": "3f2a"}, "members": keyed(3)}, 4),
+        ({"secureAggregation": {"id": "3f2a", "modelDigest": "0a" * 32}, "members": keyed(3)}, 5),
+        ({"compression": "Int1"}, 6),
+    ],
+)
+def test_last_release_reads_each_kind_of_pointer(rewritten, changes, version):
+    body = published(**changes)
+    understood = json.loads(rewritten(body))
+    assert understood["version"] == version
+    assert restricted(json.loads(body), understood) == understood

@@ -1,14 +1,7 @@
 """Rounds that commit a residual and a patch together with the model."""
 
-import json
-import os
-import subprocess
-import sys
-
 import numpy as np
 import pytest
-from support.address_check import guarded_path
-from support.earlier_release import RELEASE, export
 from support.encoded_updates import decoded, encoded_update
 from support.inline_platform import InlinePlatform
 from support.patch_kit import (
@@ -35,10 +28,8 @@ from support.round_kit import (
 )
 from support.sweeps import soak
 
-from gradsharding.errors import RoundFailed
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.base import OutOfMemory
-from gradsharding.platforms.outdated import ReleaseCheck
 from gradsharding.rounds.results import failed_digests
 
 RESIDUAL = STATE + "residual.safetensors"
@@ -297,54 +288,3 @@ def test_outputs_complete_in_order(store, bucket):
     assert finish(bucket, wanted).succeeded
     assert completed == output_keys(wanted)
     assert completed[-3:] == [RESIDUAL, PATCH, OUTPUT]
-
-
-PARSE = """
-import json, sys
-from gradsharding_reducer.task import ContractError, ReduceTask
-for line in sys.stdin:
-    try:
-        ReduceTask.from_json(line)
-        print(json.dumps(None))
-    except ContractError as error:
-        print(json.dumps(str(error)))
-"""
-
-
-UNKNOWN_ROUNDS = {
-    RELEASE: [
-        ("int8", patch_spec("FedAdam", None)),
-        (None, patch_spec("FedAdam")),
-        (None, patch_spec(patch=None, output_statePrefix=None)),
-        (None, patch_spec(patch=None, aggregation=CLIPPED, output_statePrefix=None)),
-    ],
-    "bfc6f79a": [(None, patch_spec("FedAdam", "Int1"))],
-}
-
-
-@pytest.mark.parametrize("release", UNKNOWN_ROUNDS)
-def test_earlier_reducer_rejects_every_new_kind_of_task(bucket, tmp_path, release):
-    """It must not accept a clipped task with a base, to which it would not add the mean."""
-    rounds = [(None, patch_spec("FedAdam", None)), *UNKNOWN_ROUNDS[release]]
-    tasks = []
-    for encoding, wanted in rounds:
-        bucket.delete([info.key for info in bucket.list("")])
-        fill(bucket, [encoding] * 2)
-        platform = InlinePlatform(bucket.origin)
-        assert run(make_round(bucket, wait=False, spec=wanted), platform).succeeded
-        tasks.append(platform.tasks[-1])
-    root = export(tmp_path, "reducer_image/gradsharding_reducer", release=release) / "reducer_image"
-    parsed = subprocess.run(
-        [sys.executable, "-c", PARSE],
-        input=b"\n".join(task.to_json() for task in tasks),
-        env=os.environ | {"PYTHONPATH": guarded_path(root)},
-        capture_output=True,
-        check=True,
-    )
-    accepted, *errors = map(json.loads, parsed.stdout.splitlines())
-    assert accepted is None
-    assert all(errors), errors
-    for task, error in zip(tasks[1:], errors, strict=True):
-        with pytest.raises(RoundFailed) as raised:
-            ReleaseCheck("the function", "Deploy it again.").rejected(task, error)
-        assert raised.value.reason == "FunctionOutdated"

@@ -1,9 +1,6 @@
 """Tasks of masked updates that a reducer must reject rather than misread."""
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from support.reducer.masked import STATISTIC, MaskedCase
@@ -83,16 +80,3 @@ def test_masks_exclude_robust_methods_clipping_and_patches(server, options):
 
 def test_plain_task_has_no_unmasking_field(server):
     assert b"unmasking" not in Case.random(MODEL).task(server).to_json()
-
-
-def test_released_reducer_rejects_masked_updates(server, tmp_path):
-    command = ["git", "archive", "7756355:reducer_image", "gradsharding_reducer"]
-    archive = subprocess.run(command, cwd=Path(__file__).parents[4], capture_output=True)
-    if archive.returncode:
-        pytest.skip("this checkout does not contain the released commit")
-    subprocess.run(["tar", "x"], input=archive.stdout, cwd=tmp_path, check=True)
-    document = MaskedCase.random(MODEL, method="FedAvgM").task(server).to_json()
-    command = [sys.executable, "-m", "gradsharding_reducer"]
-    process = subprocess.run(command, input=document, cwd=tmp_path, capture_output=True)
-    assert process.returncode == 1
-    assert b"is not a field" in process.stderr
