@@ -14,7 +14,7 @@ import numpy as np
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
-from gradsharding.formats.header import IN_FILES
+from gradsharding.formats.header import IN_FILES, byte_length
 from gradsharding.formats.serialize import bytes_of
 from gradsharding.model_files.mapped import map_or_read
 from gradsharding.model_files.writing import TensorToWrite, write_update
@@ -65,7 +65,7 @@ def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) ->
             f"array {quoted(name)} has the unsupported dtype {quoted(str(dtype))}: leave it out or "
             "convert it; bfloat16 needs gradsharding.numpy.save_update"
         )
-    if min(shape, default=0) < 0 or size != math.prod(shape) * dtype.itemsize:
+    if size != byte_length(IN_FILES[dtype.name], shape, name):
         raise ValueError(f"the size of {quoted(name)} does not match its shape")
     return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(archive, member, scratch))
 

@@ -84,6 +84,24 @@ def test_npz_is_converted_in_bounded_memory(tmp_path, order):
     assert peak < array.nbytes / 2
 
 
+def with_header(text):
+    length = len(text).to_bytes(4, "little")
+    return zipped("w.npy", b"\x93NUMPY\2\0" + length + text.encode() + bytes(8))
+
+
+def test_huge_npz_header_is_not_read(tmp_path):
+    (tmp_path / "a.npz").write_bytes(with_header(" " * (8 << 20)))
+    tracemalloc.start()
+    try:
+        with pytest.raises(UpdateError, match="too long"), converted(tmp_path / "a.npz", 1):
+            pass
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 4 << 20
+
+
+HEADER = "{'descr': %s, 'fortran_order': True, 'shape': %s}"
 VALID = npz(w=np.ones(100))
 UNUSED_STORE = UrlAccess(UrlSet("a", 0, None, None, (), ()), "none")
 WITHOUT_TORCH = pytest.mark.skipif(bool(importlib.util.find_spec("torch")), reason="has PyTorch")
@@ -98,6 +116,11 @@ WITHOUT_TORCH = pytest.mark.skipif(bool(importlib.util.find_spec("torch")), reas
         ("a.npz", VALID[:-30], "a.npz is not a valid"),
         ("a.npz", VALID.replace(b"\xf0\x3f", b"\xf0\x40", 1), "CRC"),
         ("a.npz", VALID.replace(b"(100,)", b"(900,)"), "a.npz is not a valid"),
+        ("a.npz", with_header("{'shape': ("), "a.npz is not a valid.*header"),
+        ("a.npz", with_header("{[]: 1}"), "a.npz is not a valid.*header"),
+        ("a.npz", with_header(HEADER % ("()", "(1,)")), "a.npz is not a valid.*header"),
+        ("a.npz", with_header(HEADER % ("'<f8'", "(True,)")), "shape of tensor 'w'"),
+        ("a.npz", with_header(HEADER % ("'<f8'", (1,) * 70)), "70 dimensions"),
         ("a.npz", zipped("notes.txt", b""), "notes.txt"),
         ("a.pt", b"", "not a PyTorch checkpoint"),
         ("a.bin", b"version https://git-lfs.github.com/spec/v1", "git lfs pull"),
