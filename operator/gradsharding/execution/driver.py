@@ -227,6 +227,13 @@ class RoundDriver:
         def kind_of(error: StoreError) -> object:
             return unreadable_input() or type(error)
 
+        async def next_step() -> tuple[Step, Calls]:
+            # An error in preparing an invocation is this process's own, and no function's.
+            if (error := self.dispatcher.store_error) is not None:
+                self.dispatcher.store_error = None
+                raise error
+            return await self.step(intent())
+
         def report(error: StoreError) -> None:
             if isinstance(error, StoreNotWritable):  # the store's client logs an outage itself
                 blocker = Blocker(Reason.STORE_DENIED, str(error).removesuffix("."))
@@ -240,7 +247,7 @@ class RoundDriver:
         try:
             while True:
                 step, calls = await retry_until_reachable(
-                    lambda: self.step(intent()), tries, self._sleep, report, outage_seconds, kind_of
+                    next_step, tries, self._sleep, report, outage_seconds, kind_of
                 )
                 tries = STORE_TRIES
                 watch(step, calls)

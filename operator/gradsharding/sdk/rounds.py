@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from gradsharding.api.spec import RoundSpec, cli_uid
@@ -26,7 +25,7 @@ from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 from gradsharding.rounds.wait_policy import SINGLE_ROUND, WaitPolicy
 from gradsharding.sdk.session.arguments import check_callback, require_posix, secret_for
 from gradsharding.sdk.session.background import BackgroundLoop
-from gradsharding.sdk.session.connections import certificates
+from gradsharding.sdk.session.connections import following_certificates
 from gradsharding.sdk.session.custom_method import check_method_file, method_slips, with_method_file
 from gradsharding.sdk.session.progress import ProgressReporter, RoundObserver, RoundProgress
 from gradsharding.sdk.session.resources import Resource, read_round
@@ -120,7 +119,7 @@ def execute_round(
             with_method_file(opened, spec, runtime),
             wait,
             observer.watch,
-            partial(certificates, spec),
+            following_certificates(spec),
             runtime.tuning,
             runtime.timing,
             noise_secret=noise_secret,

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
@@ -23,7 +22,7 @@ from gradsharding.sdk.rounds import run_on_platform
 from gradsharding.sdk.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding.sdk.session.arguments import check_callback, require_posix
 from gradsharding.sdk.session.background import BackgroundLoop
-from gradsharding.sdk.session.connections import certificates
+from gradsharding.sdk.session.connections import following_certificates
 from gradsharding.sdk.session.custom_method import (
     check_method_file,
     is_method_replaced,
@@ -131,6 +130,7 @@ def execute_series(
     runtime.check_platform(platform)
     first = series.round(series.first_round, None)
     updates, output = runtime.buckets(first)
+    certificates = following_certificates(first)
     collection_seconds: float | None = None
 
     async def run_one(
@@ -156,7 +156,7 @@ def execute_series(
                 with_method_file(opened, spec, runtime, callbacks.notify),
                 True,
                 watch,
-                partial(certificates, spec),
+                certificates,
                 runtime.tuning,
                 timing,
                 unusable,

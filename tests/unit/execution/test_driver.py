@@ -9,7 +9,7 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import NO_PAUSES, assert_mean, make_round, run, spec, tensors, upload
 from support.sleep_clock import Clock
 
-from gradsharding.errors import StoreUnreachable
+from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.execution.driver import RoundDriver
 from gradsharding.execution.store_retries import STORE_TRIES
 from gradsharding.rounds.state.step import Intent, RoundPhase
@@ -118,3 +118,20 @@ def test_external_functions_use_public_endpoint(store, bucket, outside):
     round_ = make_round(bucket, wait=False, spec=spec(store={"publicEndpoint": public}))
     assert run(round_, platform).succeeded
     assert all(task.record_url.startswith(reached) for task in platform.tasks)
+
+
+def test_local_error_ends_the_run_and_leaves_the_round_resumable(bucket):
+    updates = fill(bucket)
+    platform = InlinePlatform(bucket.origin)
+
+    def unreadable():
+        raise StoreRefused("the certificates cannot be read", "CaBundle")
+
+    driver = RoundDriver(make_round(bucket, wait=False), platform, unreadable, pauses=NO_PAUSES)
+    with pytest.raises(StoreRefused) as raised:
+        asyncio.run(driver.run())
+    assert (raised.value.code, driver.dispatcher.snapshot().attempts) == ("CaBundle", ())
+
+    resumed = RoundDriver(make_round(bucket, wait=False), platform, pauses=NO_PAUSES)
+    assert asyncio.run(resumed.run()).succeeded
+    assert_mean(bucket, updates)

@@ -251,7 +251,7 @@ def open_sender(retry_policy: RetryPolicy | None, ca_file: str | None) -> Sender
     """
     if ca_file:
         first = context_from_file(ca_file)
-        tls = following_file(ca_file, lambda: first)
+        tls = following_file(ca_file, lambda: first, context_from_file)
     else:
         tls = partial(context_from_pem, None)
     return Sender(Connections(tls), retry_policy or RetryPolicy(), is_cancelled)

@@ -25,7 +25,7 @@ from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding.store.s3.transport import client_of
 from gradsharding.store.wire.connections import Connections
 from gradsharding.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
-from gradsharding.store.wire.tls import context_from_pem
+from gradsharding.store.wire.tls import context_from_pem, following_file
 
 _SMALL_PAGE_SIZE = 3
 
@@ -148,6 +148,25 @@ def certificates(spec: RoundSpec | None = None) -> str | None:
         if spec is None or name is None or name not in spec.secrets:
             return None
         return spec.secrets.require(name, "ca.crt")
+    return _read_bundle(file)
+
+
+def following_certificates(spec: RoundSpec) -> Callable[[], str | None]:
+    """Return a function that gives the last usable ``certificates``. Raises StoreRefused."""
+    first = certificates(spec)
+    file = os.environ.get("AWS_CA_BUNDLE")
+    if not file:
+        return lambda: first
+
+    def read(path: str) -> str | None:
+        pem = _read_bundle(path)
+        context_from_pem(pem)  # refuses a file that is only partly written
+        return pem
+
+    return following_file(file, lambda: first, read)
+
+
+def _read_bundle(file: str) -> str:
     try:
         return Path(file).read_text()
     except (OSError, UnicodeDecodeError):

@@ -30,7 +30,7 @@ from gradsharding.store.wire.pinned_range import range_headers
 from gradsharding.store.wire.requests import Request, Sender, content_md5
 from gradsharding.store.wire.response import UPLOAD_GONE_CODES
 from gradsharding.store.wire.retry import COORDINATOR_POLICY
-from gradsharding.store.wire.tls import context_from_pem, following_file
+from gradsharding.store.wire.tls import context_from_file, context_from_pem, following_file
 from gradsharding.transfer_sizes import PORTABLE_PARTS
 from gradsharding_reducer.network.retry_rules import TRANSIENT_CODES, is_full
 
@@ -139,7 +139,7 @@ class S3Bucket:
         if origin.startswith("https://"):
             context_from_pem(ca_pem)
         first = partial(context_from_pem, ca_pem)
-        tls = following_file(ca_file, first) if ca_file else first
+        tls = following_file(ca_file, first, context_from_file) if ca_file else first
         connections = Connections(tls, proxies, check_host)
         sender = Sender(connections, retry_policy or COORDINATOR_POLICY)
         style = choose_style(origin, bucket, addressing_style)

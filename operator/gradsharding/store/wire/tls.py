@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding_reducer.network.certificates import (
@@ -18,6 +18,8 @@ from gradsharding_reducer.network.certificates import (
 if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
+
+T = TypeVar("T")
 
 _HOW_TO_TRUST = (
     "provide the certificate of the CA that signed it (AWS_CA_BUNDLE, or spec.store.caSecretName "
@@ -75,21 +77,24 @@ def context_from_file(ca_file: str) -> ssl.SSLContext:
 
 
 def following_file(
-    ca_file: str, first: Callable[[], ssl.SSLContext]
-) -> Callable[[], ssl.SSLContext]:
-    """Return a function that gives the context of a file's current content, so a CA can be rotated.
+    ca_file: str, first: Callable[[], T], read: Callable[[str], T]
+) -> Callable[[], T]:
+    """Return a function that gives ``read`` of a file's current content, so a CA can be rotated.
 
-    It calls ``first`` instead if the file is a pipe, is being replaced, or has been deleted.
+    If the file is a pipe, is being replaced, or has been deleted, it gives the last result again,
+    or else calls ``first``.
     """
     path = Path(ca_file).absolute()
     owner = _owner(path)
+    last: T | None = None
 
-    def current() -> ssl.SSLContext:
+    def current() -> T:
+        nonlocal last
         # Anyone can create a file under the name of a deleted temporary one.
         if owner is not None and _owner(path) == owner:
             with suppress(StoreRefused):
-                return context_from_file(str(path))
-        return first()
+                last = read(str(path))
+        return first() if last is None else last
 
     return current
 

@@ -18,7 +18,7 @@ from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
 from gradsharding.execution.functions import function_spec
 from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.reason import Reason
-from gradsharding.sdk.session.connections import certificates, open_buckets
+from gradsharding.sdk.session.connections import following_certificates, open_buckets
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store.credentials import static
 from gradsharding.store.s3.s3_bucket import S3Bucket
@@ -222,5 +222,31 @@ def test_reducers_get_the_bundle_as_it_is_when_they_start(store, monkeypatch):
     monkeypatch.setenv("AWS_CA_BUNDLE", str(store.bundle))
     spec = parse_round(manifest())
     bucket = S3Bucket.connect(store.endpoint, "bucket", "us-east-1", static("K", "S"))
+    certificates = following_certificates(spec)
     store.bundle.write_text(ROOT.pem + OTHER.pem)
     assert function_spec(spec, bucket, bucket, certificates, 1).ca_pem == ROOT.pem + OTHER.pem
+
+
+@pytest.mark.parametrize("damage", [os.unlink, lambda file: file.write_text("-----BEGIN")])
+def test_reducers_keep_the_last_usable_bundle(store, monkeypatch, damage):
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(store.bundle))
+    certificates = following_certificates(parse_round(manifest()))
+    store.bundle.write_text(OTHER.pem)
+    certificates()
+    damage(store.bundle)
+    assert certificates() == OTHER.pem
+
+
+@pytest.mark.parametrize("party", ["site", "runner"])
+def test_new_ca_stays_trusted_after_the_bundle_is_deleted(store, party, request):
+    read = request.getfixturevalue(party)()
+    read()
+    store.bundle.write_text(OTHER.pem)
+    store.show(OTHER.issue())
+    read()
+    store.bundle.unlink()
+    store.show(FAULTS["expired"])  # makes it look for the bundle again
+    with pytest.raises(StoreUnreachable):
+        read()
+    store.show(OTHER.issue())
+    assert read() == b"body"
