@@ -21,10 +21,8 @@ def check_job(job: Job, directory: Path) -> None:
             "--secure cannot be used with --function or --test, because each secure site needs "
             "its own process. Use --exec and --evaluate, or --script."
         )
-    if job.test is not None and job.evaluate is not None:
-        raise UsageError(
-            "give either --test or --evaluate, because a series keeps one set of scores per model."
-        )
+    if not job.series.rounds and job.test is None and not job.can_score:
+        raise UsageError("--rounds 0 only scores the model, so it needs --evaluate or --test.")
     if job.model.is_dir() and directory.resolve().is_relative_to(job.model.resolve()):
         raise UsageError(
             f"{directory} is inside the model's folder {job.model}. Choose another with --dir."

@@ -58,7 +58,7 @@ def check_edit(job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEven
     pinned = _function_of(series)
     if given is None or pinned is None or given.sha256 == pinned.sha256:
         return
-    last = execute_report(series, runtime).rounds[-1]
+    last = execute_report(series, runtime).latest
     if last.reason != Reason.CUSTOM_METHOD_FAILED:
         try:
             check_line_ends(pinned, Path(given.file), job.method_source)

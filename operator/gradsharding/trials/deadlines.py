@@ -15,7 +15,7 @@ def restart_deadlines(bucket: Bucket, series: SeriesSpec, report: SeriesReport, 
     A real series keeps its deadlines, because its sites work on while the runner is down. The sites
     of a trial stop with it.
     """
-    current = report.rounds[-1]
+    current = report.latest
     if current.state == "Open":
         stored = bucket.list(current.key + ROUND_STORE_SUFFIX)
         bucket.delete([info.key for info in stored if info.key.endswith("/deadline.json")])

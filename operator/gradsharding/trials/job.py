@@ -71,9 +71,15 @@ class Job:
 
     @property
     def can_score(self) -> bool:
-        """Whether anything would answer the series' requests for evaluations."""
-        scorers = (self.script, self.test, self.evaluate, self.evaluator, self.flower)
+        """Whether the sites themselves would answer the series' requests for evaluations."""
+        scorers = (self.script, self.evaluate, self.evaluator, self.flower)
         return any(given is not None for given in scorers)
+
+    @property
+    def trainers(self) -> int:
+        """The number of ways to train that were given. Only a series without rounds needs none."""
+        ways = (self.function, self.trainer, self.script, self.flower)
+        return sum(given is not None for given in ways)
 
     @property
     def uses_workers(self) -> bool:
@@ -83,7 +89,8 @@ class Job:
     @property
     def trains_in_workers(self) -> bool:
         """Whether the user's code runs inside the workers, and not in processes of its own."""
-        return self.uses_workers and (self.function is not None or self.flower is not None)
+        functions = (self.function, self.flower) if self.trainers else (self.evaluate, self.test)
+        return self.uses_workers and any(given is not None for given in functions)
 
     @property
     def trainers_at_once(self) -> int:

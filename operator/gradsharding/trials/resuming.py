@@ -111,7 +111,7 @@ def remove_rejected_updates(
     bucket: Bucket, folder: TrialFolder, series: SeriesSpec, snapshot: Snapshot
 ) -> None:
     """Remove the updates that stopped the last run, or they would stop a corrected trainer too."""
-    _, prefix = series.updates_location(snapshot.report.rounds[-1].round)
+    _, prefix = series.updates_location(snapshot.report.latest.round)
     for name in snapshot.rejections:
         forget_update(folder.site(name).folder)
         keys = [info.key for info in bucket.list(prefix) if member_of(info.key, prefix) == name]
@@ -181,6 +181,8 @@ def _check_file(job: Job, folder: TrialFolder, record: TrialRecord, series: Seri
         )
     if not series.members or series.pointer is None:
         raise ResourceError(f"{folder.series}: a trial needs spec.members and spec.pointer")
+    if series.rounds and not job.trainers:
+        raise UsageError(f"{folder.path} has rounds, so give its trainer, or {_START_ANOTHER}.")
     if series.suspend:
         raise ResourceError(
             f"{folder.path} is paused: set spec.suspend to false in {folder.series} to continue"
@@ -200,7 +202,12 @@ def _check_evaluation(job: Job, folder: TrialFolder, series: SeriesSpec) -> None
             f"{folder.path} collects no evaluations. To score its models from now on, add "
             f"'evaluation: {{}}' to the spec in {folder.series}."
         )
-    if not job.can_score and series.evaluation is not None:
+    if job.series.has_evaluation and not series.trainers_score:
+        raise UsageError(
+            f"only the evaluator of {folder.path} scores. To add the sites from now on, set "
+            f"spec.evaluation.scorers to All in {folder.series}."
+        )
+    if not job.can_score and series.evaluation is not None and series.trainers_score:
         remedy = "Remove" if callable(job.function) else "Add --evaluate, or remove"
         raise UsageError(
             f"the series would wait for evaluations. {remedy} spec.evaluation from {folder.series}."
@@ -237,7 +244,7 @@ def _reopen_secure_round(job: Job, folder: TrialFolder, runtime: Runtime) -> Non
     holds every site's data and key, and the keys serve no other series.
     """
     series = read_series(folder.series)
-    current = execute_report(series, runtime).rounds[-1]
+    current = execute_report(series, runtime).latest
     if current.state != "Open" or current.secure is None or current.secure.phase is None:
         return
     updates, _ = runtime.buckets(series.round(current.round, None))

@@ -57,7 +57,7 @@ def blocking_site(snapshot: Snapshot) -> str | None:
 
     Such a round waits for its deadline. A plain one fails at once.
     """
-    current = snapshot.report.rounds[-1]
+    current = snapshot.report.latest
     secure = current.secure
     if secure is None or secure.phase != "Update" or snapshot.pointer is None:
         return None
@@ -80,9 +80,10 @@ def may_await_deadline(snapshot: Snapshot) -> bool:
 
     Nothing tells that from a long round, so it is only worth a warning.
     """
-    current, *later = snapshot.report.rounds
+    current = snapshot.report.latest
+    is_later = len(snapshot.report.rounds) > 1
     deadline = None if snapshot.pointer is None else snapshot.pointer.deadline
-    if later or current.secure is not None or deadline is None or not waits_for_all(snapshot):
+    if is_later or current.secure is not None or deadline is None or not waits_for_all(snapshot):
         return False
     opened = deadline - NO_DEADLINE
     return time.time() - opened > _LONG_ROUND_SECONDS

@@ -150,12 +150,12 @@ def _finish(
         _with_strategy(sites.serve, job, folder, series, client_for(store), runner.log) as serve,
         runner.running(serve),
     ):
-        last = follower.run(runner, sites, first.report.rounds[-1].round, poll_seconds)
+        last = follower.run(runner, sites, first.report.latest.round, poll_seconds)
     follower.relay_warnings(runner, sites)  # A Flower strategy sees the last scores only now.
     # An edit during the run may have come too late for the runner.
     if _holds(folder.series, content):
         folder.completed_series.write_bytes(content)
-    has_trained = _ended_rounds(last) != _ended_rounds(first)
+    has_trained = _ended_rounds(last) != _ended_rounds(first) or not series.rounds
     # Unlike the file, this spec has no edit that was rejected.
     return write_results(folder, client_for(store), file.series, last, on_event), has_trained
 

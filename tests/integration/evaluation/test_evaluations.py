@@ -1,6 +1,7 @@
 """Evaluations are frozen once, rank the models, and hold back retention but never training."""
 
 import json
+import math
 import time
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ from support.round_kit import keys_under
 from support.stepped_series import model_key
 
 from gradsharding.api.members import Member
+from gradsharding.cli.ui.evaluations import model_table
 from gradsharding.client import Federation
 from gradsharding.documents.evaluation import (
     MAX_BYTES,
@@ -33,7 +35,7 @@ from gradsharding.series.session import PointerChanged
 
 WAIT = 1000
 THREE = ("north", "south", "west")
-PER_CLASS = {f"dice_{index}": 0.5 for index in range(32)}
+PER_CLASS = {f"dice_{index}": 0.5 for index in range(320)}
 
 
 class Evaluated(World):
@@ -163,7 +165,9 @@ def test_member_that_skipped_a_model_is_not_awaited_for_it(world):
         ({"metrics": {"loss": float("nan")}}, "metrics.loss"),
         ({"metrics": {"loss": 10**400}}, "metrics.loss"),
         ({"metrics": {"<b>": 1}}, "names"),
-        ({"metrics": dict.fromkeys("abcdefghijklmnopq", 1)}, "16"),
+        ({"metrics": dict.fromkeys(map(str, range(301)), 1)}, "300"),
+        ({"not_finite": {"loss": "1"}}, "not_finite.loss"),
+        ({"not_finite": {"<b>": "inf"}}, "names"),
         ({"num_examples": 0}, "num_examples"),
         ({"num_examples": 2**62}, "maxNumExamples"),
         ({"model": {"key": model_key(0), "etag": "old"}}, OTHER_MODEL),
@@ -316,7 +320,7 @@ def test_ranking_metric_is_kept_of_an_evaluation_with_too_many(world):
     body = Evaluation(model, PER_CLASS | {"mean_dice": 0.75}).to_json()
     world.bucket.put(world.key_of(1, "north"), body)
     assert world.settle().best.value == 0.75
-    assert len(world.results(1).sites["north"].metrics) == 16
+    assert len(world.results(1).sites["north"].metrics) == 300
 
 
 def test_site_keeps_the_ranking_metric_of_its_evaluation(world, tmp_path, monkeypatch):
@@ -328,7 +332,7 @@ def test_site_keeps_the_ranking_metric_of_its_evaluation(world, tmp_path, monkey
         site.download(tmp_path / "final.safetensors")
         site.submit_evaluation(PER_CLASS | {"mean_dice": 0.75})
         sent = Evaluation.from_json(world.bucket.get(world.key_of(1, "north")))
-        assert (len(sent.metrics), sent.metrics["mean_dice"]) == (16, 0.75)
+        assert (len(sent.metrics), sent.metrics["mean_dice"]) == (300, 0.75)
 
 
 def test_pointer_withdraws_a_best_model_that_is_no_longer_ranked(world):
@@ -496,3 +500,49 @@ def test_series_that_has_trained_cannot_be_left_without_rounds(world):
     with pytest.raises(ResourceError, match="lowered to 0"):
         world.session(without_rounds).observe()
     assert world.bucket.get(POINTER) == pointer
+
+
+INF = math.inf
+
+
+def rank(world, models, mode="Min"):
+    """Score one model per row at three sites, where None sends nothing. Return the best's number."""
+    world.start(THREE, rounds=len(models), best={"metric": "loss", "mode": mode})
+    for number, values in enumerate(models):
+        if number:
+            world.train()
+        world.score(
+            number, **{site: x for site, x in zip(THREE, values, strict=True) if x is not None}
+        )
+    world.settle(WAIT)
+    return world.spec.model_number(world.agreed_best())
+
+
+@pytest.mark.parametrize(
+    ("models", "best"),
+    [
+        ([(5, 5, 6), (4.9, 4.9, INF)], 0),
+        ([(4.9, 4.9, INF), (5, 5, 6)], 1),
+        ([(5, 5, 6), (4.9, 4.9, math.nan), (4, 4, 7)], 2),
+        ([(5, 5, 6), (4, 4, INF), (3, 3, INF)], 0),
+        ([(5, 5, 6), (INF, INF, INF)], 0),
+        ([(5, 5, INF), (4, 4, INF), (4.5, 4.5, INF)], 1),  # the site never has a score
+        ([(5, 5, INF), (4.5, 4.5, None), (4, 4, INF)], 2),
+        ([(5, 5, 6), (4.5, 4.5, None), (4, 4, None)], 2),  # it stops for good
+    ],
+)
+def test_model_that_fails_at_a_site_loses_to_one_with_a_score_there(world, models, best):
+    assert rank(world, models) == best
+
+
+def test_infinitely_good_score_is_no_failure(world):
+    assert rank(world, [(5, 5, 6), (7, 7, INF)], "Max") == 1
+
+
+def test_site_with_an_infinite_score_is_named(world):
+    rank(world, [(5, 5, 6), (4.9, 4.9, INF)])
+    assert any("is inf at west" in warning.message for warning in world.final_warnings())
+    report = world.reader().read()
+    assert report.evaluations[1].not_finite == {"loss": {"west": "inf"}}
+    assert "loss is inf at west" in model_table(report)[2][-1]
+    json.dumps(report.to_dict(), allow_nan=False)

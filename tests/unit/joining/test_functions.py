@@ -167,7 +167,7 @@ def test_weights_are_not_sent_as_deltas(series):
         train_once(series, add_one)
 
 
-@pytest.mark.parametrize("result", [0.9, {}, {"loss": np.nan}, {"loss": 1, "num_examples": 0}])
+@pytest.mark.parametrize("result", [0.9, {}, {"loss": "low"}, {"loss": 1, "num_examples": 0}])
 def test_scorer_without_a_valid_metric_fails(series, result):
     series.publish(evaluation="evaluations/")
     options = JoinOptions(None, FunctionScorer(lambda _: result, "a"))

@@ -67,6 +67,7 @@ def workers(tmp_path):
         ({"sample": ("b",)}, ("b", "b")),
         ({"evaluators": ("c",)}, ("ab", "c")),
         ({"evaluators": ("c",), "state": SeriesState.FINISHED}, ("", "c")),
+        ({"evaluators": ("c",), "trainers_score": True, "sample": ("a",)}, ("a", "ac")),
         ({"state": SeriesState.AGGREGATING}, ("", "")),
     ],
 )

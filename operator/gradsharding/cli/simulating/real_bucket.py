@@ -33,7 +33,7 @@ def real_bucket_commands(
         job.series,
         bucket="BUCKET",
         prefix="PREFIX/",
-        rounds=max(1, series.rounds - lost),
+        rounds=max(1, series.rounds - lost) if series.rounds else 0,
         method=_method_argument(folder, series),
         best_metric=None if best is None else best.metric,
         best_mode=None if best is None else best.mode,
@@ -45,7 +45,7 @@ def real_bucket_commands(
         keep_updates=None if series.retention is None else series.retention.updates,
         public_keys=("KEY",) * len(sites) if job.is_secure else None,
         model_name=PurePosixPath(series.initial_model or "").name,
-        has_evaluation=series.evaluation is not None,
+        has_evaluation=series.evaluation is not None and series.trainers_score,
     )
     yield "# To run the same job on a real bucket, set your AWS credentials and fill in the capitals."
     if job.is_secure:
@@ -63,7 +63,7 @@ def real_bucket_commands(
     steps = next_commands.SECURE_STEPS if job.is_secure else next_commands.MEMBER_STEPS
     commands = next_commands.series_commands(real, _FILE, None)
     commands["invite"] = next_commands.invite_all_arguments(_FILE, None)
-    for step, comment in steps.items():
+    for step, comment in next_commands.steps_of(real, steps).items():
         if step == "join":
             yield "# Meanwhile, each site joins with its file:"
             yield from (_site_line(job, real, site) for site in (*sites, *real.evaluators))

@@ -6,6 +6,7 @@ from collections import Counter
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING
 
+from gradsharding.abbreviation import abbreviate, natural_order
 from gradsharding.api.series import MIN
 from gradsharding.cli.ui.summary import named
 from gradsharding.sdk.inspection.evaluations import shortfall
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from gradsharding.sdk.inspection.report import SeriesReport
 
 MAX_COLUMNS = 4
+MAX_LINES = 8
+"""The metrics that get a line each. An evaluation may have hundreds."""
 LAGGING_SHARE = 0.1
 """A site is flagged if it is worse than the median site by this share of the largest value.
 
@@ -27,13 +30,25 @@ LAGGING = (
 )
 
 
+def format_score(value: float) -> str:
+    """Format a score with as many digits as anyone reads."""
+    return f"{value:.4g}"
+
+
+def metric_order(name: str) -> tuple[bool, tuple[str, str]]:
+    """Return a key that sorts ``loss`` before ``dice/2``, and that before ``dice/10``."""
+    return "/" in name, natural_order(name)
+
+
 def evaluation_names(report: SeriesReport) -> list[str]:
     """List the evaluated metrics: the one in ``spec.best`` first, then the most frequent."""
     counts: Counter[str] = Counter()
     for evaluation in report.evaluations:
         for name, metric in evaluation.metrics.items():
             counts[name] += len(metric.sites)
-    return sorted(counts, key=lambda name: (name != report.best_metric, -counts[name], name))
+    return sorted(
+        counts, key=lambda name: (name != report.best_metric, -counts[name], metric_order(name))
+    )
 
 
 def only_evaluator(report: SeriesReport) -> str | None:
@@ -85,9 +100,49 @@ def worst_first(metric: SiteMetric) -> list[str]:
 def describe(metric: SiteMetric) -> str:
     """Format the mean and the worst site, such as ``mean 0.79, worst 0.1 (north)``."""
     if len(metric.sites) == 1:
-        return f"{metric.mean:.5g} ({metric.worst})"
-    word = "furthest" if metric.mode is None else "worst"
-    return f"mean {metric.mean:.5g}, {word} {metric.sites[metric.worst]:.5g} ({metric.worst})"
+        return _worst_value(metric)
+    return f"mean {format_score(metric.mean)}, {_worst_word(metric)} {_worst_value(metric)}"
+
+
+def _worst_word(metric: SiteMetric) -> str:
+    return "furthest" if metric.mode is None else "worst"
+
+
+def _worst_value(metric: SiteMetric) -> str:
+    return f"{format_score(metric.sites[metric.worst])} ({metric.worst})"
+
+
+def total_examples(evaluation: EvaluationSummary, name: str | None = None) -> int | None:
+    """Count the examples behind one metric or all, or return None if a site has not said."""
+    metrics = evaluation.metrics.values() if name is None else [evaluation.metrics[name]]
+    sites = {site for metric in metrics for site in metric.sites}
+    if not sites or not sites.issubset(evaluation.examples):
+        return None
+    return sum(evaluation.examples[site] for site in sites)
+
+
+def describe_scores(
+    report: SeriesReport, evaluation: EvaluationSummary, joiner: str = ": "
+) -> list[str]:
+    """Describe the main metrics of a model, and name the sites whose scores no mean holds."""
+    names = sorted(
+        evaluation.metrics, key=lambda name: (name != report.best_metric, metric_order(name))
+    )
+    lines = [name + joiner + describe(evaluation.metrics[name]) for name in names[:MAX_LINES]]
+    if omitted := names[MAX_LINES:]:
+        lines.append(f"{len(omitted)} more metrics, which report --json has")
+    return lines + not_finite_notes(report, evaluation)
+
+
+def not_finite_notes(report: SeriesReport, evaluation: EvaluationSummary) -> list[str]:
+    """Return a note such as ``hd95 is inf at west``, if any score is not finite."""
+    names = sorted(evaluation.not_finite, key=lambda name: name != report.best_metric)
+    notes = [
+        f"{name} is {value} at {site}"
+        for name in names
+        for site, value in evaluation.not_finite[name].items()
+    ]
+    return [abbreviate(notes, 3)] if notes else []
 
 
 def evaluation_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
@@ -98,10 +153,11 @@ def evaluation_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
     subject = model_name(report, evaluation)
     if not only_evaluator(report):
         subject += f", at {scored} of {len(evaluation.members)} sites"
+    if examples := total_examples(evaluation):
+        subject += f", on {examples:,} examples"
     yield "evaluation", subject
-    for name in evaluation_names(report):
-        if metric := evaluation.metrics.get(name):
-            yield "", f"{name}: {describe(metric)}"
+    for line in describe_scores(report, evaluation):
+        yield "", line
     if evaluation.missing:
         yield "", f"no evaluation from {named(evaluation.missing)}"
 
@@ -111,20 +167,38 @@ def site_values(evaluation: EvaluationSummary, name: str) -> dict[str, str]:
     if (metric := evaluation.metrics.get(name)) is None:
         return {}
     marked = lagging(metric)
-    return {site: f"{x:.5g}{' !' if site in marked else ''}" for site, x in metric.sites.items()}
+    cells = {
+        site: format_score(x) + (" !" if site in marked else "") for site, x in metric.sites.items()
+    }
+    return cells | {site: f"{x} !" for site, x in evaluation.not_finite.get(name, {}).items()}
+
+
+def site_columns(report: SeriesReport) -> dict[str, dict[str, str]]:
+    """Format each site's main scores of the latest model, and its examples, by column."""
+    model = latest(report.evaluations)
+    if model is None or only_evaluator(report):
+        return {}
+    names = [name for name in evaluation_names(report) if name in model.metrics]
+    columns = {f"test {name}": site_values(model, name) for name in names[:MAX_COLUMNS]}
+    if model.examples:
+        columns["test examples"] = {site: f"{count:,}" for site, count in model.examples.items()}
+    return columns
 
 
 def model_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per evaluated model, or nothing without evaluations."""
     names = evaluation_names(report)[:MAX_COLUMNS]
     compares_sites = not only_evaluator(report)
+    has_examples = any(evaluation.examples for evaluation in report.evaluations)
     rows = []
     for evaluation in report.evaluations:
         row = ["initial" if evaluation.round < report.first_round else str(evaluation.round)]
         for metric in map(evaluation.metrics.get, names):
-            row.append(f"{metric.mean:.5g}" if metric else "-")
+            row.append(format_score(metric.mean) if metric else "-")
             if compares_sites:
-                row.append(f"{metric.sites[metric.worst]:.5g} ({metric.worst})" if metric else "-")
+                row.append(_worst_value(metric) if metric else "-")
+        if has_examples:
+            row.append(f"{count:,}" if (count := total_examples(evaluation)) else "-")
         notes = []
         if report.best is not None and report.best.model == evaluation.model:
             notes.append("best")
@@ -136,8 +210,14 @@ def model_table(report: SeriesReport) -> list[list[str]]:
             notes.append(f"{len(evaluation.missing)} missing")
         if evaluation.invalid:
             notes.append(f"{len(evaluation.invalid)} invalid")
+        if evaluation.ranked is not None:
+            notes.append(f"evaluators' {report.best_metric} {format_score(evaluation.ranked)}")
+        notes += not_finite_notes(report, evaluation)
         rows.append([*row, ", ".join(notes)])
-    header = names
-    if compares_sites:
-        header = [title for name in names for title in (f"mean {name}", "worst site")]
+    header = []
+    for name in names:
+        first = next(model.metrics[name] for model in report.evaluations if name in model.metrics)
+        header += [f"mean {name}", f"{_worst_word(first)} site"] if compares_sites else [name]
+    if has_examples:
+        header.append("examples")
     return [["model", *header, "notes"], *rows] if rows else []

@@ -39,7 +39,7 @@ _MAX_REASON = 100
 def member_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per current or former member. Those that need attention are first."""
     attendance = _attendance(report)
-    scores = _score_columns(report)
+    scores = evaluations.site_columns(report)
     notes: dict[str, list[str]] = defaultdict(list)
     for source in _NOTE_SOURCES:
         for name, note in source(report):
@@ -57,7 +57,7 @@ def member_table(report: SeriesReport) -> list[list[str]]:
         columns["last used"][name] = str(used[-1]) if used else "never"
     columns["examples"], columns["share"] = total_cells(report)
     columns |= training_columns(report, names)
-    columns |= {f"test {metric}": cells for metric, cells in scores.items()}
+    columns |= scores
     rows = [
         [name, *(cells.get(name, "-") for cells in columns.values()), "; ".join(notes[name])]
         for name in names
@@ -85,15 +85,6 @@ def training_columns(report: SeriesReport, members: Iterable[str]) -> dict[str, 
                 mark = " !" if (member, name) in marked else ""
                 cells[member] = f"{summary.sites[name].sites[member]:.5g}{mark}"
     return columns
-
-
-def _score_columns(report: SeriesReport) -> dict[str, Column]:
-    """Format each site's scores of the latest evaluated model, by metric."""
-    model = evaluations.latest(report.evaluations)
-    if model is None or evaluations.only_evaluator(report):
-        return {}
-    names = [name for name in evaluations.evaluation_names(report) if name in model.metrics]
-    return {name: evaluations.site_values(model, name) for name in names}
 
 
 def _describe(outliers: Iterable[Outlier]) -> dict[str, str]:

@@ -49,6 +49,11 @@ class EvaluationSummary:
         missing: The members that have sent no evaluation.
         invalid: What is wrong with each unusable evaluation, by member.
         discarded: Whether the model no longer counts because of `spec.discardedRounds`.
+        examples: The number of examples behind the scores of each member that gave it.
+        not_finite: The scores that `metrics` leaves out, as `inf`, `-inf` or `nan`, by metric and
+            member.
+        ranked: If trainers have scored beside evaluators, the evaluators' own mean of
+            `spec.best.metric`, which ranks the model.
     """
 
     round: int
@@ -59,6 +64,9 @@ class EvaluationSummary:
     missing: tuple[str, ...] = ()
     invalid: Mapping[str, str] = field(default_factory=dict)
     discarded: bool = False
+    examples: Mapping[str, int] = field(default_factory=dict)
+    not_finite: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    ranked: float | None = None
 
 
 class StoredEvaluations:
@@ -127,10 +135,14 @@ class StoredEvaluations:
 def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
     """Compute the mean and the worst site of each metric."""
     metrics = {}
+    not_finite = {}
     for name in found.metric_names:
-        summary = found.summary(name)
-        assert summary is not None
-        metrics[name] = site_metric(summary.values, summary.mean, mode_of(series, name))
+        if summary := found.summary(name):
+            metrics[name] = site_metric(summary.values, summary.mean, mode_of(series, name))
+        if others := found.not_finite(name):
+            not_finite[name] = {site: str(value) for site, value in sorted(others.items())}
+    ranked = found.ranked().summary(series.best.metric) if found.unranked and series.best else None
+    sizes = {intern(site): scores.num_examples for site, scores in sorted(found.sites.items())}
     return EvaluationSummary(
         round=found.number,
         model=found.model.key,
@@ -140,6 +152,9 @@ def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
         missing=found.missing,
         invalid=found.faults,
         discarded=series.restarts.drops(found.number),
+        examples={site: size for site, size in sizes.items() if size},
+        not_finite=not_finite,
+        ranked=None if ranked is None else ranked.mean,
     )
 
 

@@ -350,7 +350,7 @@ class BestTracker:
         )
 
     def _doubts(self, metric: str) -> list[str]:
-        doubts = []
+        doubts = list(self._by_evaluations[0].describe_failures(metric))
         if incomparable := list(self._rankings[0].doubts(metric)):
             doubts.append(
                 f"{'; '.join(incomparable)}. Check for clients that were late, or whose metric was "

@@ -14,6 +14,7 @@ from dataclasses import asdict
 from itertools import product
 from typing import Any, NamedTuple
 
+from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import MIN
 from gradsharding.documents.evaluation import ModelEvaluations, Score, weighted_mean
 from gradsharding.planning.inputs.metrics import MemberCoverage
@@ -34,11 +35,13 @@ class Evaluated(NamedTuple):
 
     ``sizes`` has every member that was to score, with the last two sizes of the test set that it
     used, if it gave any. With only one, a somewhat short evaluation would make the next a jump.
+    ``not_finite`` has the values that are not among the ``scores``, because no mean can hold them.
     """
 
     best: Best
     scores: Mapping[str, Score]
     sizes: Mapping[str, tuple[int, ...]]
+    not_finite: Mapping[str, float]
 
     @property
     def weight(self) -> int:
@@ -100,13 +103,14 @@ def evaluated_from(frozen: ModelEvaluations, metric: str | None) -> Evaluated | 
     sizes: dict[str, tuple[int, ...]] = dict.fromkeys(frozen.members, ())
     for name, evaluation in frozen.sites.items():
         sizes[name] = () if evaluation.num_examples is None else (evaluation.num_examples,)
-    return Evaluated(best, frozen.scores(metric), sizes)
+    return Evaluated(best, frozen.scores(metric), sizes, frozen.not_finite(metric))
 
 
 class EvaluationRanking:
     """The evaluated models that no other has beaten, in one direction.
 
     Two models are compared on their common sites, if those hold at least half of each one's weight.
+    But a model loses first if it has failed at more sites where the other has a finite score.
     Of equal values, the earliest wins. The models that remain cannot be compared with each other.
     The members of the latest evaluation choose the best of them, because a member that has left
     will never score a better model.
@@ -265,8 +269,29 @@ class EvaluationRanking:
                 f"retention keeps up to {MAX_INCOMPARABLE} others"
             )
 
+    def describe_failures(self, metric: str) -> Iterator[str]:
+        """Name the sites at which the best model, or else the latest one, has no usable score."""
+        leaders = [model for model in self._unbeaten if model.best == self.best]
+        for model in (*leaders, self._latest):
+            if model is not None and (failures := self._failures(model)):
+                sites = abbreviate([f"{value} at {name}" for name, value in failures.items()], 3)
+                yield (
+                    f"the {metric!r} of {model.best.model} is {sites}. Its mean leaves that out, "
+                    "but it loses to any model that has a finite score there"
+                )
+                return
+
+    def _failures(self, model: Evaluated) -> dict[str, float]:
+        """Return the values that are NaN or infinitely bad. A perfect PSNR is infinite too."""
+        perfect = -self._sign * math.inf
+        return {name: value for name, value in model.not_finite.items() if value != perfect}
+
     def _beats(self, candidate: Evaluated, earlier: Evaluated) -> bool | None:
         """Compare two models on their common sites. Return None if those hold too little weight."""
+        new_failures = self._failures(candidate).keys() & earlier.scores.keys()
+        old_failures = self._failures(earlier).keys() & candidate.scores.keys()
+        if len(new_failures) != len(old_failures):
+            return len(new_failures) < len(old_failures)
         common = candidate.shared_with(earlier).scores.keys() & earlier.scores.keys()
         if not common:
             return None

@@ -39,7 +39,7 @@ def adopt_functions(
     changes = dict(_changes(folder, versions, functions))
     if versions and not changes:
         return
-    current = report.rounds[-1]
+    current = report.latest
     is_collecting = _is_collecting(bucket, current)
     from_round = current.round if is_collecting else current.round + 1
     for role, change in changes.items():

@@ -80,7 +80,7 @@ def check_functions(**values: object) -> None:
         check_callback(name, value)
 
 
-def check_signatures(train: Train, test: Score | None, evaluate: Evaluate | None) -> None:
+def check_signatures(train: Train | None, test: Score | None, evaluate: Evaluate | None) -> None:
     """Raise UsageError if a function does not take what it will be called with."""
     if any(base.__module__.startswith("flwr.") for base in type(train).__mro__):
         raise UsageError(
@@ -88,7 +88,8 @@ def check_signatures(train: Train, test: Score | None, evaluate: Evaluate | None
             "To run a Flower app, use the command 'gradsharding simulate --flower DIR'."
         )
     try:
-        check_parameters(train, ("weights", "site"), "train")
+        if train is not None:
+            check_parameters(train, ("weights", "site"), "train")
         if test is not None:
             check_parameters(test, ("weights",), "test")
         if evaluate is not None:

@@ -97,13 +97,13 @@ class ProcessSites:
             return
         if status != 0:
             raise self.failure(name, f"{name} failed with {describe_status(status)}")
-        current = snapshot.report.rounds[-1]
+        current = snapshot.report.latest
         is_collecting = snapshot.pointer is not None and snapshot.pointer.collects(current.round)
         if is_collecting and current.state == "Open" and current.clients.get(name) == ABSENT:
             raise self.failure(name, f"{name} has exited, but round {current.round} needs it")
 
     def _check_endless_round(self, snapshot: Snapshot) -> None:
-        number = snapshot.report.rounds[-1].round
+        number = snapshot.report.latest.round
         name = stalls.blocking_site(snapshot)
         # A snapshot takes several listings, so an update can be missing from one, but not from two.
         is_confirmed = self._blocking == (number, name)

@@ -96,18 +96,16 @@ def worker_sites(
 
 def _work(job: Job, folder: TrialFolder) -> Work:
     train = job.flower or (job.function if job.trainer is None else shlex.split(job.trainer))
-    assert train is not None
-    score = job.test if job.evaluate is None else job.evaluate
-    has_functions = job.function is not None or score is not None
+    has_functions = any(given is not None for given in (job.function, job.evaluate, job.test))
     return Work(
         train=train,
-        score=job.flower or (score if job.evaluator is None else shlex.split(job.evaluator)),
+        score=job.flower or (job.evaluate if job.evaluator is None else shlex.split(job.evaluator)),
         count=len(job.sites),
         seed=job.series.seed or 0,
         num_examples=job.num_examples,
         weighted=job.series.is_weighted,
         keeps_local=bool(job.series.exclude),
-        scores_with_site=job.evaluate is not None,
+        test=job.test,
         order=tensor_order(job) if has_functions else (),
         initial_values=initial_values_path(folder) if job.series.exclude else None,
     )

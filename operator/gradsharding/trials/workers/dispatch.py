@@ -44,7 +44,7 @@ def dispatching(
         environment,
         log,
         work.seed,
-        functions=[function for function in (work.train, work.score) if callable(function)],
+        functions=[given for given in (work.train, work.score, work.test) if callable(given)],
         warn=lambda task, warning: warn(task.site.name, warning),
     ) as submit:
         yield Dispatcher(work, sites, submit, invite, warn).serve
@@ -122,11 +122,12 @@ class Dispatcher:
 
     def _scorers(self, pointer: Pointer) -> list[str]:
         offers_model = pointer.state in (SeriesState.COLLECTING, SeriesState.FINISHED)
-        if self._work.score is None or pointer.evaluation is None or not offers_model:
+        if pointer.evaluation is None or not offers_model:
             return []
-        if pointer.evaluators:
-            return [name for name in pointer.evaluators if name in self._sites]
-        return self._sampled(pointer)
+        scorers = [name for name in pointer.evaluators or () if name in self._sites]
+        if self._work.score is not None and (pointer.trainers_score or not pointer.evaluators):
+            scorers += self._sampled(pointer)
+        return scorers
 
     def _due_trainers(self, pointer: Pointer, updates: Bucket) -> list[str]:
         """List the sampled sites without a usable update. An invited site cannot see its own."""

@@ -61,17 +61,17 @@ _own_seeds = OwnSeeds()
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What all sites share. ``train`` and ``score`` may also be ``FILE.py:NAME``, or a command."""
+    """What all sites share. A string is ``FILE.py:NAME``, and a list of them is a command."""
 
-    train: Train | str | Sequence[str] | FlowerApp
-    score: Score | Evaluate | str | Sequence[str] | FlowerApp | None
+    train: Train | str | Sequence[str] | FlowerApp | None
+    score: Evaluate | Sequence[str] | FlowerApp | None
     count: int
     seed: int = 0
     num_examples: int | None = None
     weighted: bool = True
     keeps_local: bool = False
-    scores_with_site: bool = False
-    """Whether ``score`` is the user's ``evaluate``, and not ``test``."""
+    test: Score | str | None = None
+    """Takes the place of ``score`` at the evaluator."""
     order: Sequence[str] = ()
     """The order in which functions get the weights."""
     initial_values: Path | None = None
@@ -80,7 +80,7 @@ class Work:
     def leaves_final_model(self) -> bool:
         """Whether sites need their own copy: with their local tensors, or for a command."""
         is_function = callable(self.train) or isinstance(self.train, str | FlowerApp)
-        return self.keeps_local or not is_function
+        return self.train is not None and (self.keeps_local or not is_function)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +195,9 @@ def _options(work: Work, trainer: Trainer | None, scorer: Scorer | None) -> Join
     )
 
 
-def _trainer(work: Work, task: Task) -> Trainer:
+def _trainer(work: Work, task: Task) -> Trainer | None:
+    if work.train is None:
+        return None
     if isinstance(work.train, FlowerApp):
         return _flower_site(work.train, work, task)
     train = _load(work.train, "--function") if isinstance(work.train, str) else work.train
@@ -209,14 +211,16 @@ def _trainer(work: Work, task: Task) -> Trainer:
 def _scorer(work: Work, task: Task) -> Scorer | None:
     if isinstance(work.score, FlowerApp):
         return _flower_site(work.score, work, task)
-    score = _load(work.score, "--test") if isinstance(work.score, str) else work.score
+    is_evaluator = task.site.index is None
+    given = work.test if is_evaluator else work.score
+    score = _load(given, "--test") if isinstance(given, str) else given
     if score is None:
         return None
     if not callable(score):
         return CommandScorer(score)
     site = task.site
     seeded = _seeded(score, work.seed, task)
-    scorer_type = SiteScorer if work.scores_with_site else FunctionScorer
+    scorer_type = FunctionScorer if is_evaluator else SiteScorer
     return scorer_type(seeded, site.name, site.index or 0, work.count, work.seed, work.order)
 
 

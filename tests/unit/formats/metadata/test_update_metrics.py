@@ -13,8 +13,22 @@ def test_encoding_is_canonical():
     assert encoded(metrics) == '{"eval/top@1":1.0,"loss":0.25,"n":3.0}'
 
 
+def test_list_gives_a_metric_per_value_and_displaces_no_other():
+    assert (
+        encoded({"dice": np.array([0.5, 1]), "one": [2]})
+        == '{"dice/0":0.5,"dice/1":1.0,"one/0":2.0}'
+    )
+    valid, _ = validated({"dice": [0.5] * 20, "dice/0": 1, "loss": 2})
+    assert (len(valid), valid["dice/0"], valid["loss"]) == (16, 1, 2)
+
+
+def test_evaluation_keeps_two_scores_for_many_organs_and_infinity():
+    scores, warnings = validated({"dice": [0.5] * 13, "hd95": [np.inf] * 13}, "evaluation")
+    assert (len(scores), scores["hd95/12"], warnings) == (26, np.inf, [])
+
+
 @pytest.mark.parametrize(
-    "value", [np.nan, np.inf, 10**400, "0.3", None, True, 1j, [1.0], np.ones(2)], ids=range(9)
+    "value", [np.nan, np.inf, 10**400, "0.3", None, True, 1j, [], np.ones((2, 2))], ids=range(9)
 )
 def test_invalid_value_is_dropped(value):
     with pytest.warns(ModelWarning, match="'bad'") as caught:
