@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _CASES = ("small", "large", "limited")
 _SYSTEMS = ("ours", "nvflare", "flower")
 _ENCODINGS = ("F32", "float16", "Int8", "Int4", "Int1")
-_STORES = {"embedded": "embedded store", "minio": "MinIO"}
+_STORES = {"embedded": "embedded store", "minio": "MinIO", "folder": "`simulate`"}
 
 
 def cases(runs: Iterable[Run]) -> dict[str, list[dict[str, Any]]]:

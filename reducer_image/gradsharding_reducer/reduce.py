@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from gradsharding_reducer import __version__, kernels
+from gradsharding_reducer.channels import channel_type
 from gradsharding_reducer.findings import FaultKind, Findings
 from gradsharding_reducer.invocation import peak_rss
 from gradsharding_reducer.invocation.cancellation import Cancellation
@@ -145,7 +146,7 @@ class _Invocation:
         self._abort_upload = Cancellation()
         cancellation.on_cancel(self._abort_upload.cancel)
         self._watchdog = new_watchdog()
-        self._channel = Channel(
+        self._channel = channel_type(allowed)(
             allowed, self._abort_upload, self._deadline, retry_policy, self._watchdog
         )
         self._uploader = uploader(self._channel)

@@ -135,7 +135,7 @@ def start_trial(mac):
     options = ("--sites", "2", "--rounds", "2", "--dir", "trial")
     mac.cli("simulate", "initial.npz", "--exec", "python train.py", *options)
     commands = mac.note_processes_when((mac.folder / "second-round").exists)
-    for name in ("weed", "gradsharding_reducer", "gradsharding.trials.workers", "train.py"):
+    for name in ("gradsharding_reducer", "gradsharding.trials.workers", "train.py"):
         assert name in commands
 
 
@@ -282,21 +282,17 @@ def test_store_sockets_have_short_paths():
     assert max(map(len, sockets)) < macos.SOCKET_PATH_BYTES
 
 
-@pytest.mark.parametrize(
-    ("command", "status"), [("store --dir s3", 4), ("simulate a.npz --sites 2 --exec python", 2)]
-)
-def test_intel_mac_is_told_how_to_get_a_store(mac, command, status):
-    (mac.folder / "a.npz").touch()
+def test_intel_mac_is_told_how_to_get_a_store(mac):
     mac.python(
-        f"""
+        """
         import os, platform, sys
         from gradsharding.cli import main
         platform.machine = lambda: "x86_64"
         os.access = lambda path, mode: not str(path).endswith("weed")
-        sys.exit(main({command.split()!r}))
+        sys.exit(main(["store", "--dir", "s3"]))
         """
     )
-    output = mac.finish(status)
+    output = mac.finish(4)
     assert all(word in output for word in ("Intel", "weed", "PATH"))
 
 

@@ -1,6 +1,7 @@
 """The store behavior that the protocol relies on, tested on every store.
 
 SeaweedFS runs behind the rules of AWS S3 and of Ceph, and the memory store must behave like AWS S3.
+So must a trial's folder, apart from ``NOT_IN_A_FOLDER``.
 The checks are those of ``gradsharding doctor``; ``tests/unit/store/checks/test_checks.py`` shows that
 each can fail.
 
@@ -20,6 +21,7 @@ import pytest
 import urllib3
 from minio import Minio
 from minio.versioningconfig import ENABLED, VersioningConfig
+from support.folder_store import FolderWeb, opened_folder
 from support.memory_store import MemoryStore
 from support.strict_s3 import AWS, CEPH, StrictStore
 
@@ -33,6 +35,7 @@ from gradsharding.store.preflight import preflight
 from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding.store.stuck_uploads import is_stuck
 from gradsharding.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
+from gradsharding.trials.job import BUCKET
 
 ENDPOINT = os.environ.get("S3_CONTRACT_ENDPOINT")
 
@@ -51,7 +54,9 @@ class Store:
         return self.connect(name or self.name, **options)
 
     def upload(self, key, body, metadata):
-        if self.minio is None:
+        if self.kind == "folder":
+            self.put_signed(key, body, {f"x-amz-meta-{name}": metadata[name] for name in metadata})
+        elif self.minio is None:
             self.bucket().put(key, body, metadata)
         else:
             self.minio.put_object(self.name, key, io.BytesIO(body), len(body), metadata=metadata)
@@ -63,6 +68,8 @@ class Store:
             self.client.ask(f"write {key!r}", "PUT", key, signed=headers, body=body)
 
     def versioned_bucket(self):
+        if self.kind == "folder":
+            return None
         if self.minio is None:
             return self.bucket()  # every bucket of this memory store is versioned
         name = f"versioned-{uuid.uuid4().hex[:8]}"
@@ -94,7 +101,11 @@ def s3_store(kind, endpoint, credentials, name):
 IMITATIONS = {"seaweedfs": AWS, "ceph": CEPH}
 """The kinds of store that are SeaweedFS behind a provider's rules."""
 
+NOT_IN_A_FOLDER = ["urls-expire", "urls-do-one-thing", "etag-is-md5", "signed-checksum", "versions"]
+"""It checks no signatures, expiry or MD5s. Like most buckets, it keeps no earlier versions."""
+
 KINDS = [
+    "folder",
     "memory",
     "memory, SeaweedFS's dialect",
     "seaweedfs",
@@ -112,6 +123,10 @@ def store(request):
         with StrictStore(server, IMITATIONS[request.param]) as front:
             credentials = static(server.access_key, server.secret_key)
             yield s3_store(request.param, front.endpoint, credentials, "contract")
+    elif request.param == "folder":
+        folder = request.getfixturevalue("tmp_path_factory").mktemp("trial")
+        with opened_folder(folder) as opened:
+            yield s3_store("folder", opened.endpoint, static("any", "any"), BUCKET)
     elif request.param == "external":
         external = s3_store(
             "external", ENDPOINT, ambient(), os.environ.get("S3_CONTRACT_BUCKET", "contract")
@@ -142,7 +157,7 @@ def bench(store, web):
     bench = Bench(
         store.bucket(),
         f"{uuid.uuid4().hex}/",
-        web,
+        FolderWeb() if store.kind == "folder" else web,
         store.upload,
         store.bucket(page_size=3),
         store.versioned_bucket(),
@@ -155,8 +170,10 @@ def bench(store, web):
 
 def test_all_checks_pass_and_clean_up(store, bench):
     reported = []
-    findings = examine(bench, reported.append)
-    assert [one.fact for one in findings] == [*FACTS]
+    exceptions = NOT_IN_A_FOLDER if store.kind == "folder" else []
+    facts = [fact for fact in FACTS if fact.name not in exceptions]
+    findings = examine(bench, reported.append, facts)
+    assert [one.fact for one in findings] == facts
     broken = [(one.fact.name, one.saw) for one in findings if one.result is not Result.HOLDS]
     assert not any(one.prevents for one in findings), broken
     if store.kind != "external":
@@ -238,6 +255,8 @@ def test_listing_of_a_models_key_shows_all_objects_of_its_round(store, has_model
 
 def test_response_with_too_many_headers_is_rejected(store, request):
     """Any writer can give an object this much metadata."""
+    if store.kind == "folder":
+        pytest.skip("only an HTTP client limits the headers")
     if store.kind in IMITATIONS:  # the front has the same limit of 100 headers as the product
         server = request.getfixturevalue("seaweedfs")
         credentials = static(server.access_key, server.secret_key)

@@ -5,6 +5,7 @@
     python -m benchmarks whole_round --only ours --case large --mib 64 --revision HEAD
     python -m benchmarks whole_round --repeats 3
     python -m benchmarks whole_round --repeats 3 --only ours --case small --case large --revision HEAD
+    python -m benchmarks whole_round --repeats 3 --simulate
     python -m benchmarks whole_round --compression
 
 By default, all systems, and ours in F32 and Int8, run in the cases `small` (100 kB) and `large` (256 MiB).
@@ -14,7 +15,7 @@ figures, and the same command resumes an interrupted run. With --mib or --output
 --repeats starts the systems in turn, several times, and reports the range of their ratios. By default it compares ours
 in F32 with NVFlare, in the cases `large` and `bare`. In `bare`, sites change only one tensor of the 256 MiB, and NVFlare
 does not save the model. Such a run is never resumed. It has its own published table, which it replaces if it includes
-all of those defaults.
+all of those defaults. With --simulate, it compares `simulate` with NVFlare in the case `large`, for a table of its own.
 
 --compression compares ours in every encoding with NVFlare, with and without its float16 quantizer, in the cases `large` and
 `limited` (256 MiB at 100 Mbit/s per site).
@@ -45,7 +46,7 @@ from reporting.formatting import span, spread
 from reporting.pages import write_pages
 from suites.micro.recording import add_output_option, record
 from suites.rounds import frameworks
-from suites.rounds.deployment import Deployment
+from suites.rounds.deployment import PROGRAMS, Deployment
 from suites.rounds.measure import follow
 from suites.rounds.ours import UNCOMPRESSED, Series
 from suites.rounds.revisions import export, interpreter
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
 
 NAME = "whole_round"
 INTERLEAVED_FILE = "interleaved_rounds.json"
+SIMULATED_FILE = "simulated_rounds.json"
 COMPRESSED_FILE = "compressed_rounds.json"
 SMALL_BYTES, LARGE_MIB, MEGABITS = 100_000, 256, 100
 SYSTEMS, ENCODINGS = ("ours", "nvflare", "flower"), (UNCOMPRESSED, "Int8", "Int4", "Int1")
@@ -90,9 +92,13 @@ INTERLEAVED_CELLS = {
 }
 """What a run with ``--repeats`` must measure to be published, so that no setting is left out."""
 
+SIMULATED_CELLS = (Cell("large", "ours", store="folder"), Cell("large", "nvflare"))
+
 
 def select(options: Namespace) -> list[Cell]:
     """Return the cells that the options ask for, with those of one case next to each other."""
+    if options.simulate:
+        return [cell for cell in SIMULATED_CELLS if cell.system in (options.only or SYSTEMS)]
     stores = options.store or (STORES if options.minio else STORES[:1])
     if options.repeats:
         systems = options.only or ("ours", "nvflare")
@@ -150,6 +156,8 @@ def measure(cell: Cell, options: Namespace, python: str) -> dict[str, Any]:
                 else:
                     frameworks.START[cell.system](deployment)
                 version = {"version": frameworks.version(cell.system)}
+            elif cell.store == "folder":
+                deployment.start(python, PROGRAMS / "our_trial.py")
             else:
                 minio = options.minio if cell.store == "minio" else None
                 series = Series(deployment, python, cell.encoding, minio)
@@ -217,15 +225,17 @@ def run_interleaved(
     directory: Path = DIRECTORY,
 ) -> bool:
     """Measure the cells in turn, ``--repeats`` times. Returns whether the run was published."""
-    file = options.output or directory / "begun" / INTERLEAVED_FILE
+    name = SIMULATED_FILE if options.simulate else INTERLEAVED_FILE
+    required = SIMULATED_CELLS if options.simulate else INTERLEAVED_CELLS
+    file = options.output or directory / "begun" / name
     runs = []
     for repetition in range(1, options.repeats + 1):
         runs += [measure_cell(cell) for cell in cells]
         write_json(file, runs)
         print(f"After {repetition} of {options.repeats} repetitions:\n{compare(runs)}", flush=True)
-    publishes = _may_publish(options) and set(cells) >= INTERLEAVED_CELLS
+    publishes = _may_publish(options) and set(cells).issuperset(required)
     if publishes:
-        file = file.replace(directory / MICRO_RESULTS.name / INTERLEAVED_FILE)
+        file = file.replace(directory / MICRO_RESULTS.name / name)
     print(f"Wrote {file}", file=sys.stderr)
     return publishes
 
@@ -300,6 +310,7 @@ def _parse() -> tuple[Namespace, list[Cell]]:
         type=positive,
         help="start the systems in turn this many times, and compare them",
     )
+    add("--simulate", action="store_true", help="compare `simulate` with NVFlare's simulator")
     add("--compression", action="store_true", help="compare our encodings with NVFlare's")
     add("--mib", type=positive, help=f"model size of `large` and `limited` (default: {LARGE_MIB})")
     add("--rounds", type=positive, help="timed rounds (default: 1 to 10, by case and system)")
@@ -311,6 +322,8 @@ def _parse() -> tuple[Namespace, list[Cell]]:
         parser.error("--store minio needs --minio PROGRAM")
     if "bare" in (options.case or ()) and not options.repeats:
         parser.error("--case bare needs --repeats")
+    if options.simulate and not options.repeats:
+        parser.error("--simulate needs --repeats")
     if options.compression and options.repeats:
         parser.error("--compression cannot be combined with --repeats")
     cells = select(options)

@@ -1,28 +1,24 @@
 """Set up the series of a new trial, as ``keygen`` and ``init`` would."""
 
 from dataclasses import replace
-from urllib.parse import urlsplit
 
 from gradsharding.api.series import FAIL
 from gradsharding.client.secure.identity_file import create_identity, read_identity
 from gradsharding.model_files.filesystem import remove_path
 from gradsharding.sdk.new_series import init_series
-from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.events import (
     OnEvent,
     Warned,
     transfer_progress,
 )
 from gradsharding.trials.folder import SiteFiles, TrialFolder, TrialRecord
-from gradsharding.trials.job import BUCKET, NO_DEADLINE, Job
-from gradsharding.trials.trial_store import client_for
+from gradsharding.trials.job import NO_DEADLINE, Job
+from gradsharding.trials.trial_store import TrialStore, client_for
 
 
-def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event: OnEvent) -> None:
+def create_series(job: Job, folder: TrialFolder, store: TrialStore, on_event: OnEvent) -> None:
     """Upload the model, and write the series file and the record. Raises as ``init_series``."""
-    # An attempt that ended before it wrote the record may have had another model and port.
-    store.remove_bucket(BUCKET)
-    store.create_bucket(BUCKET)
+    # An attempt that ended before it wrote the record may have had another model and endpoint.
     folder.series.unlink(missing_ok=True)
     folder.completed_series.unlink(missing_ok=True)
     folder.functions.unlink(missing_ok=True)
@@ -47,9 +43,9 @@ def create_series(job: Job, folder: TrialFolder, store: EmbeddedStore, on_event:
     )
     for warning in created.warnings:
         on_event(Warned(warning.message))
-    port = urlsplit(store.endpoint).port
-    assert port is not None
-    record = TrialRecord(port, list(job.sites), wanted.rounds, job.series_options, wanted.patience)
+    record = TrialRecord(
+        store.endpoint, list(job.sites), wanted.rounds, job.series_options, wanted.patience
+    )
     folder.write_record(record)
     remove_path(folder.overwritten)
 

@@ -11,7 +11,7 @@ from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.trials.job import OptionValue
 from gradsharding_reducer.custom.declaration import CustomFunction
 
-_VERSION = 1
+_VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,16 +19,18 @@ class TrialRecord:
     """A trial's initial options. Unlike the series file, the user does not edit them.
 
     Attributes:
-        port: The store's port, which is part of the identity of every round.
+        endpoint: The store's address, which is part of the identity of every round.
         rounds: The last value of ``--rounds``. Repeating it leaves an edit of the file alone.
         patience: The last value of ``--patience``, likewise.
+        has_server: Whether its store is the embedded one, and not a plain folder.
     """
 
-    port: int
+    endpoint: str
     sites: list[str]
     rounds: int
     options: dict[str, OptionValue]
     patience: int | None = None
+    has_server: bool = False
 
 
 class SiteFiles:
@@ -132,10 +134,11 @@ class TrialFolder:
         if not self.record.exists():
             return None
         try:
-            match json.loads(self.record.read_bytes()):
+            match _upgraded(json.loads(self.record.read_bytes())):
                 case {
                     "version": version,
-                    "port": int(port),
+                    "endpoint": str(endpoint),
+                    "has_server": bool(has_server),
                     "sites": list(sites),
                     "rounds": int(rounds),
                     "options": dict(options),
@@ -143,7 +146,7 @@ class TrialFolder:
                 } if version == _VERSION:
                     patience = optional.get("patience")
                     if patience is None or isinstance(patience, int):
-                        return TrialRecord(port, sites, rounds, options, patience)
+                        return TrialRecord(endpoint, sites, rounds, options, patience, has_server)
         except ValueError:
             pass
         raise UsageError(
@@ -158,3 +161,12 @@ class TrialFolder:
 
     def _is_empty(self) -> bool:
         return self.path.is_dir() and not any(self.path.iterdir())
+
+
+def _upgraded(record: object) -> object:
+    """Convert a record of version 1, whose trial has the embedded store on a port."""
+    match record:
+        case {"version": 1, "port": int(port), **others}:
+            endpoint = f"http://127.0.0.1:{port}"
+            return {**others, "version": _VERSION, "endpoint": endpoint, "has_server": True}
+    return record

@@ -10,14 +10,13 @@ from gradsharding.errors import StoreUnreachable
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.inspection.left_out import exclusion_warning
 from gradsharding.sdk.session.background import pending_cancellations
-from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials import stalls
 from gradsharding.trials.events import OnEvent, Polled, Warned
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.logs import has_code
 from gradsharding.trials.runner import Runner
 from gradsharding.trials.sites.base import Sites
-from gradsharding.trials.store_damage import DamageCheck
+from gradsharding.trials.trial_store import TrialStore
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 _INTERRUPT_SECONDS = 0.1
@@ -28,11 +27,10 @@ class Follower:
     """Reports the state of the series and its warnings, and notices the first failure."""
 
     def __init__(
-        self, folder: TrialFolder, store: EmbeddedStore, watcher: Watcher, on_event: OnEvent
+        self, folder: TrialFolder, store: TrialStore, watcher: Watcher, on_event: OnEvent
     ) -> None:
         self._folder = folder
         self._store = store
-        self._damage = DamageCheck(folder, store)
         self._watcher = watcher
         self._on_event = on_event
         self._warnings: set[str] = set()
@@ -82,12 +80,10 @@ class Follower:
                 raise asyncio.CancelledError
 
     def _poll(self) -> Snapshot:
-        while self._store.running:
-            self._damage.check()
+        while True:
+            self._store.check()
             with suppress(StoreUnreachable):  # The store's client reports an outage and its end.
                 return self._watcher.poll()
-        log = self._folder.store_log
-        raise StoreUnreachable(f"The trial's store exited unexpectedly. See {log}.")
 
     def relay_warnings(self, runner: Runner, sites: Sites) -> None:
         """Report each warning once, although all sites may log it."""

@@ -19,7 +19,6 @@ from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.sdk.session.resources import read_series, read_text
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.store import Bucket
-from gradsharding.store.embedded.seaweedfs import HOST
 from gradsharding.trials.assignments import as_in_file, names_in, repeats_untrimmed
 from gradsharding.trials.custom_method import check_edit
 from gradsharding.trials.events import (
@@ -172,7 +171,7 @@ def _changes_patience(job: Job, record: TrialRecord) -> bool:
 
 def _check_file(job: Job, folder: TrialFolder, record: TrialRecord, series: SeriesSpec) -> None:
     """Reject the edits that would leave the trial's store, or wait for a site that never comes."""
-    endpoint = f"http://{HOST}:{record.port}"
+    endpoint = record.endpoint
     store = series.round(series.first_round, None).store
     if store.endpoint != endpoint or store.public_endpoint not in (None, endpoint):
         raise ResourceError(

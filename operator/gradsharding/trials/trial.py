@@ -20,7 +20,6 @@ from gradsharding.sdk.session.inviter import Inviter
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.store.embedded import EmbeddedStore
 from gradsharding.trials.checks import check_job
 from gradsharding.trials.creating import create_series
 from gradsharding.trials.custom_method import write_method
@@ -52,7 +51,7 @@ from gradsharding.trials.sites.as_processes import process_sites
 from gradsharding.trials.sites.base import invite
 from gradsharding.trials.sites.initial_model import write_initial_values
 from gradsharding.trials.sites.on_workers import worker_sites
-from gradsharding.trials.trial_store import client_for, runtime_for, start_store
+from gradsharding.trials.trial_store import TrialStore, client_for, runtime_for, start_store
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 POLL_SECONDS = 0.5
@@ -83,7 +82,7 @@ def run_trial(
         if record is not None:
             check_options(job, folder, record, on_event)
         on_event(Started(resumes=record is not None))
-        with start_store(folder, None if record is None else record.port) as store:
+        with start_store(folder, record) as store:
             runtime = runtime_for(store, runtime)
             if record is None:
                 create_series(job, folder, store, on_event)
@@ -104,7 +103,7 @@ def _reading_quietly() -> Iterator[None]:
 def _finish(
     job: Job,
     folder: TrialFolder,
-    store: EmbeddedStore,
+    store: TrialStore,
     runtime: Runtime,
     on_event: OnEvent,
     poll_seconds: float,
@@ -145,7 +144,7 @@ def _finish(
     start_sites = worker_sites if job.uses_workers else partial(process_sites, runner=runner)
     invite_site = partial(invite, folder, Inviter(series, bucket))
     with (
-        _compacting(store, file),
+        store.freeing_space(file),
         start_sites(job, folder, series, invite_site) as sites,
         _with_strategy(sites.serve, job, folder, series, client_for(store), runner.log) as serve,
         runner.running(serve),
@@ -205,20 +204,3 @@ def _early_warnings(folder: TrialFolder, runtime: Runtime) -> Iterator[str]:
     aggregation = first.aggregation
     for warning in momentum_warnings(aggregation.method, aggregation.parameters):
         yield warning.message
-
-
-@contextmanager
-def _compacting(store: EmbeddedStore, file: SeriesFile) -> Iterator[None]:
-    """Free the space of what retention deletes. After an error, stopping the store ends this."""
-    had_retention = file.series.retention is not None
-
-    def is_needed() -> bool:
-        # An edit may add retention at any time, and one that removes it leaves its deletions.
-        return had_retention or file.series.retention is not None
-
-    store.compaction.start(is_needed=is_needed)
-    yield
-    # The runner may have applied an edit that has not settled here yet.
-    if is_needed() or not file.is_settled:
-        store.compaction.finish()
-    store.compaction.stop()

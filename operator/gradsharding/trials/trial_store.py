@@ -1,57 +1,79 @@
 """Start and reach the store of a trial, without reading or changing the user's AWS settings."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from typing import Protocol
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.client.connection.store import Store
-from gradsharding.errors import GradsShardingError, StoreRefused
+from gradsharding.errors import GradsShardingError
 from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.store import Bucket
-from gradsharding.store.embedded import EmbeddedStore
-from gradsharding.trials.folder import TrialFolder
+from gradsharding.store.credentials import static
+from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.folder_store import open_folder_store
 from gradsharding.trials.job import BUCKET
-from gradsharding.trials.store_damage import DamageCheck
+
+_REGION = "us-east-1"
+
+
+class TrialStore(Protocol):
+    """The open store of a trial."""
+
+    endpoint: str
+    access_key: str
+    secret_key: str
+
+    def check(self) -> None:
+        """Raise StoreError if the store has failed for good."""
+
+    def freeing_space(self, file: SeriesFile) -> AbstractContextManager[None]:
+        """Free the space of what the series' retention deletes during the block."""
 
 
 @contextmanager
-def start_store(folder: TrialFolder, port: int | None) -> Iterator[EmbeddedStore]:
-    """Run the store on this port, or on any. Raises StoreError, also if damage ends the block."""
-    with _start(folder, port) as store:
+def start_store(
+    folder: TrialFolder, record: TrialRecord | None, *, only_reads: bool = False
+) -> Iterator[TrialStore]:
+    """Open the store of a locked trial. Without a record, an empty one replaces any that exists.
+
+    Raises:
+        StoreError: The store cannot start, or has failed during the block.
+    """
+    # Any address serves for reading. The trial's own may be taken, such as by a running copy.
+    endpoint = None if record is None or only_reads else record.endpoint
+    opening: AbstractContextManager[TrialStore]
+    if record is not None and record.has_server:
+        from gradsharding.trials.server_store import start_server
+
+        opening = start_server(folder, endpoint)
+    else:
+        opening = open_folder_store(folder, endpoint, is_new=record is None)
+    with opening as store:
         try:
             yield store
         except GradsShardingError:
-            if store.running:
-                DamageCheck(folder, store).check()
+            store.check()  # Its failure would be the cause.
             raise
+        store.check()
 
 
-def _start(folder: TrialFolder, port: int | None) -> EmbeddedStore:
-    try:
-        return EmbeddedStore.start(folder.store, port, saves_memory=True, durable=True)
-    except StoreRefused as error:
-        if error.code != "PortTaken" or port is None:
-            raise
-        raise StoreRefused(
-            f"The store of {folder.path} needs its port {port} again, which is in use: stop the "
-            "program that listens on it, or start another trial with --dir.",
-            error.code,
-        ) from None
-
-
-def client_for(store: EmbeddedStore) -> Store:
+def client_for(store: TrialStore) -> Store:
     """Open the trial's bucket for uploads and downloads."""
-    return Store(store.endpoint, BUCKET, store.access_key, store.secret_key, region=store.region)
+    return Store(store.endpoint, BUCKET, store.access_key, store.secret_key, region=_REGION)
 
 
-def runtime_for(store: EmbeddedStore, runtime: Runtime) -> Runtime:
+def runtime_for(store: TrialStore, runtime: Runtime) -> Runtime:
     """Return a runtime whose buckets are in this store, whichever one a series names."""
+    keys = static(store.access_key, store.secret_key)
 
     def open_buckets(spec: RoundSpec, *_ignored: str | None) -> tuple[Bucket, Bucket]:
-        updates = store.bucket(spec.updates.bucket)
+        updates = S3Bucket.connect(store.endpoint, spec.updates.bucket, _REGION, keys)
         if spec.output.bucket == spec.updates.bucket:
             return updates, updates
-        return updates, store.bucket(spec.output.bucket)
+        return updates, S3Bucket.connect(store.endpoint, spec.output.bucket, _REGION, keys)
 
     return replace(runtime, endpoint=store.endpoint, open_buckets=open_buckets)

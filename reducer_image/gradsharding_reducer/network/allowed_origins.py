@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
 from gradsharding_reducer.kernels import records
+from gradsharding_reducer.network import store_folders
 from gradsharding_reducer.network.certificates import trust_ca
 from gradsharding_reducer.network.connections import (
     AddressPolicy,
@@ -83,6 +84,7 @@ class AllowedOrigins:
         ca_pem: Additional trusted certificates as PEM text.
         proxies: Environment variables that select forward proxies. None connects directly.
         policy: Validates the addresses of every direct connection. None accepts any address.
+        folders: The folders that stand for origins, in a trial.
 
     Raises:
         ReducerFailure: An origin or its proxy URL is invalid.
@@ -95,6 +97,7 @@ class AllowedOrigins:
         ca_pem: str | None = None,
         proxies: Mapping[str, str] | None = None,
         policy: AddressPolicy | None = None,
+        folders: Mapping[str, str] = {},
     ) -> None:
         try:
             self._origins = frozenset(parse_address(origin).origin for origin in origins)
@@ -104,6 +107,7 @@ class AllowedOrigins:
             self._proxies = {origin: proxy_for(origin, proxies or {}) for origin in self._origins}
         except ValueError as error:
             raise ReducerFailure(str(error)) from None
+        self.folders = {origin: folders[origin] for origin in self._origins & folders.keys()}
         self._ca_file = ca_file
         self._ca_pem = ca_pem
         self._policy = policy
@@ -119,9 +123,9 @@ class AllowedOrigins:
 
         Args:
             environment: Environment variables, such as ``os.environ``.
-            use_proxies: Connect like the user's own process: honor the proxy variables and accept
-                any address. Off by default because a cluster may inject the variables into every
-                pod, although its store is reached directly.
+            use_proxies: Connect like the user's own process: honor the proxy variables, accept any
+                address, and use a trial's folder. Off by default because a cluster may inject the
+                variables into every pod, although its store is reached directly.
 
         Returns:
             The configured allowlist, which is empty if no origin is configured.
@@ -136,6 +140,7 @@ class AllowedOrigins:
             environment.get(CA_PEM_VARIABLE) or None,
             environment if use_proxies else None,
             None if use_proxies else AddressPolicy.from_environment(environment),
+            store_folders.inherited(environment) if use_proxies else {},
         )
 
     @property

@@ -7,6 +7,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from gradsharding_reducer.channels import channel_type
 from gradsharding_reducer.network.s3_client import STREAM_BUFFER, Channel
 from gradsharding_reducer.reading.blocks import ExtentIndex
 from gradsharding_reducer.reading.stored import StoredRanges
@@ -48,7 +49,7 @@ class Sources:
             channel_count = task.tuning.prefetch
             stream_buffer = None
         self._channels = [
-            Channel(allowed, stop, deadline, retry_policy, watchdog, stream_buffer)
+            channel_type(allowed)(allowed, stop, deadline, retry_policy, watchdog, stream_buffer)
             for _ in range(channel_count)
         ]
 

@@ -170,7 +170,9 @@ def test_compression_table_has_both_ratios_and_cpu_times():
 def run_in_turn(folder, seconds, **changes):
     """Interleave two repetitions whose rounds take the given times. Return the order of the cells."""
     names = "store", "minio", "only", "case", "encoding", "revision", "output", "mib", "rounds"
-    options = Namespace(**dict.fromkeys(names) | changes, repeats=2, compression=False)
+    options = Namespace(
+        **dict.fromkeys((*names, "simulate")) | changes, repeats=2, compression=False
+    )
     order = []
 
     def measure_cell(cell):

@@ -10,10 +10,12 @@ import subprocess
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
 from compatibility import frozen
+from compatibility.trial import restore_files
 from safetensors.numpy import save_file
 from support.soak_cases import soak_except
 from support.trials import PATIENCE, Desk
@@ -194,14 +196,11 @@ def test_failed_trial_resumes_with_edits_and_more_rounds(desk):
 @pytest.mark.parametrize("name", soak_except(["SIGKILL", "SIGINT", "SIGTERM"], "SIGKILL"))
 def test_stopped_secure_trial_leaves_no_process_and_loses_no_round(desk, capsys, name):
     arguments = (MODEL, "--sites", "3", *EXEC, "--rounds", "1", "--secure")
-    desk.environment["AWS_ACCESS_KEY_ID"] = "of-the-user"
     Path("hang-site-2-1").touch()
     process = desk.start(*arguments)
     desk.wait_until(Path("hanging").exists)
 
-    assert listening_addresses(desk.processes()) == {"0100007F"}
-    (server,) = [one for one in desk.processes() if _text(one / "comm") == "weed\n"]
-    assert "of-the-user" not in _text(server / "environ")
+    assert listening_addresses(desk.processes()) == set()
     assert main(["simulate", *arguments]) == 2
     assert "another gradsharding simulate" in capsys.readouterr().err
     assert main(["report", "trial"]) == 2
@@ -214,12 +213,6 @@ def test_stopped_secure_trial_leaves_no_process_and_loses_no_round(desk, capsys,
     Path("hang-site-2-1").unlink()
     desk.simulate(*arguments)
     assert final() == pytest.approx(4, abs=1e-4)
-
-
-def _text(file):
-    with suppress(OSError):
-        return file.read_text(errors="replace")
-    return ""
 
 
 @pytest.mark.server
@@ -270,9 +263,7 @@ def test_early_finish_leaves_results_and_commands_that_repeat_it(desk, seaweedfs
 
     expected = saved_report() | {"trial": "moved"}
     Path("trial").rename("moved")
-    port = TrialFolder(Path("moved")).read_record().port
-    with socket.create_server(("127.0.0.1", port)):
-        assert main(["report", "moved", "--json"]) == 0
+    assert main(["report", "moved", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == expected
     assert desk.processes() == []
 
@@ -360,15 +351,11 @@ def test_removed_member_does_not_end_the_trial(desk):
 
 @pytest.mark.server
 @pytest.mark.soak
-def test_trial_refuses_another_model_and_names_its_taken_port(desk):
+def test_trial_refuses_another_model(desk):
     desk.simulate(*TWO, "--rounds", "1")
     save_file({"w": np.ones(4, "f4")}, "other.safetensors")
 
     assert "other.safetensors" in desk.simulate("other.safetensors", *TWO[1:], status=2)
-
-    port = TrialFolder(Path("trial")).read_record().port
-    with socket.create_server(("127.0.0.1", port)):
-        assert f"port {port}" in desk.simulate(*TWO, status=4)
 
 
 @pytest.mark.server
@@ -518,7 +505,7 @@ def earlier_trial(desk):
         model_name="model.safetensors",
     )
     with folder.claimed():
-        folder.write_record(TrialRecord(12345, list(series.members), 3, options))
+        folder.write_record(TrialRecord(series.endpoint, list(series.members), 3, options))
         folder.series.write_text(series.render())
     return folder
 
@@ -633,8 +620,20 @@ def test_trial_of_a_release_can_be_verified_and_watched(desk, capsys):
     assert Path("watched.html").exists()
 
 
+@pytest.mark.server
+@pytest.mark.soak
+@pytest.mark.xdist_group("frozen-trial")
+def test_trial_of_a_release_needs_its_port_only_to_resume(desk):
+    restore_files(frozen.load("68a5aed1", "trial.json")["files"], Path())
+    port = urlsplit(TrialFolder(Path("trial")).read_record().endpoint).port
+
+    with socket.create_server(("127.0.0.1", port)):
+        assert main(["report", "trial"]) == 0
+        assert f"port {port}" in desk.simulate(*TWO, "--rounds", "4", status=4)
+
+
 def test_missing_extra_is_named(desk):
-    script = "import sys; sys.modules['minio'] = None; import gradsharding.cli as cli; sys.exit(cli.main())"
+    script = "import sys; sys.modules['yaml'] = None; import gradsharding.cli as cli; sys.exit(cli.main())"
     command = [sys.executable, "-c", script, "simulate", *TWO]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 2

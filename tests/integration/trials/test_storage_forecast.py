@@ -39,7 +39,7 @@ def test_forecast_is_within_five_percent(tmp_path, options):
     folder = TrialFolder(tmp_path / "trial")
     series = read_series(folder.series)
     first = series.round(series.first_round, None)
-    with start_store(folder, folder.read_record().port) as store:
+    with start_store(folder, folder.read_record()) as store:
         runtime = runtime_for(store, Runtime())
         bucket, _ = runtime.buckets(first)
         stored = sum(info.size for info in bucket.list(""))

@@ -26,7 +26,7 @@ def trial(tmp_path):
         """Each function starts in the next round."""
         folder = TrialFolder(tmp_path / name)
         with folder.claimed():
-            folder.write_record(TrialRecord(1, [], 2, {"--seed": seed or None}))
+            folder.write_record(TrialRecord("http://127.0.0.1:9", [], 2, {"--seed": seed or None}))
         for number, function in enumerate(functions, 1):
             version = Version(number, {"train": take_fingerprint(function)})
             add_version(folder, read_versions(folder), version)

@@ -31,7 +31,7 @@ def follow(*snapshots, logged=()):
     watcher = SimpleNamespace(poll=iter(snapshots).__next__)
     log = SimpleNamespace(new_warnings=list)
     runner = SimpleNamespace(has_news=Event(), has_ended=True, error=None, log=log)
-    follower = Follower(folder, SimpleNamespace(running=True), watcher, events.append)
+    follower = Follower(folder, SimpleNamespace(check=lambda: None), watcher, events.append)
     follower.run(runner, WorkerSites(None, folder, deque(logged)), since=1, poll_seconds=0)
     return [event.message for event in events if isinstance(event, Warned)]
 

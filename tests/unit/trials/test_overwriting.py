@@ -63,7 +63,7 @@ def test_users_own_files_stay(folder, tmp_path):
     for name in own:
         write(folder.path / name)
     with overwriting(overwriting_job(tmp_path), folder):
-        folder.write_record(TrialRecord(1, [], 1, {}))
+        folder.write_record(TrialRecord("http://127.0.0.1:12345", [], 1, {}))
     assert set(files(folder.path)) == {*own, ".simulate/trial.json"}
 
 

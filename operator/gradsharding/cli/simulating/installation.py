@@ -1,18 +1,16 @@
 """Check that what a trial needs is installed."""
 
+from importlib.util import find_spec
+
 from gradsharding.cli.exits import CommandError
-from gradsharding.errors import StoreRefused
+
+_PACKAGES = ("cloudpickle", "jinja2", "yaml")
 
 
-def require_store(purpose: str) -> None:
+def require_packages() -> None:
     """Name the one extra that has everything, before a missing import names a smaller one."""
-    try:
-        from gradsharding.store.embedded.seaweedfs import find_weed
-
-        find_weed()
-    except StoreRefused as error:  # it knows the systems on which pip installs no store
-        raise CommandError(str(error)) from None
-    except ModuleNotFoundError:
-        raise CommandError(
-            f"{purpose} needs the embedded store: run pip install '.[demo]' in the checkout."
-        ) from None
+    for package in _PACKAGES:
+        if find_spec(package) is None:
+            raise CommandError(
+                f"simulate needs the package {package}: run pip install '.[demo]' in the checkout."
+            )

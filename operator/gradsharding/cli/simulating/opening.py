@@ -7,7 +7,6 @@ from pathlib import Path
 import typer
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.cli.simulating.installation import require_store
 from gradsharding.sdk.session.resources import read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.trials.folder import TrialFolder
@@ -22,14 +21,14 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
         GradsShardingError: The series file is invalid, or the store cannot start.
     """
     folder = TrialFolder(path)
-    if folder.read_record() is None:
+    record = folder.read_record()
+    if record is None:
         raise typer.BadParameter(
             f"{path} is a folder, but not a trial. Give a resource file, or the --dir of "
             "gradsharding simulate."
         )
     if runtime.endpoint or runtime.profile:
         raise typer.BadParameter(f"{path} has its own store. Omit --endpoint and --profile.")
-    require_store("reading a trial")
     from gradsharding.trials.trial_store import runtime_for, start_store
 
     in_use = (
@@ -39,6 +38,5 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
     with folder.locked(in_use):
         folder.check_store()
         series = read_series(folder.series)
-        # Any port serves for reading. The trial's own may be taken, such as by a running copy.
-        with start_store(folder, None) as store:
+        with start_store(folder, record, only_reads=True) as store:
             yield series, runtime_for(store, runtime)

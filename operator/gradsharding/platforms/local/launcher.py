@@ -26,6 +26,7 @@ from gradsharding.platforms.local.process import (
 )
 from gradsharding.reason import Reason
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
+from gradsharding_reducer.network import store_folders
 
 MIB = 1 << 20
 
@@ -191,6 +192,7 @@ def _spawn(
     wrapper = (sys.executable, "-I", "-S", capped.__file__, str(os.getpid()), kind, limit)
     environment = {
         **sandbox.inherited,
+        **store_folders.variables(),
         "LANG": "C.UTF-8",
         "OPENBLAS_NUM_THREADS": "1",
         "GRADSHARDING_ALLOWED_ORIGINS": " ".join(sandbox.origins),

@@ -199,7 +199,11 @@ class Connections:
         """
         import urllib3
 
+        from gradsharding_reducer.network.store_folders import folder_of
+
         origin = origin_of(url)
+        if (folder := folder_of(origin)) is not None:
+            return _send_to_folder(folder, method, url, headers, body, limit, into)
         pool, proxy = self._route_to(origin)
         is_relayed = proxy is not None and origin.startswith("http://")
         if is_relayed:
@@ -241,11 +245,7 @@ class Connections:
         if is_relayed and response.status in _UNAUTHENTICATED and not response.code:
             raise _rejected_by_proxy(origin, response.status, route)
         if len(content) > limit and not self.known_stores.is_intercepted(response):
-            raise StoreRefused(
-                f"The store {origin} sent more than the {limit:,} bytes that were expected: "
-                f"check the endpoint.{route}",
-                "TooLong",
-            )
+            raise _too_long(origin, limit, route)
         return response
 
     def _route_to(self, origin: str) -> tuple[urllib3.PoolManager, Proxy | None]:
@@ -303,6 +303,48 @@ def _pool_and_target(
     if parts.query:
         target += f"?{parts.query}"
     return manager.connection_from_url(origin), target
+
+
+def _send_to_folder(
+    folder: str,
+    method: str,
+    url: str,
+    headers: Mapping[str, str],
+    body: Any,
+    limit: int,
+    into: PinnedRange | None,
+) -> Response:
+    """Do what ``Connections.send`` does, for the store of a trial."""
+    from urllib3 import HTTPHeaderDict
+
+    from gradsharding_reducer.folder_store import replies, s3, storage
+
+    origin = origin_of(url)
+    if isinstance(body, bytes | bytearray | memoryview):
+        headers = {**headers, "Content-Length": str(len(body))}
+        body = [body]
+    reply = s3.respond(folder, method, url, headers, body or ())
+    try:
+        if into is not None and into.is_continued_by(reply.status, reply.headers):
+            while reply.length:
+                into.add(reply.read(into.next_bytes))
+        if reply.length > limit:
+            raise _too_long(origin, limit, "")
+        content = b"".join(iter(lambda: reply.read(limit), b""))
+    except replies.Replaced:
+        raise NoResponse("the object has changed", origin, "", was_sent=True) from None
+    except storage.Stopped:
+        reply = replies.stopped()
+        content = reply.read(reply.length)
+    return Response(reply.status, HTTPHeaderDict(reply.headers), content, origin)
+
+
+def _too_long(origin: str, limit: int, route: str) -> StoreRefused:
+    return StoreRefused(
+        f"The store {origin} sent more than the {limit:,} bytes that were expected: "
+        f"check the endpoint.{route}",
+        "TooLong",
+    )
 
 
 def _invalid_url() -> StoreRefused:

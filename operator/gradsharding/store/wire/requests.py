@@ -277,10 +277,11 @@ class Sender:
         """Return the block in which an attempt is cut if it lags, or one that never cuts."""
         # Imported here, so that importing the client stays fast.
         from gradsharding_reducer.network.lag import range_length
+        from gradsharding_reducer.network.store_folders import folder_of
 
         has_time = request.until - time.monotonic() > _MIN_READ_TIMEOUT
         may_cut = request.may_cut and request.idempotent and _may_cut(request.method, url)
-        if not (has_time and may_cut):
+        if not (has_time and may_cut) or folder_of(origin_of(url)):
             return nullcontext()
         if request.body is None:
             size = range_length(headers)

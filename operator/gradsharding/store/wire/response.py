@@ -123,7 +123,7 @@ class Response:
     def rules_out_minio(self) -> bool:
         """Whether another store has identified itself. A proxy's name proves nothing."""
         server = self.headers.get("Server", "")
-        return self.is_from_ceph or server.startswith(("AmazonS3", "SeaweedFS"))
+        return self.is_from_ceph or server.startswith(("AmazonS3", "SeaweedFS", "Folder"))
 
     def error(self, bucket: str, action: str, code: str = "") -> StoreRefused:
         """Build the error for a response that the caller does not accept.

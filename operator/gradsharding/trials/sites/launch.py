@@ -12,6 +12,7 @@ from gradsharding.trials import wrapper
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job, option_arguments
 from gradsharding.trials.processes import GRADSHARDING, Launch
+from gradsharding_reducer.network import store_folders
 
 _REPRODUCIBLE = {"OMP_NUM_THREADS": "1", "VECLIB_MAXIMUM_THREADS": "1", "PYTHONHASHSEED": "0"}
 """For functions. Sums depend on the number of threads, so that must not depend on the workers."""
@@ -45,7 +46,7 @@ def shared_environment(job: Job) -> dict[str, str]:
         defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
     else:
         defaults |= _REPRODUCIBLE
-    return {**defaults, **os.environ}
+    return {**defaults, **os.environ, **store_folders.variables()}
 
 
 def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:

@@ -1,0 +1,251 @@
+"""What a trial's folder promises beyond the store contract."""
+
+import errno
+import json
+import os
+import random
+import shutil
+from datetime import timedelta
+
+import pytest
+from support.folder_store import FolderWeb, bucket_of, opened_folder
+
+from gradsharding.errors import ObjectGone, StoreRefused
+from gradsharding.store import Completion
+from gradsharding.store.wire.connections import Connections
+from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding_reducer.folder_store.replies import Replaced
+from gradsharding_reducer.folder_store.s3 import respond
+from gradsharding_reducer.network import store_folders
+from gradsharding_reducer.network.allowed_origins import ORIGINS_VARIABLE, AllowedOrigins
+
+LARGE = random.Random(0).randbytes(600_000)
+HOUR = timedelta(hours=1)
+
+
+class Killed(BaseException):
+    pass
+
+
+def data_files(path):
+    return sorted((path / "store/data").iterdir())
+
+
+def all_files(path):
+    return {file for file in path.rglob("*") if file.is_file()}
+
+
+def test_deleting_replacing_and_aborting_free_the_space_at_once(tmp_path):
+    with opened_folder(tmp_path) as store:
+        empty = set(tmp_path.rglob("*"))
+        bucket = bucket_of(store)
+        bucket.put("a/b/c", LARGE)
+        bucket.put("a/b/c", LARGE[1:])
+        assert not bucket.put_new("a/b/c", LARGE)
+        assert [file.stat().st_size for file in data_files(tmp_path)] == [len(LARGE) - 1]
+
+        upload = bucket.create_upload("a/b/c")
+        bucket.put_part("a/b/c", upload, 2, b"unused")
+        etags = {1: bucket.put_part("a/b/c", upload, 1, b"used")}
+        assert bucket.complete_replacing("a/b/c", upload, etags) is Completion.COMPLETED
+        assert [file.read_bytes() for file in data_files(tmp_path)] == [b"used"]
+
+        upload = bucket.create_upload("d")
+        bucket.put_part("d", upload, 1, b"aborted")
+        bucket.abort_upload("d", upload)
+        assert bucket.put_part("d", upload, 1, b"late") is None
+        bucket.delete(["a/b/c"])
+        assert set(tmp_path.rglob("*")) == empty
+
+
+@pytest.mark.parametrize("body", [b"small", LARGE], ids=["small", "large"])
+def test_etag_follows_the_content_so_that_repeated_updates_are_noticed(tmp_path, body):
+    with opened_folder(tmp_path) as store:
+        bucket = bucket_of(store)
+        for key, content in {"a": body, "b": body, "c": body[:-1] + b"?"}.items():
+            bucket.put(key, content)
+        assert bucket.etag("a") == bucket.etag("b") != bucket.etag("c")
+
+
+@pytest.mark.parametrize("key", ["../../../x", "/x", "a/../../../../x", ".", "a//b", "a/", "a@/b"])
+def test_key_stays_inside_the_bucket(tmp_path, key):
+    with opened_folder(tmp_path) as store:
+        before = all_files(tmp_path)
+        url = f"{store.endpoint}/simulation/{key}"
+        assert FolderWeb().request("PUT", url, b"x").status == 200
+        (record,) = all_files(tmp_path) - before
+        assert record.is_relative_to(tmp_path / "store/objects/simulation")
+        assert [info.key for info in bucket_of(store).list("")] == [key]
+
+
+@pytest.mark.parametrize("path", ["../data/x", "/x", "simulation/x?uploadId=../data"])
+def test_bucket_and_upload_name_no_other_folder(tmp_path, path):
+    with opened_folder(tmp_path) as store:
+        assert FolderWeb().request("PUT", f"{store.endpoint}/{path}", b"x").status == 404
+
+
+def test_keys_that_differ_in_case_have_files_that_macos_tells_apart(tmp_path):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("North", b"1")
+        bucket_of(store).put("north", b"2")
+    assert len({file.name.lower() for file in all_files(tmp_path / "store/objects")}) == 2
+
+
+@pytest.mark.parametrize("step", range(1, 12))
+def test_writer_that_is_killed_at_any_step_leaves_nothing_and_harms_nothing(
+    tmp_path, monkeypatch, step
+):
+    """The folder is copied at the moment of the kill, so that no cleanup runs on the copy."""
+    trial, killed = tmp_path / "trial", tmp_path / "killed"
+    trial.mkdir()
+    syncs = iter(range(1, 100))
+
+    def fsync(_descriptor):
+        if next(syncs) == step:
+            shutil.copytree(trial, killed)
+            raise Killed
+
+    def write(bucket):
+        upload = bucket.create_upload("key")
+        etags = {1: bucket.put_part("key", upload, 1, LARGE)}
+        bucket.complete_replacing("key", upload, etags)
+        bucket.delete(["key"])
+
+    with opened_folder(trial) as store:
+        bucket_of(store).put("key", LARGE[::-1])
+        with monkeypatch.context() as patches, pytest.raises(Killed):  # noqa: PT012
+            patches.setattr(os, "fsync", fsync)
+            write(bucket_of(store))
+
+    with opened_folder(killed) as store:
+        bucket = bucket_of(store)
+        for upload in bucket.list_uploads("key"):
+            bucket.abort_upload("key", upload)
+        content = bucket.get("key")
+        assert content in (LARGE[::-1], LARGE, None)
+        assert [file.read_bytes() for file in data_files(killed)] == ([content] if content else [])
+        assert list((killed / "store/uploads").iterdir()) == []
+
+
+def test_writer_of_an_earlier_run_cannot_publish_what_the_next_has_deleted(tmp_path):
+    with opened_folder(tmp_path) as store:
+
+        def body():
+            yield LARGE
+            with opened_folder(tmp_path):
+                pass
+
+        headers = {"Content-Length": str(len(LARGE))}
+        url = f"{store.endpoint}/simulation/key"
+        assert Connections(None).send("PUT", url, headers, body(), 999, (1, 1)).status == 422
+        assert bucket_of(store).get("key") is None
+        store.check()
+
+
+def flip_a_bit(file):
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.write_bytes(content)
+
+
+@pytest.mark.parametrize("damage", [flip_a_bit, os.remove, lambda file: os.truncate(file, 9)])
+def test_damaged_data_is_not_served(tmp_path, damage):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("key", LARGE)
+    (file,) = data_files(tmp_path)
+    damage(file)
+
+    with opened_folder(tmp_path) as store:
+        bucket = bucket_of(store)
+        with pytest.raises(StoreRefused):
+            bucket.read("key", 0, 8, bucket.etag("key"))
+        with pytest.raises(StoreRefused, match=f"damaged.*{file.name}"):
+            store.check()
+
+
+def test_damaged_record_is_noticed_before_its_data_is_taken_for_garbage(tmp_path):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("key", LARGE)
+    flip_a_bit(tmp_path / "store/objects/simulation/key@")
+
+    with pytest.raises(StoreRefused, match=r"damaged.*key@"), opened_folder(tmp_path):
+        pass
+    assert len(data_files(tmp_path)) == 1
+
+
+def test_object_that_is_deleted_during_a_read_is_not_damage(tmp_path):
+    with opened_folder(tmp_path) as store:
+        bucket = bucket_of(store)
+        bucket.put("key", LARGE)
+        etag = bucket.etag("key")
+        url = bucket.presign_get("key", None, HOUR)
+        reply = respond(str(tmp_path / "store"), "GET", url, {}, [])
+        assert reply.read(5) == LARGE[:5]
+        bucket.delete(["key"])
+
+        with pytest.raises(Replaced):
+            reply.read(5)
+        with pytest.raises(ObjectGone):
+            bucket.read("key", 5, 5, etag)
+        store.check()
+
+
+def test_full_disk_stops_all_writes_until_the_next_start(tmp_path, monkeypatch):
+    def fsync(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with opened_folder(tmp_path) as store:
+        bucket = bucket_of(store)
+        bucket.put("pointer", b"open")
+        with monkeypatch.context() as patches:
+            patches.setattr(os, "fsync", fsync)
+            with pytest.raises(StoreRefused):
+                bucket.put("model", LARGE)
+        with pytest.raises(StoreRefused):
+            bucket.put("pointer", b"failed")
+        with pytest.raises(StoreRefused, match="is full"):
+            store.check()
+        assert data_files(tmp_path) == []
+
+    with opened_folder(tmp_path) as store:
+        assert bucket_of(store).get("pointer") == b"open"
+        bucket_of(store).put("model", LARGE)
+        store.check()
+
+
+def test_two_stores_are_apart_and_a_running_copy_is_refused(tmp_path):
+    for name in "abc":
+        (tmp_path / name).mkdir()
+    with opened_folder(tmp_path / "a") as first, opened_folder(tmp_path / "b") as second:
+        bucket_of(first).put("key", b"first")
+        assert bucket_of(second).get("key") is None
+        with (
+            pytest.raises(StoreRefused, match="copy"),
+            opened_folder(tmp_path / "c", first.endpoint),
+        ):
+            pass
+        assert bucket_of(first).get("key") == b"first"
+    assert store_folders.variables() == {}
+
+
+def test_only_a_local_reducer_of_the_trial_uses_its_folder(tmp_path):
+    with opened_folder(tmp_path) as store:
+        environment = {ORIGINS_VARIABLE: store.endpoint, **store_folders.variables()}
+    of_another_round = environment | {ORIGINS_VARIABLE: "http://store.test"}
+
+    local = AllowedOrigins.from_environment(environment, use_proxies=True)
+    assert local.folders == {store.endpoint: str(tmp_path / "store")}
+    assert AllowedOrigins.from_environment(environment).folders == {}
+    assert AllowedOrigins.from_environment(of_another_round, use_proxies=True).folders == {}
+
+
+def test_earlier_trial_keeps_its_server_when_its_record_is_rewritten(tmp_path):
+    folder = TrialFolder(tmp_path)
+    folder.record.parent.mkdir()
+    stored = {"version": 1, "port": 10101, "sites": ["a"], "rounds": 2, "options": {}}
+    folder.record.write_text(json.dumps(stored))
+
+    folder.write_record(folder.read_record())
+
+    expected = TrialRecord("http://127.0.0.1:10101", ["a"], 2, {}, has_server=True)
+    assert folder.read_record() == expected
