@@ -83,3 +83,11 @@ def test_history_and_options_do_not_delay_the_next_round(start_polling):
         world.bucket.put(f"config/{name}", b"{}")
     trips = count_round(world, 11, training_seconds=9)
     assert trips.by_stage()["open"] == OPEN[world.mode, "invited"], str(trips)
+
+
+def test_samples_of_the_last_update_take_one_round_trip(start_polling):
+    """Only a compressed series has a tensor that is large enough to be sampled."""
+    world = start_polling(series_spec(compression="Int8", **ACCESS["invited"]))
+    requests = str(count_round(world, 2, training_seconds=9)).splitlines()
+    reads = [line.split()[2] for line in requests if " plan " in line and "updates/b" in line]
+    assert reads == ["read_first", "read"]

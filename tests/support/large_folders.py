@@ -24,7 +24,7 @@ FILE_GB = (5, 34, 50, *range(6, 30))
 
 
 class Body:
-    """An object of ``size`` bytes of which only the front can be read. It takes little memory."""
+    """An object of ``size`` bytes that has spaces after its front. It takes little memory."""
 
     def __init__(self, front, size):
         self._packed = zlib.compress(front, 1)
@@ -34,7 +34,7 @@ class Body:
         return self._size
 
     def __getitem__(self, span):
-        return zlib.decompress(self._packed).ljust(span.stop)[span]
+        return zlib.decompress(self._packed)[span].ljust(span.stop - (span.start or 0))
 
 
 def sorted_by_name(header):

@@ -10,6 +10,7 @@ from support.round_kit import (
 from support.tensor_bytes import safetensors_bytes, values
 
 from gradsharding.formats import safetensors as reader
+from gradsharding.formats.metadata.content import CONTENT
 
 BASE = "models/0.safetensors"
 STATE = "state/1/"
@@ -46,19 +47,21 @@ def model(seed, near=None, layout=LAYOUT):
     return found
 
 
-def put(bucket, key, tensors, order=None, examples=10):
-    body = safetensors_bytes(tensors, order or list(tensors), {"num_examples": str(examples)}, 0)
+def put(bucket, key, tensors, order=None, examples=10, content=None):
+    """A mark of ``content`` lets the same values serve as weights and as deltas."""
+    metadata = {"num_examples": str(examples)} | ({CONTENT: content} if content else {})
+    body = safetensors_bytes(tensors, order or list(tensors), metadata, 0)
     bucket.put(key, body)
 
 
-def fill(bucket, clients=3, layout=LAYOUT):
+def fill(bucket, clients=3, layout=LAYOUT, content=None):
     base = model(0, layout=layout)
     put(bucket, BASE, base)
     for i in range(clients):
         order = list(base)
         if i == 1:
             order.reverse()
-        put(bucket, f"{PREFIX}{i}.safetensors", model(i + 1, base, layout), order, 10 + i)
+        put(bucket, f"{PREFIX}{i}.safetensors", model(i + 1, base, layout), order, 10 + i, content)
     return base
 
 

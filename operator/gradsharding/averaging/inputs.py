@@ -44,6 +44,7 @@ from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.names import INDEX_NAME, incomplete_reason, is_index
 from gradsharding.formats.selection import NOTHING_SELECTED
 from gradsharding.planning.inputs.layout import Selection
+from gradsharding.planning.inputs.participant import UpdateObject
 from gradsharding.planning.sizing.tuning import DEFAULT
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.candidates import CandidateReader, find_candidates
@@ -51,6 +52,8 @@ from gradsharding.rounds.collection.collect import Collector, UpdateRules
 from gradsharding.rounds.collection.collected import Collected, Update
 from gradsharding.rounds.collection.config_files import CONFIGS
 from gradsharding.rounds.collection.headers import Headers
+from gradsharding.rounds.collection.magnitudes import IF_INTENDED
+from gradsharding.rounds.collection.update_reader import OpenedModel, UpdateReader
 from gradsharding.store import Bucket
 
 UPDATES = "gradsharding-inputs/"
@@ -139,6 +142,7 @@ class Inputs:
             "spec.updates.content is Deltas: save it with as_delta",
             f"with a base the inputs are taken for deltas. If all are whole models, {STATE_WEIGHTS}",
         )
+        named = named.replace(IF_INTENDED, "leave their tensors out with --exclude")
         named = _EXCLUDE_FIELD.sub("--exclude (in Python, exclude)", named)
         named = named.replace(NOTHING_SELECTED, "every tensor is excluded: use narrower patterns")
         return named.replace("spec.updates.content", "the content")
@@ -206,7 +210,7 @@ class Inputs:
 
     def _collect(self, spec: RoundSpec) -> tuple[Collected, Collected | None]:
         bucket = self.bucket.as_bucket()
-        base = None
+        base = opened = None
         if self._base is not None:
             base = Collector(
                 bucket, BASE, "Uniform", UpdateRules(selection=Selection.asked(spec))
@@ -214,8 +218,13 @@ class Inputs:
             self._check(base, {_BASE_FOLDER: self._base})
             if why := not_a_model(base.accepted[0].update.header):
                 raise UpdateError(f"{self._base} cannot be the base: {why}")
+            start = base.accepted[0].update
+            objects = start.files or (UpdateObject(start.key, start.etag),)
+            opened = OpenedModel(start.header, UpdateReader(bucket, objects))
+        if base is None or start.config is None:  # the first input's config has no authority
+            spec = replace(spec, output=replace(spec.output, config_from=None))
         collector = Collector.of(bucket, spec, max_alphas=None)
-        collected = collector.collect(base.layout if base else None)
+        collected = collector.collect(base.layout if base else None, base=opened)
         self._check(collected, {_folder(number): name for number, name in enumerate(self._names)})
         return collected, base
 

@@ -72,7 +72,7 @@ def check_related(
     if base is None or content == WEIGHTS:
         # A delta has none of the random values that its adapter started from.
         if all(update.content != DELTAS for update in updates):
-            warnings += _adapter_start_warnings(models)
+            _check_starts(models)
     elif content is None and unmarked:
         _check_deltas([model_of(update) for update in unmarked], models[0])
         warnings.append(_unmarked_warning([update.key for update in unmarked]))
@@ -151,8 +151,8 @@ def _model_name(path: str) -> str:
     return (cached[1] if cached else path.rpartition("/")[2]).lower()
 
 
-def _adapter_start_warnings(models: Sequence[StoredModel]) -> list[ModelWarning]:
-    """Warn if LoRA adapters did not start from the same random values.
+def _check_starts(models: Sequence[StoredModel]) -> None:
+    """Raise UpdateError if LoRA adapters did not start from the same random values.
 
     Training keeps much of the random factor, so it correlates between adapters from one start.
     """
@@ -163,19 +163,16 @@ def _adapter_start_warnings(models: Sequence[StoredModel]) -> list[ModelWarning]
         if not pairs:
             continue
         ours, theirs = (np.concatenate(side) for side in zip(*pairs, strict=True))
-        with np.errstate(all="ignore"):  # NaN gives no warning here; the fold reports it
+        with np.errstate(all="ignore"):  # NaN raises nothing here; the fold reports it
             cosine = ours @ theirs / (np.linalg.norm(ours) * np.linalg.norm(theirs))
         # Between independent factors, the cosine has a standard deviation of 1 / sqrt(size).
         if cosine < min(0.5, max(0.1, 4 / math.sqrt(ours.size))):
-            message = (
-                f"the adapters {first.name} and {model.name} probably started from different "
-                f"random values: the cosine similarity of their A matrices is {cosine:.2f}. The "
-                "average of their A and B matrices is then far from the average of the models: "
-                "merge each adapter into its base model and average those, or train all adapters "
-                "from one initial adapter"
+            raise UpdateError(
+                f"the adapters {first.name} and {model.name} started from different random values "
+                f"(the cosine similarity of their A matrices is {cosine:.2f}), so their average is "
+                "far from that of the models: merge each adapter into its base model and average "
+                "those, or train all adapters from one initial adapter"
             )
-            return [ModelWarning(WarningCode.UNRELATED_MODELS, message)]
-    return []
 
 
 def evident_content(models: Sequence[StoredModel], base: StoredModel) -> str | None:

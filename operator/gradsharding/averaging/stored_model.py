@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_right
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -12,7 +11,7 @@ import numpy as np
 from gradsharding.documents.config_limits import MAX_BYTES
 from gradsharding.formats.header import AdditionalFile
 from gradsharding.formats.json_text import json_fields
-from gradsharding.formats.tensor_roles import is_untrained
+from gradsharding.formats.tensor_roles import TIEABLE, is_untrained
 from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
@@ -27,12 +26,6 @@ if TYPE_CHECKING:
 _BLOCK_BYTES = 4 << 20
 _SAMPLED_ELEMENTS = 4096
 _FLOATS = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
-
-_TIEABLE = re.compile(
-    r"(.*\.)?(lm_head|\w*embed\w*|wte|shared|decoder|output(_projection)?|proj_out|vocab_projector)"
-    r"\.(weight|bias)"
-)
-"""Other tensors can be equal by chance, such as two biases of zeros, and nothing restores them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +101,7 @@ def dispensable_tensors(models: Sequence[StoredModel], selection: TensorPatterns
                 continue
             if is_untrained(tensor.name, tensor.shape):
                 untrained.add(tensor.name)
-            elif _TIEABLE.fullmatch(tensor.name) and _is_copy(model, tensor, shared):
+            elif TIEABLE.fullmatch(tensor.name) and _is_copy(model, tensor, shared):
                 copies.add(tensor.name)
             else:
                 return set()

@@ -116,6 +116,15 @@ def meaning_of(files: Mapping[str, bytes]) -> dict[str, Any]:
     return meaning
 
 
+def meaning_with_order(files: Mapping[str, bytes]) -> dict[str, Any]:
+    """Add the order of the labels to ``meaning_of``, in the form that an update's mark gives."""
+    meaning = meaning_of(files)
+    if "id2label" in meaning:  # which is only a digest if there are many labels
+        labels = _document(_GENERIC_NAME, files[_GENERIC_NAME])["id2label"]
+        meaning |= label_order(labels_mark(labels))
+    return meaning
+
+
 def check_config_size(name: str, size: int) -> None:
     """Raise UpdateError if a config file is too large to read."""
     if size > MAX_CONFIG_BYTES:

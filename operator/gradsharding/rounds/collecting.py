@@ -190,7 +190,9 @@ class Collection:
 
     def _list_updates(self) -> Collected:
         base = self._base_inputs
-        collected = self._collector.collect(base.layout if base else None, self._listed_members)
+        layout = base.layout if base else None
+        opened = base.opened if base else None
+        collected = self._collector.collect(layout, self._listed_members, base=opened)
         if self._options.policy.times_updates:
             self.sites.note_listing(collected, started=min(self.started, self.timer.started))
         return collected

@@ -162,6 +162,9 @@ def head_mark(state: State, saved: Mapping[str, str]) -> dict[str, str]:
     if not (mark := labels_mark(labels)):
         return {}
     head = set(model.parameters()).difference(model.base_model.parameters())
+    if not head:  # CLIP, SigLIP and Whisper are their own base model, and timm's has the head
+        linear = [layer for layer in model.modules() if hasattr(layer, "out_features")]
+        head = {weight for layer in linear[-1:] for weight in layer.parameters()}
     parameters = dict(state.module.named_parameters())
     for name, plain in ALL.strip(parameters).items():
         tensor = parameters[name]

@@ -52,7 +52,9 @@ class RejectionReader:
             self._spec = spec
             self._base = None
         self._base = read_base_inputs(output, spec, self._base)
-        collected = self._collector.collect(self._base.layout if self._base else None, spec.members)
+        layout = self._base.layout if self._base else None
+        opened = self._base.opened if self._base else None
+        collected = self._collector.collect(layout, spec.members, base=opened)
         assert collected.attendance is not None
         prefixes = (*collected.lateness, spec.updates.prefix)
         causes = {

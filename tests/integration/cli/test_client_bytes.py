@@ -87,6 +87,7 @@ def test_recorded_cost_prices_the_download():
     attempt |= {"memory_cap": "Lambda, 512 MB", "billed_ms": 1, "bytes_written": 0}
     updates = [{"key": f"{n}.safetensors"} for n in range(20)]
     manifest = {"attempts": [attempt], "participants": updates, "output": {"bytes": 537_000_000}}
+    manifest["method"] = {"name": "FedAvg"}
     assert measured_cost(manifest)["usd_egress"] == pytest.approx(0.9666)
     cost = measured_cost(manifest | {"patch": {"bytes": 70_000_000}})
     assert cost["usd_egress"] == pytest.approx(egress_usd(20, 70_000_000)) == pytest.approx(0.126)

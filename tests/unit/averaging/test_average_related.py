@@ -165,11 +165,12 @@ def adapter(name, start, dtype="f4", metadata=None, **config):
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f2", ml_dtypes.bfloat16])
-def test_only_adapters_from_different_starts_warn(dtype):
+def test_only_adapters_from_different_starts_are_refused(dtype):
     names = [adapter("a", 0, dtype), adapter("b", 0, dtype)]
     assert sdk.average(names, "out").warnings == ()
-    (warning,) = sdk.average([*names, adapter("odd", 1, dtype)], "mixed").warnings
-    assert (warning.code, "a and odd" in warning.message) == ("UnrelatedModels", True)
+    with pytest.raises(UpdateError, match="a and odd"):
+        sdk.average([*names, adapter("odd", 1, dtype)], "mixed")
+    assert not Path("mixed").exists()
 
 
 def test_deltas_of_adapters_need_not_correlate():
@@ -265,4 +266,38 @@ def test_tied_copy_in_only_the_base_or_the_delta(in_base, in_delta):
 def test_extra_tensor_that_is_not_tied_is_rejected(extra, config):
     names = [folder("a", tied(1) | extra, {"config.json": config}), folder("b", tied(3))]
     with pytest.raises(UpdateError, match=next(iter(extra))):
+        sdk.average(names, "out")
+
+
+def tuned(name, seed, factor=1):
+    return folder(name, {EMBEDDING: normal(0) + factor * normal(seed) / 100})
+
+
+def test_diverged_input_is_refused_unless_the_method_is_robust():
+    names = [tuned("a", 1), tuned("b", 2), tuned("odd", 3, 1e6)]
+    with pytest.raises(UpdateError, match=r"^odd: .*100 times.*--exclude"):
+        sdk.average(names, "out")
+    sdk.average(names, "out", method="FedMedian")
+    assert np.allclose(output()[EMBEDDING], normal(0), atol=0.1)
+
+
+def test_delta_among_whole_models_is_refused_beside_a_sharded_base():
+    Path("base").mkdir()
+    groups = [{"bias": np.zeros(2, "f4")}, {EMBEDDING: normal(0)}]
+    for file, body in encoded_checkpoint(groups, {}, {}).items():
+        Path("base", file).write_bytes(body)
+    names = [
+        folder("a", groups[0] | groups[1]),
+        folder("odd", groups[0] | {EMBEDDING: normal(1) / 100}),
+    ]
+    with pytest.raises(UpdateError, match=r"^odd: .*content='Weights'"):
+        sdk.average(names, "out", base="base", content="Weights")
+
+
+def test_first_inputs_config_does_not_overrule_the_others():
+    names = [
+        adapter(name, 0, peft_type="LORA", lora_alpha=x)
+        for name, x in (("odd", 4), ("a", 8), ("b", 8))
+    ]
+    with pytest.raises(UpdateError, match=r"^odd: .*'lora_alpha' is 4"):
         sdk.average(names, "out")

@@ -12,7 +12,7 @@ from gradsharding.api.pointer import Validation
 from gradsharding.client.connection.operations import read_range
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
 from gradsharding.formats import FRONT_BYTES, MODEL_HEADER_LIMIT, model_config, quoted, safetensors
-from gradsharding.formats.differences import difference, unrelated
+from gradsharding.formats.differences import difference, lacking, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.metadata.num_examples import (
     NUM_EXAMPLES_OBJECT_METADATA,
@@ -108,7 +108,10 @@ def _validate(
         return
     if model is not None and not rules.has_base and has_names:
         names = {tensor.name for tensor in model.tensors}
-        if reason := unrelated([tensor.name for tensor in tensors], names):
+        reason = unrelated([tensor.name for tensor in tensors], names)
+        if pointer.content != DELTAS and not _follows_deltas(rules, model):
+            reason = reason or lacking(tensors, patterns.of(model.tensors))
+        if reason:
             raise UpdateError(reason)
     if not _follows_deltas(rules, model) and wrong:
         raise UpdateError(wrong)

@@ -1,8 +1,8 @@
 """Sketches of the frozen weights over which an adapter was trained.
 
 A hash would differ between two dtypes of one model. A sketch is a small random projection, which
-roughly keeps distances, so rounding can be told from other weights. Sketches only lead to
-warnings: a malformed mark is ignored, and never rejects an update.
+roughly keeps distances, so rounding can be told from other weights. A malformed mark is
+ignored, and never rejects an update.
 """
 
 from __future__ import annotations
@@ -76,6 +76,12 @@ def differing(first: Mapping[str, Sketch], second: Mapping[str, Sketch]) -> list
         for name, sketch in first.items()
         if _plain(name) in others and _are_apart(sketch, others[_plain(name)])
     ]
+
+
+def is_other_model(first: Mapping[str, Sketch], second: Mapping[str, Sketch]) -> bool:
+    """Check whether most of the tensors that both have differ. A new pooler is the same model."""
+    shared = set(map(_plain, first)) & set(map(_plain, second))
+    return 2 * len(differing(first, second)) > len(shared)
 
 
 def spellings(name: str) -> tuple[str, ...]:

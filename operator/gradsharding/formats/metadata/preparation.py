@@ -10,9 +10,11 @@ LABELS = "gradsharding.labels"
 HEAD = "gradsharding.head"
 """The name of a tensor that has a row for each of the labels."""
 VOCABULARY = "gradsharding.vocabulary"
+BASE_VOCABULARY = "gradsharding.base_vocabulary"
+"""A digest of the vocabulary without its added tokens, such as one for padding."""
 CHAT_TEMPLATE = "gradsharding.chat_template"
 COUNT_UNIT = "gradsharding.count_unit"
-PREPARATION = (LABELS, HEAD, VOCABULARY, CHAT_TEMPLATE, COUNT_UNIT)
+PREPARATION = (LABELS, HEAD, VOCABULARY, BASE_VOCABULARY, CHAT_TEMPLATE, COUNT_UNIT)
 
 
 def short_digest(value: object) -> str:

@@ -34,6 +34,7 @@ from typing import NamedTuple
 
 from gradsharding.api.platforms import Capabilities
 from gradsharding.planning.estimates.cpu import XEON, CpuTimes
+from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS
 from gradsharding.planning.outputs.parts import assign_parts
 from gradsharding.planning.sizing import memory
 from gradsharding.planning.sizing.cheapest import (
@@ -156,6 +157,8 @@ class Work:
     """Whether the time lasts until the sites of a series hold the output."""
     writes_site_record: bool = False
     """Whether the round stores each member's values."""
+    samples: int = 0
+    """The number of updates and base models of which the coordinator samples a few values."""
     decoded: Mapping[str, int] = field(default_factory=dict, hash=False)
     """The number of quantized values in all sources, by encoding."""
     quantized: Mapping[str, int] = field(default_factory=dict, hash=False)
@@ -259,6 +262,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (work.base_objects if outputs else 0, BEFORE),
         (0 if outputs else len(loads), SHARD),
         (int(work.writes_site_record), Requests(0, 1)),
+        (work.samples, SAMPLE),
     )
     update_bytes = work.update_bytes or work.size + work.header_bytes
     updates = of_updates(
@@ -293,6 +297,7 @@ def coordinator_seconds(work: Work, shards: int, rates: Rates) -> float:
     waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
     if work.opens_next_round:
         waves += SERIES_WAVES - ROUND_WAVES
+    waves += work.samples > 0
     return rates.request_seconds * waves + SHARD_SECONDS * shards
 
 
@@ -469,6 +474,9 @@ FILE = Requests(8, 6)
 CLIENT = Requests(1, 0)
 """Operator requests per update file, to read its header. An index, or a header over 64 KiB, takes
 two."""
+
+SAMPLE = Requests(SAMPLED_TENSORS, 0)
+"""Operator requests per sampled update or base. A model with fewer large tensors takes fewer."""
 
 BEFORE = Requests(2, 0)
 """Operator requests per base or previous state object."""

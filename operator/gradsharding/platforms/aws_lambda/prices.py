@@ -19,6 +19,7 @@ from gradsharding.planning.estimates.cost import (
     FILE,
     MEASURING,
     ROUND,
+    SAMPLE,
     SHARD,
     VECTOR,
     Effort,
@@ -33,6 +34,8 @@ from gradsharding.planning.estimates.cost import (
     total,
 )
 from gradsharding.planning.estimates.traffic import recorded_bytes
+from gradsharding.planning.inputs.sampling import samples_updates
+from gradsharding_reducer.methods import METHODS
 
 Arch = Literal["x86_64", "arm64"]
 
@@ -152,11 +155,16 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     before = ("base" in document) + len(document.get("state_before", ()))
     shards = {(attempt["revision"], attempt["shard"]) for attempt in document["attempts"]}
     *earlier, _ = sorted({revision for revision, _ in shards})  # these usually only measure
+    method = METHODS[document["method"]["name"]]
+    is_sampled = samples_updates(
+        method, is_clipped="clipping" in document, is_secure="secure" in document
+    )
     operator = total(
         (1, ROUND),
         (len(earlier), MEASURING),
         (sum(revision in earlier for revision, _ in shards), SHARD),
         (before, BEFORE),
+        (len(sent) + ("base" in document) if is_sampled else 0, SAMPLE),
         (companions, VECTOR),
         (len(files), FILE),
         (1, repeated_checks(companions)),

@@ -198,10 +198,10 @@ def reject_other_configs(updates: Sequence[Update]) -> tuple[list[Rejection], Co
     """
     rejected: dict[str, Rejection] = {}
     for _ in range(_MAX_BALLOTS):
-        outvoted = _minorities([update for update in updates if update.key not in rejected])
-        if not outvoted:
+        losers = _minorities([update for update in updates if update.key not in rejected])
+        if not losers:
             break
-        rejected |= outvoted
+        rejected |= losers
     tie = None
     for name, groups in _disputed(
         [update for update in updates if update.key not in rejected]
@@ -217,6 +217,16 @@ def reject_other_configs(updates: Sequence[Update]) -> tuple[list[Rejection], Co
             for update in group:
                 rejected.setdefault(update.key, Rejection(update.key, update.etag, clause))
     return list(rejected.values()), tie
+
+
+def outvoted(values: Mapping[str, str], differ: Callable[[str, str], bool]) -> list[str]:
+    """Return the keys whose value differs from one with which more than half agree."""
+    votes = Counter(values.values())
+    for leader, _ in votes.most_common(_MAX_BALLOTS) if len(votes) > 1 else ():
+        others = {value for value in votes if differ(leader, value)}
+        if 2 * sum(votes[value] for value in others) < len(values):
+            return [key for key, value in values.items() if value in others]
+    return []
 
 
 def _minorities(updates: Sequence[Update]) -> dict[str, Rejection]:

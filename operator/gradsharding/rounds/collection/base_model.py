@@ -4,7 +4,7 @@ The base model's header determines the layout of the round.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ObjectGone, RoundFailed, UpdateError
@@ -23,7 +23,7 @@ from gradsharding.planning.outputs.base_model import (
     state_layout,
 )
 from gradsharding.reason import Reason
-from gradsharding.rounds.collection.update_reader import UpdateReader
+from gradsharding.rounds.collection.update_reader import OpenedModel, UpdateReader
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.output import auxiliary_keys, read_output
 from gradsharding.rounds.state.overlap import read_each
@@ -38,6 +38,7 @@ class BaseInputs:
 
     layout: TensorLayout
     plan: BaseModelPlan
+    opened: OpenedModel = field(compare=False)
 
 
 def read_base_inputs(
@@ -85,7 +86,7 @@ def read_base_inputs(
     if spec.output.patch and spec.output.patch_key:
         patch = PatchOutput(spec.output.patch.lower(), spec.output.patch_key)
     plan = BaseModelPlan(content, pinned_base, vectors, patch, passthrough(header.metadata))
-    return BaseInputs(layout, plan)
+    return BaseInputs(layout, plan, OpenedModel(header, UpdateReader(bucket, [pinned])))
 
 
 def are_pinned(bucket: Bucket, inputs: BaseInputs) -> bool:

@@ -24,9 +24,15 @@ from gradsharding.rounds.collection.agreement import (
 )
 from gradsharding.rounds.collection.collected import Accepted, Collected, Rejection, Update
 from gradsharding.rounds.collection.folders import CHECKPOINT
-from gradsharding.rounds.collection.frozen_weights import frozen_warnings
+from gradsharding.rounds.collection.frozen_weights import frozen_warnings, reject_other_frozen
+from gradsharding.rounds.collection.magnitudes import reject_by_magnitude
 from gradsharding.rounds.collection.rounded import rounding_warnings
-from gradsharding.rounds.collection.site_settings import mark_warnings, settings_warnings
+from gradsharding.rounds.collection.site_settings import (
+    mark_warnings,
+    reject_other_settings,
+    settings_warnings,
+)
+from gradsharding_reducer.task import WEIGHTS
 
 if TYPE_CHECKING:
     from gradsharding.rounds.collection.expected_model import ExpectedModel
@@ -87,7 +93,7 @@ def match_updates(
     content: ContentRules,
     expected: ExpectedModel,
 ) -> Collected:
-    """Accept the updates that agree on content, layout and config, checked in that order.
+    """Accept the updates that fit the model, and then agree on their layout and settings.
 
     The layout is the given one, or else that of more than half of the remaining updates.
     ``inspected`` is in key order.
@@ -103,10 +109,14 @@ def match_updates(
     def rejections() -> tuple[Rejection, ...]:
         return tuple(rejected[key] for key in sorted(rejected))
 
-    updates = without(expected.reject_unrelated(updates))
-    if updates and expected.holds_deltas:
+    if not updates:
+        return Collected(len(checked), None, (), rejections())
+    if expected.holds_deltas:
         content = replace(content, has_model=False)
+    replaces_model = content.has_model and content.content == WEIGHTS
+    updates = without(expected.reject_other_tensors(updates, replaces_model=replaces_model))
     updates = without(reject_other_content(updates, content))
+    updates = without(expected.reject_other_config(updates))
     if not updates:
         return Collected(len(checked), None, (), rejections())
     dropped: dict[str, str] = {}
@@ -131,6 +141,11 @@ def match_updates(
         for update in updates
         if isinstance(fit := fits[update.key], str)
     )
+    weighs_counts = wanted.weighting == "NumExamples"
+    updates = without(reject_by_magnitude(updates, content, follows_round=expected.is_output))
+    updates = without(expected.reject_other_head(updates))
+    updates = without(reject_other_frozen(updates, expected.header))
+    updates = without(reject_other_settings(updates, weighs_counts=weighs_counts))
     outvoted, tie = reject_other_configs(updates)
     updates = without(outvoted)
     if tie is not None and not updates:
@@ -147,7 +162,7 @@ def match_updates(
         *frozen_warnings(updates, wanted.name),
         *rounding_warnings(layout, updates, content),
         *settings_warnings((wanted.name(update.key), update.settings) for update in updates),
-        *mark_warnings(settings, weighs_counts=wanted.weighting == "NumExamples"),
+        *mark_warnings(settings, weighs_counts=weighs_counts),
     )
     return Collected(
         len(checked),

@@ -1,13 +1,41 @@
-"""Warn if a round's adapters were trained over different frozen weights. No I/O."""
+"""Reject adapters of another base model, and warn about smaller differences. No I/O."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 
 from gradsharding.errors import ModelWarning
+from gradsharding.formats import UpdateHeader
 from gradsharding.formats.header import listed, quoted
-from gradsharding.formats.metadata.frozen import REMEDY, differing, sketches_in
+from gradsharding.formats.metadata.frozen import (
+    REMEDY,
+    differing,
+    is_other_model,
+    marked_frozen,
+    sketches_in,
+)
 from gradsharding.reason import WarningCode
-from gradsharding.rounds.collection.collected import Update
+from gradsharding.rounds.collection.agreement import outvoted
+from gradsharding.rounds.collection.collected import Rejection, Update
+
+
+def reject_other_frozen(updates: Sequence[Update], model: UpdateHeader | None) -> list[Rejection]:
+    """Compare the sketches with those of the initial adapter, or else with the majority's."""
+    parse = lru_cache(maxsize=8)(sketches_in)
+
+    def differ(mark: str, other: str) -> bool:
+        return is_other_model(parse(mark), parse(other))
+
+    marks = {update.key: update.frozen for update in updates if parse(update.frozen)}
+    initial = marked_frozen(model.metadata) if model else ""
+    if parse(initial):
+        keys = {key for key, mark in marks.items() if differ(initial, mark)}
+        source = "the initial adapter"
+    else:
+        keys = set(outvoted(marks, differ))
+        source = "most updates"
+    reason = f"it was trained over another base model than {source}: load the same one everywhere"
+    return [Rejection(update.key, update.etag, reason) for update in updates if update.key in keys]
 
 
 def frozen_warnings(

@@ -33,7 +33,7 @@ from gradsharding.formats.metadata.encoding import as_update
 from gradsharding.formats.metadata.frozen import FROZEN
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.formats.metadata.preparation import PREPARATION
-from gradsharding.formats.model_config import meaning_of
+from gradsharding.formats.model_config import meaning_with_order
 from gradsharding.planning.inputs.layout import passthrough
 
 IN_PLACE_BYTES = 64 * 1024
@@ -160,10 +160,10 @@ def index_in_subprocess(text: bytes) -> Index:
 
 
 def meaning_in_subprocess(files: Mapping[str, bytes]) -> dict[str, Any]:
-    """Parse config files with ``meaning_of``. Raises UpdateError."""
+    """Parse config files with ``meaning_with_order``. Raises UpdateError."""
     size = sum(map(len, files.values()))
     if size <= IN_PLACE_BYTES:
-        return meaning_of(files)
+        return meaning_with_order(files)
     (fields,) = _process.parse("config", files)
     return dict(fields)
 
@@ -184,7 +184,7 @@ def _index_tables(documents: _Documents) -> _Tables:
 
 
 def _config_tables(documents: _Documents) -> _Tables:
-    return [meaning_of(documents).items()]
+    return [meaning_with_order(documents).items()]
 
 
 def _marks(metadata: Mapping[str, str]) -> dict[str, str]:

@@ -1,9 +1,9 @@
-"""Warn if sites differ in a setting that changes their model, but does not justify a rejection."""
+"""Compare the settings that change a site's model: reject a proven minority, and else warn."""
 
 from __future__ import annotations
 
 import math
-import struct
+import operator
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -13,9 +13,10 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.metadata import preparation
 from gradsharding.formats.metadata.loaders import kohya_settings, setting_text
 from gradsharding.formats.model_config import POOLING
-from gradsharding.planning.inputs.layout import placed
 from gradsharding.reason import WarningCode
-from gradsharding_reducer.task import Extent
+from gradsharding.rounds.collection.agreement import outvoted
+from gradsharding.rounds.collection.collected import Rejection, Update
+from gradsharding.rounds.collection.samples import STRUCT_CODES, read_values
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -35,13 +36,21 @@ _MARKS = {
     preparation.CHAT_TEMPLATE: "chat templates differ: {}. Use one for training and serving",
     preparation.COUNT_UNIT: "weights count different things: {}. Pass num_examples in one unit",
 }
+_OTHER_TOKENIZER = (
+    "its tokenizer has another vocabulary than most updates', so its token IDs mean something "
+    "else: load the model's own tokenizer"
+)
+_OTHER_UNIT = (
+    "its num_examples counts another unit than most updates' (texts or packed sequences), so it "
+    "would get the wrong weight: pass num_examples to federate, in the other sites' unit"
+)
+_RECORDED = (*_MARKS, preparation.BASE_VOCABULARY)
 _MAX_VALUES = 3
 _MAX_SITES = 10
 
 _ALPHA = ".alpha"
 _FACTORS = (".lora_down.weight", ".lora_A.weight", ".hada_w1_b", ".lokr_w2_b")
 """A matrix of LoRA, LoHa or LoKr. Without one, a tensor named ``alpha`` is an ordinary weight."""
-_STRUCT_CODES = {"F64": "<d", "F32": "<f", "F16": "<e", "BF16": "<f", "I64": "<q", "I32": "<i"}
 _ROUNDING = 0.01
 """One alpha in BF16 and in F32 differs by less than this share, and so does a delta from it."""
 
@@ -49,16 +58,12 @@ _ROUNDING = 0.01
 def read_settings(header: UpdateHeader, reader: UpdateReader, max_alphas: int | None) -> Settings:
     """Read an update's settings from its metadata and its alphas. Raises what ``reader`` raises."""
     settings = kohya_settings(header.metadata)
-    settings |= {key: header.metadata[key][:80] for key in _MARKS if key in header.metadata}
+    settings |= {key: header.metadata[key][:80] for key in _RECORDED if key in header.metadata}
     if pooling := header.metadata.get(POOLING):
         settings["pooling"] = setting_text(pooling)
     for tensor in _alphas(header.tensors)[:max_alphas]:
-        length = tensor.end - tensor.start
-        if tensor.dtype in _STRUCT_CODES and tensor.name not in header.encodings:
-            data = reader.read(placed((Extent(0, length, 0, tensor.start),), header), 0, length)
-            if tensor.dtype == "BF16":  # the upper half of a float32
-                data = bytes(2) + data
-            (alpha,) = struct.unpack(_STRUCT_CODES[tensor.dtype], data)
+        if tensor.dtype in STRUCT_CODES and tensor.name not in header.encodings:
+            (alpha,) = read_values(header, reader, tensor)
             settings[tensor.name] = setting_text(alpha)
     return tuple(settings.items())
 
@@ -77,6 +82,29 @@ def _alphas(tensors: Sequence[TensorEntry]) -> list[TensorEntry]:
             seen[kind] += 1
             ranked.append((seen[kind], tensor))
     return [tensor for _, tensor in sorted(ranked)]
+
+
+def reject_other_settings(updates: Sequence[Update], *, weighs_counts: bool) -> list[Rejection]:
+    """Reject a minority with another alpha, vocabulary or unit of counting. A tie only warns."""
+    by_name: dict[str, dict[str, str]] = {}
+    for update in updates:
+        for name, value in update.settings:
+            by_name.setdefault(name, {})[update.key] = value
+    vocabularies = by_name.get(preparation.BASE_VOCABULARY, {})
+    reasons = dict.fromkeys(outvoted(vocabularies, operator.ne), _OTHER_TOKENIZER)
+    if weighs_counts:  # the first word is the unit, and the rest a length that may differ
+        marks = by_name.get(preparation.COUNT_UNIT, {})
+        units = {key: mark.partition(" ")[0] for key, mark in marks.items()}
+        reasons |= dict.fromkeys(outvoted(units, operator.ne), _OTHER_UNIT)
+    for name, values in by_name.items():
+        if name.endswith(_ALPHA):
+            reason = f"its {quoted(name)} differs from most updates': train with the same alpha"
+            reasons |= dict.fromkeys(outvoted(values, lambda *pair: not _agree(*pair)), reason)
+    return [
+        Rejection(update.key, update.etag, reasons[update.key])
+        for update in updates
+        if update.key in reasons
+    ]
 
 
 def mark_warnings(sites: Mapping[str, Settings], *, weighs_counts: bool) -> Iterator[ModelWarning]:
@@ -104,7 +132,7 @@ def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWa
     for site, settings in sites:
         for name, value in settings:
             first_site, expected = first.setdefault(name, (site, value))
-            if name not in _MARKS and not _agree(value, expected):
+            if name not in _RECORDED and not _agree(value, expected):
                 yield ModelWarning(
                     WarningCode.CONFIG_MISMATCH,
                     f"{quoted(name)} is {quoted(expected)} in {quoted(first_site)}, but "

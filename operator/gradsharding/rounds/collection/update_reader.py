@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
 from operator import attrgetter
+from typing import NamedTuple
 
 from gradsharding.formats import FRONT_BYTES, Format, UpdateHeader, format_of
 from gradsharding.planning.inputs.participant import UpdateObject
@@ -84,6 +85,13 @@ class UpdateReader:
     def _read(self, number: int, offset: int, length: int) -> bytes:
         stored = self._objects[number]
         return self._bucket.read(stored.key, offset, length, stored.etag, stored.version_id)
+
+
+class OpenedModel(NamedTuple):
+    """A model's header, and the reader of the version that it describes."""
+
+    header: UpdateHeader
+    reader: UpdateReader
 
 
 def clip(extents: Sequence[Extent], start: int, end: int) -> tuple[Extent, ...]:

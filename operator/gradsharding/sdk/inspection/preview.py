@@ -86,7 +86,8 @@ def preview(
     if base is not None:
         check_patch(spec, base.layout, base.plan, tuning)
     collector = Collector.of(updates, spec, tuning.max_listed, output)
-    collected = collector.collect(base.layout if base else None, spec.members)
+    opened = base.opened if base else None
+    collected = collector.collect(base.layout if base else None, spec.members, base=opened)
     in_series = number is not None
     is_on_lambda = spec.function.aws_lambda is not None
     inputs = None

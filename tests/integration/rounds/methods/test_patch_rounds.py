@@ -271,7 +271,7 @@ def test_overflow_of_base_plus_aggregate_names_no_server_rate(bucket):
 @pytest.mark.parametrize("method", ["FedAvg", "FedAvgM"])
 def test_f64_step_beyond_f32_names_the_limit(bucket, method):
     bucket.put(BASE, encoded_update({"w": np.ones(5000)}, metadata={}))
-    for number, value in enumerate([0.1, 1e50]):
+    for number, value in enumerate([1e49, 1e50]):
         bucket.put(f"{PREFIX}{number}.safetensors", encoded_update({"w": np.full(5000, value)}))
     finished = finish(bucket, patch_spec(method))
     assert finished.reason == "Diverged"

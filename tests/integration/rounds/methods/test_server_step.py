@@ -219,7 +219,7 @@ def test_shared_infinity_is_preserved_with_zero_state(bucket, platform):
 
 
 def test_base_infinity_is_preserved_with_deltas(bucket, platform):
-    fill(bucket)
+    fill(bucket, content="Deltas")
     changed(bucket, BASE, "layer.weight", 5, np.inf)
     wanted = asked("FedAdam", updates_content="Deltas")
     assert run(make_round(bucket, wait=False, spec=wanted), platform).succeeded

@@ -6,20 +6,50 @@ from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.metadata.frozen import FROZEN, Sketch, frozen_mark, marked_frozen
 from gradsharding.rounds.collection import header_worker
 from gradsharding.rounds.collection.collected import Update
-from gradsharding.rounds.collection.frozen_weights import frozen_warnings
+from gradsharding.rounds.collection.frozen_weights import frozen_warnings, reject_other_frozen
 
 
 def mark(value, name="dense.weight", is_quantized=False):
     return frozen_mark({name: Sketch((value,) * 32, is_quantized)})[FROZEN]
 
 
-def warnings_for(*marks):
+def updates_with(marks):
     header = UpdateHeader(0, (), {})
-    updates = [
+    return [
         Update(f"site-{number}", "", None, "", 0, 1, header, frozen=marked_frozen({FROZEN: text}))
         for number, text in enumerate(marks)
     ]
-    return list(frozen_warnings(updates, str))
+
+
+def warnings_for(*marks):
+    return list(frozen_warnings(updates_with(marks), str))
+
+
+def base(*values):
+    sketches = {f"{number}.weight": Sketch((x,) * 32, False) for number, x in enumerate(values)}
+    return frozen_mark(sketches)[FROZEN]
+
+
+USUAL = base(1, 1, 1)
+OTHER = base(2, 2, 1)
+
+
+@pytest.mark.parametrize(
+    ("marks", "initial", "rejected", "is_warned"),
+    [
+        ([USUAL, base(1.004, 1, 1), OTHER], "", [2], False),
+        ([USUAL, OTHER, OTHER], USUAL, [1, 2], False),
+        ([USUAL, OTHER, "", "["], "", [], True),
+        ([USUAL, USUAL, base(1, 1, 2)], USUAL, [], True),
+    ],
+    ids=["minority", "initial adapter", "tie", "one layer"],
+)
+def test_only_another_base_model_is_rejected(marks, initial, rejected, is_warned):
+    model = UpdateHeader(0, (), {FROZEN: initial})
+    found = reject_other_frozen(updates_with(marks), model)
+    assert [rejection.key for rejection in found] == [f"site-{number}" for number in rejected]
+    kept = [mark for number, mark in enumerate(marks) if number not in rejected]
+    assert bool(warnings_for(*kept)) == is_warned
 
 
 def test_the_minority_is_named_whatever_wraps_its_layers():

@@ -220,7 +220,7 @@ def test_request_counts_match_real_round(clients, shards):
     gets = sum(seen[op] for op in ("get", "stat", "read", "read_first", "http GET"))
     puts = seen.total() - gets - seen["delete"]
     assert found.shards == len(made["plan"]["shards"]) == shards
-    assert found.gets == pytest.approx(gets, abs=1)
+    assert found.gets + clients == pytest.approx(gets, abs=1)  # each has one tensor to sample
     assert found.puts - clients == puts
 
 

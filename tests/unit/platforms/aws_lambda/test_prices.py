@@ -102,6 +102,7 @@ def attempt(**changes):
 def manifest_of(*attempts):
     return {
         "attempts": list(attempts),
+        "method": {"name": "FedMedian"},
         "participants": [{}, {}],
         "output": {"bytes": 5 << 20},
         "plan": {"shards": [[1, 1]]},

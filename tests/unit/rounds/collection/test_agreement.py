@@ -5,12 +5,19 @@ import json
 
 import numpy as np
 import pytest
+from support.adapters import kohya_adapter
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, PREFIX, checkpoint, document, output_tensors, spec, tensors
 from support.small_updates import accepted, aggregate, collect, put, reasons, warned, weights
 
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata.content import CONTENT
+from gradsharding.formats.metadata.preparation import (
+    BASE_VOCABULARY,
+    COUNT_UNIT,
+    VOCABULARY,
+    labels_mark,
+)
 from gradsharding.formats.model_config import CONFIG, encoded, meaning_of
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.collect import Collector
@@ -243,10 +250,101 @@ def test_config_in_index(bucket):
     assert "'r' is 2" in reasons(collect(bucket))["c/model.safetensors.index.json"]
 
 
-@pytest.mark.parametrize(("alpha", "codes"), [(1, []), (4, ["ConfigMismatch"])])
-def test_config_from_is_compared(bucket, alpha, codes):
-    bucket.put("start/adapter_config.json", lora(alpha))
-    put_all(bucket, adapter(1, alpha=1))
-    messages = warned(collect(bucket, output_configFrom="start/"))
-    assert list(messages) == codes
-    assert all("'lora_alpha' is 4 instead of 1" in message for message in messages.values())
+def test_series_config_overrules_the_majority(bucket, platform):
+    bucket.put("start/adapter_config.json", lora(1))
+    put_all(bucket, adapter(2, alpha=1), adapter(9, alpha=4), adapter(9, alpha=4))
+    assert aggregate(bucket, platform, output_configFrom="start/", updates_minCount=1) == 2
+    rejected = document(bucket)["rejected"]
+    assert ["'lora_alpha' is 4 instead of 1" in row["reason"] for row in rejected] == [True, True]
+
+
+def classifier(labels):
+    return json.dumps({"id2label": dict(enumerate(labels))}).encode()
+
+
+def in_folder(labels):
+    return weights(1, metadata={CONFIG: encoded(meaning_of({"config.json": classifier(labels)}))})
+
+
+def saved(labels):
+    return weights(1, metadata=labels_mark(dict(enumerate(labels))))
+
+
+@pytest.mark.parametrize("count", [2, 1000])
+@pytest.mark.parametrize("update", [in_folder, saved])
+def test_series_config_decides_the_order_of_labels(bucket, update, count):
+    labels = [f"class {number}" for number in range(count)]
+    bucket.put("start/config.json", classifier(labels))
+    put_all(bucket, update(labels[::-1]), update(labels[::-1]), update(labels))
+    assert accepted(collect(bucket, output_configFrom="start/")) == ["2.safetensors"]
+
+
+def test_series_config_decides_on_other_labels_only_if_a_site_has_kept_them(bucket):
+    bucket.put("start/config.json", classifier("ab"))
+    put_all(bucket, in_folder("xy"), in_folder("xy"))
+    found = collect(bucket, output_configFrom="start/")
+    assert (len(found.accepted), list(warned(found))) == (2, ["ConfigMismatch"])
+    put(bucket, {"kept.safetensors": in_folder("ab")})
+    assert accepted(collect(bucket, output_configFrom="start/")) == ["kept.safetensors"]
+
+
+PACKED = "packed sequences of {} tokens"
+
+
+@pytest.mark.parametrize(
+    ("key", "marks", "changes", "rejected"),
+    [
+        (BASE_VOCABULARY, ["a", "a", "b"], {}, [2]),
+        (BASE_VOCABULARY, ["a", "b", "c"], {}, []),
+        (BASE_VOCABULARY, ["a", "b", None], {}, []),
+        (VOCABULARY, ["a", "a", "with a padding token"], {}, []),
+        (COUNT_UNIT, ["texts", PACKED.format(64), "texts"], {}, [1]),
+        (COUNT_UNIT, ["texts", PACKED.format(64)], {}, []),
+        (COUNT_UNIT, [PACKED.format(length) for length in (64, 64, 128)], {}, []),
+        (COUNT_UNIT, ["texts", "packed", "texts"], {"aggregation_weighting": "Uniform"}, []),
+    ],
+)
+def test_only_a_minority_with_another_vocabulary_or_unit_is_rejected(
+    bucket, key, marks, changes, rejected
+):
+    put_all(bucket, *(weights(1, metadata={key: mark} if mark else {}) for mark in marks))
+    found = collect(bucket, **changes)
+    assert list(reasons(found)) == [f"{number}.safetensors" for number in rejected]
+
+
+def test_minority_with_another_alpha_tensor_is_rejected(bucket):
+    put_all(bucket, *(weights(0, **kohya_adapter([alpha])) for alpha in (16, 4, 16.01)))
+    assert list(reasons(collect(bucket))) == ["1.safetensors"]
+
+
+def matrix(rows):
+    return np.ones((rows, 8), "f4")
+
+
+WHOLE = {"body.weight": matrix(6), "pooler.weight": matrix(2), "head.weight": matrix(1)}
+TIED = {name: matrix(9) for name in ("shared.weight", "embed_tokens.weight", "lm_head.weight")}
+
+
+@pytest.mark.parametrize(
+    ("model", "names", "changes", "is_rejected"),
+    [
+        (WHOLE, ["head.weight"], {}, True),
+        (WHOLE, ["head.weight"], {"updates_tensors": {"include": ["head.*"]}}, False),
+        (WHOLE, ["head.weight"], {"updates_content": "Deltas"}, False),
+        (WHOLE, ["body.weight"], {}, False),
+        (WHOLE, ["head.weight", "renamed.weight"], {}, False),
+        (TIED, ["shared.weight"], {}, False),
+    ],
+)
+def test_update_that_lacks_most_of_the_model(bucket, model, names, changes, is_rejected):
+    bucket.put(MODEL["key"], weights(0, **model))
+    put_all(bucket, weights(0, **{name: model.get(name, ONES) for name in names}))
+    found = collect(bucket, updates_model=MODEL, **changes)
+    assert ["'body.weight'" in reason for reason in reasons(found).values()] == [True] * is_rejected
+
+
+def test_rejection_names_the_copy_of_a_tied_tensor(bucket):
+    once = weights(0, **{"wte.weight": matrix(9)})
+    twice = weights(0, **dict.fromkeys(["wte.weight", "lm_head.weight"], matrix(9)))
+    put_all(bucket, once, once, twice)
+    assert "'lm_head.weight' seems to be a copy" in reasons(collect(bucket))["2.safetensors"]

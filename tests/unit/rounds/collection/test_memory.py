@@ -19,7 +19,7 @@ from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.checkpoint import parse_index
 from gradsharding.formats.metadata.encoding import EncodedTensor, describe
 from gradsharding.formats.metadata.patch import PATCH
-from gradsharding.formats.model_config import meaning_of
+from gradsharding.formats.model_config import meaning_with_order
 from gradsharding.planning.inputs.layout import TensorLayout
 from gradsharding.rounds.collection import header_worker
 from gradsharding.rounds.collection.collect import Collector, UpdateRules
@@ -151,7 +151,7 @@ def test_long_index_and_config_mean_the_same_in_the_subprocess():
     assert header_worker.index_in_subprocess(index) == parse_index(index)
     labels = {number: f"class {number}" for number in range(21_841)}
     files = {"config.json": json.dumps({"id2label": labels, "norm_eps": 1e-5}).encode()}
-    assert header_worker.meaning_in_subprocess(files) == meaning_of(files)
+    assert header_worker.meaning_in_subprocess(files) == meaning_with_order(files)
 
 
 @pytest.mark.parametrize(

@@ -104,17 +104,12 @@ def test_round_with_noise_publishes_no_sites_adapter_config(bucket, platform):
     assert output_metadata(bucket)[ADAPTER] == diffusers_metadata()[ADAPTER]
 
 
-def test_update_that_contradicts_the_starting_model_is_reported(bucket, platform):
-    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), None, base_metadata=diffusers_metadata())
-    message = warned(bucket, platform, **AFTER_MODEL)["ConfigMismatch"]
-    assert "'lora_alpha' is 4 instead of 16" in message
-
-
-@pytest.mark.parametrize("others", [1, 2])
-def test_one_site_does_not_replace_the_config_that_others_inherit(bucket, platform, others):
+@pytest.mark.parametrize("fields", [AFTER_MODEL, changes("FedAdam") | TWO])
+def test_update_that_contradicts_the_starting_model_is_rejected(bucket, platform, fields):
     usual = diffusers_metadata()
-    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), *[None] * others, base_metadata=usual)
-    aggregate(bucket, platform, **AFTER_MODEL)
+    fill(bucket, LORA, diffusers_metadata(lora_alpha=4), None, None, base_metadata=usual)
+    (rejected,) = aggregate(bucket, platform, **fields)["rejected"]
+    assert "'lora_alpha' is 4 instead of 16" in rejected["reason"]
     assert output_metadata(bucket)[ADAPTER] == usual[ADAPTER]
 
 

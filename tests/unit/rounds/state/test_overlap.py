@@ -17,6 +17,7 @@ from gradsharding.planning.estimates.cost import (
     SHARD,
     VECTOR,
     VECTOR_WAVES,
+    Requests,
     total,
 )
 from gradsharding.rounds.state.overlap import MAX_AT_ONCE, read_each
@@ -105,8 +106,9 @@ class Waves:
 
 
 HEADERS = "read_first " * 5
+SAMPLES = "read " * 5
 MEAN = f"""
-    get list, stat, list, {HEADERS}, create_upload, put_new,
+    get list, stat, list, {HEADERS}, {SAMPLES}, create_upload, put_new,
     list, stat put,
     list, stat, put_new,
     stat, complete_upload,
@@ -123,7 +125,8 @@ KRUM = f"""
     stat get, put,
     list list_uploads, delete, delete"""
 MOMENTUM = f"""
-    get list, stat, stat, read, list, {HEADERS}, stat, create_upload, create_upload, put_new,
+    get list, stat, stat, read, list, read, {HEADERS}, {SAMPLES},
+    stat, create_upload, create_upload, put_new,
     list, stat put, put,
     list, stat, put_new,
     stat, stat, stat, list_parts list_parts, complete_upload,
@@ -136,7 +139,7 @@ MOMENTUM = f"""
 @pytest.mark.parametrize(
     ("changes", "expected", "more_waves", "more_requests"),
     [
-        pytest.param({}, MEAN, 0, [], id="FedAvg"),
+        pytest.param({}, MEAN, 1, [Requests(5, 0)], id="FedAvg"),
         pytest.param(
             {"aggregation": {"method": "Krum", "weighting": "Uniform", "byzantine": 1}},
             KRUM,
@@ -150,8 +153,8 @@ MOMENTUM = f"""
                 "output_statePrefix": "state/",
             },
             MOMENTUM,
-            VECTOR_WAVES + BEFORE.gets,
-            [VECTOR, BEFORE],
+            VECTOR_WAVES + BEFORE.gets + 2,
+            [VECTOR, BEFORE, Requests(6, 0)],
             id="FedAvgM",
         ),
     ],
@@ -187,10 +190,10 @@ def waiting_round(bucket, **changes):
     return round_
 
 
-def test_waiting_round_plans_and_commits_in_seven_waves_each(bucket, platform):
+def test_waiting_round_plans_in_eight_waves_and_commits_in_seven(bucket, platform):
     round_ = waiting_round(bucket)
     upload(bucket, "1.safetensors", tensors(1))
-    planning = "stat, list list, stat read_first, create_upload, put_new, list, stat put"
+    planning = "stat, list list, stat read_first, read, create_upload, put_new, list, stat put"
     committing = "list, stat, put_new, stat, complete_upload, stat get, put"
     bucket.store.before = waves = Waves(f"{planning}, {committing}")
     assert round_.collection.peek()
