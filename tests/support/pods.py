@@ -18,8 +18,8 @@ from kubernetes.aio.client import (
 RUNNING = V1ContainerState(running=V1ContainerStateRunning())
 
 
-def ended(reason):
-    return V1ContainerState(terminated=V1ContainerStateTerminated(exit_code=137, reason=reason))
+def ended(reason, status=137):
+    return V1ContainerState(terminated=V1ContainerStateTerminated(exit_code=status, reason=reason))
 
 
 def waiting(reason, message=None):

@@ -14,6 +14,8 @@ STUCK = {
 NODE_DISK_FULL = re.compile(r"low on resource: (ephemeral-storage|inodes)|DiskPressure")
 """Matches the kubelet's messages when it evicts or rejects a pod because of the node's disk."""
 
+_SIGKILL_STATUS = 137
+
 _OVER_DISK_LIMIT = re.compile(r"ephemeral|EmptyDir")
 
 _RECENT = timedelta(minutes=10)
@@ -31,9 +33,28 @@ def killed_for_memory(pod: Any) -> tuple[str, int] | None:
             continue
         for state in (status.state, status.last_state):
             ended = state.terminated if state else None
-            if ended is not None and ended.reason == "OOMKilled":
+            if ended is not None and _lacked_memory(pod, ended):
                 return pod.metadata.uid, status.restart_count + (state is status.state)
     return None
+
+
+def _lacked_memory(pod: Any, ended: Any) -> bool:
+    """With the systemd cgroup driver, containerd can report such a kill as a plain SIGKILL.
+
+    A reducer has no liveness probe, so the kubelet kills it only to delete or evict its pod.
+    """
+    if ended.reason == "OOMKilled":
+        return True
+    is_leaving = pod.metadata.deletion_timestamp or pod.status.reason or _is_disrupted(pod)
+    return ended.reason == "Error" and ended.exit_code == _SIGKILL_STATUS and not is_leaving
+
+
+def _is_disrupted(pod: Any) -> bool:
+    """https://kubernetes.io/docs/concepts/workloads/pods/disruptions/#pod-disruption-conditions"""
+    return any(
+        condition.type == "DisruptionTarget" and condition.status == "True"
+        for condition in pod.status.conditions or ()
+    )
 
 
 def has_ended(pod: Any) -> bool:
@@ -136,7 +157,7 @@ def why_not_running(pods: Iterable[Any]) -> str:
                 reason = f", {condition.reason}" if condition.reason else ""
                 return f"function pods cannot be scheduled{reason}: {condition.message}"[:500]
         for status in _containers(pod):
-            if why := _why_crashing(status):
+            if why := _why_crashing(pod, status):
                 return why[:500]
             if (reason := _waiting_reason(status)) in STUCK:
                 detail = status.state.waiting.message or status.image
@@ -154,7 +175,7 @@ def _waiting_reason(status: Any) -> str:
     return str(waiting.reason or "") if waiting else ""
 
 
-def _why_crashing(status: Any) -> str:
+def _why_crashing(pod: Any, status: Any) -> str:
     """Describe a container that has failed repeatedly and is waiting for its next restart."""
     reason = _waiting_reason(status)
     ended = status.state.terminated if status.state else None
@@ -163,6 +184,8 @@ def _why_crashing(status: Any) -> str:
     elif not (ended and ended.exit_code and status.restart_count):
         return ""
     if ended is None or ended.reason == "OOMKilled":  # reported by its invocation
+        return ""
+    if status.name == "reducer" and _lacked_memory(pod, ended):
         return ""
     hint = f"check their logs and that {status.image} matches the node architecture"
     # The message is the end of the container's log, so its last lines name the error.

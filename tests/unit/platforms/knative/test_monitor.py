@@ -65,7 +65,7 @@ def inspect(api, **timing):
         (function(failure=("ContainerMissing", "404")), True, "ContainerMissing: 404"),
         (function([pod(conditions=NO_ROOM)]), True, "Insufficient memory"),
         (function([UNPULLED]), True, "ImagePullBackOff: no such image"),
-        (function([pod(ended("Error"), restarts=1)]), True, "exit code 137"),
+        (function([pod(ended("Error", 1), restarts=1)]), True, "exit code 1"),
         (function(warnings=[warning("InternalError", DENIED)]), True, DENIED),
         (function([STARTING], warnings=[warning("FailedMount", "x")]), True, "FailedMount: x"),
         (function([READY], ("FailedCreate", QUOTA)), False, QUOTA),
