@@ -18,10 +18,11 @@ _CERT_SIGN = x509.KeyUsage(
 class Authority:
     """A root CA or, with a ``parent``, an intermediate one. ``pem`` is its certificate."""
 
-    def __init__(self, name, parent=None):
+    def __init__(self, name, parent=None, has_key_usage=True):
         self._name = name
         self._key = ec.generate_private_key(ec.SECP256R1())
-        extensions = [x509.BasicConstraints(ca=True, path_length=None), _CERT_SIGN]
+        extensions = [x509.BasicConstraints(ca=True, path_length=None)]
+        extensions += [_CERT_SIGN] if has_key_usage else []
         self.pem = (parent or self)._sign(name, self._key, 30, extensions)
 
     def issue(self, address="127.0.0.1", days=1):

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import logging
 import os
+import ssl
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -39,9 +40,18 @@ def is_over(type: str | None, status: kopf.Status, **_: Any) -> bool:  # noqa: A
     return type == "DELETED" or is_terminal(status)
 
 
+class _ClusterConnection(kopf.ConnectionInfo):
+    def as_ssl_context(self) -> ssl.SSLContext:
+        """Verify as kubectl does. Python 3.13 would reject a CA that lacks ``keyUsage``."""
+        context = super().as_ssl_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
+
+
 def log_in(**kwargs: Any) -> kopf.ConnectionInfo | None:
     """Authenticate with the pod's service account or KUBECONFIG."""
-    return kopf.login_with_service_account(**kwargs) or kopf.login_with_kubeconfig(**kwargs)
+    found = kopf.login_with_service_account(**kwargs) or kopf.login_with_kubeconfig(**kwargs)
+    return None if found is None else _ClusterConnection(**vars(found))
 
 
 def registry() -> kopf.OperatorRegistry:
