@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -167,8 +168,10 @@ def resolve_model(
     options: StoreOptions,
     opened: ExitStack,
     allow_origins: Sequence[str] = (),
-) -> tuple[Access, str, list[str]]:
+) -> tuple[Access, str, list[str], float]:
     """Find the output of a round or the current model of a series, and its config files.
+
+    It waits for a series' first model itself. The last item is the time to wait for a round's.
 
     Raises BadParameter, ResourceError, MemberRemoved, ObjectGone and StoreError.
     """
@@ -178,18 +181,14 @@ def resolve_model(
     urls = open_url_file(file, options)
     config = [config_url.name for config_url in urls.config] if isinstance(urls, UrlSet) else None
     if isinstance(urls, UrlSet) and urls.model is not None:
-        return UrlAccess(urls, urls.model.bucket), urls.model.key, config or []
+        return UrlAccess(urls, urls.model.bucket), urls.model.key, config or [], wait
     if isinstance(urls, UrlSet) and urls.pointer is None:
         raise typer.BadParameter(
             f"{file} contains no model URL. It was issued either for a prefix instead of a round or "
             "series file, or for a multi-file model, whose URLs cannot be signed in advance."
         )
-    if wait:
-        raise typer.BadParameter(
-            "--wait applies to a single round. Use gradsharding join to follow a series."
-        )
     federation = opened.enter_context(connect(file, urls, allow_origins=allow_origins))
-    pointer = federation.poll()
+    pointer = _await_model(federation, wait) if wait else federation.poll()
     if pointer is None or pointer.model is None:
         state = "has not started" if pointer is None else "started without an initial model"
         raise ObjectGone(f"No model is available yet: the series in {file} {state}.", 404)
@@ -200,4 +199,29 @@ def resolve_model(
             404,
         )
     access = federation.access.other(pointer.model.bucket)
-    return access, pointer.model.key, list(pointer.config) if config is None else config
+    return access, pointer.model.key, list(pointer.config) if config is None else config, 0
+
+
+def _await_model(federation: Federation, seconds: float) -> Pointer | None:
+    """Return the first pointer that has a model or has ended, or else the one after the wait."""
+    from gradsharding.client.connection.waiting import (
+        POLL_SECONDS,
+        Pause,
+        PollSchedule,
+        Waiting,
+        sleep_through,
+        warn,
+    )
+
+    def look(until: float) -> Pointer | Pause:
+        pointer = federation.poll(until)
+        if pointer is not None and (pointer.model is not None or pointer.has_ended):
+            return pointer
+        return Pause("the series has no model yet")
+
+    schedule = PollSchedule(time.monotonic, is_secure=False)
+    waiting = Waiting(look, seconds, POLL_SECONDS, warn, reached=False, schedule=schedule)
+    try:
+        return sleep_through(waiting)
+    except TimeoutError:
+        return federation.poll()
