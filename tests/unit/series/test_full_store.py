@@ -1,12 +1,16 @@
 """Retention in a store that is full, or that keeps what is deleted."""
 
+from contextlib import suppress
+
 import pytest
 from support.access_world import COLLECTING, World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
 from gradsharding.errors import StoreNotWritable
+from gradsharding.series.history_limits import HistoryLimits
 from gradsharding.series.housekeeping.retention import are_updates_pruned, is_pruned
+from gradsharding.series.session import SeriesSession
 
 LOSSES = (3.0, 1.0, 2.0, 4.0)
 """An update reports on the model that it started from, so the first round has the best model."""
@@ -131,3 +135,19 @@ def test_retention_in_a_versioned_bucket_has_one_warning(world, is_versioned, ch
     warnings = [one for one in session.maintain().warnings if one.code == "VersionsKept"]
     assert len(warnings) == count
     assert all("'federation'" in warning.message for warning in warnings)
+
+
+def test_full_store_is_not_pruned_before_the_best_model_is_known(world):
+    session = world.session(series(rounds=9))
+    for loss in (5.0, 4.0, 3.0, 2.0, 1.0, 6.0, 7.0, 8.0):
+        world.open(session)
+        world.commit(session, loss)
+    world.open(session)
+    spec = series(rounds=9, best={"metric": "loss", "mode": "Min"}, retention={"rounds": 2})
+    limits = HistoryLimits(min_rounds=1, first_piece=1, piece=3)
+    session = SeriesSession(spec, *(world.bucket,) * 3, world.clock, limits=limits)
+    session.read_pointer()
+    fill(world)
+    with suppress(StoreNotWritable):
+        session.free_space()
+    assert world.bucket.stat(model_key(4))
