@@ -14,6 +14,9 @@ STATUS_SUFFIX = ".status"
 
 OPT_OUT_VARIABLE = "GRADSHARDING_NO_STATUS"
 
+KILLED_VARIABLE = "GRADSHARDING_WAS_KILLED"
+"""A pod's launcher sets it if the site was killed in the previous pod."""
+
 
 class SiteState(StrEnum):
     """What a site can report. The order decides the stored sizes, so add a state only at the end."""
@@ -26,11 +29,12 @@ class SiteState(StrEnum):
     KILLED = "killed"
     DISK_FULL = "disk full"
     INVALID_UPDATE = "invalid update"
+    RESTARTED = "restarted after a kill"
 
     @property
     def has_ended(self) -> bool:
         """Whether the site has exited, and takes no part until somebody starts it again."""
-        return self not in (SiteState.STARTED, SiteState.UPLOADING)
+        return self not in (SiteState.STARTED, SiteState.UPLOADING, SiteState.RESTARTED)
 
     @property
     def body(self) -> bytes:

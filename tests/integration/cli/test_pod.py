@@ -9,6 +9,8 @@ from support.e2e.waiting import wait_for
 from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 
+from gradsharding.documents.status_notice import KILLED_VARIABLE
+
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="pods run Linux")
 
 SAVES_ON_SIGTERM = """
@@ -89,6 +91,18 @@ def test_waiting_pod_can_be_stopped(start, tmp_path):
 )
 def test_only_a_usage_error_keeps_its_status(start, script, status):
     assert start("sh", "-c", script).ending() == (status, "")
+
+
+@pytest.mark.parametrize(
+    ("script", "is_reported"),
+    [("kill -9 $PPID", True), ("kill -9 $$", True), ("exit 1", False), ("kill $PPID", False)],
+    ids=["container", "command", "crash", "stop"],
+)
+def test_only_the_next_pod_learns_of_a_kill(start, script, is_reported):
+    start("sh", "-c", script).ending()
+    is_set = ("sh", "-c", f'test -n "${KILLED_VARIABLE}"')
+    assert (start(*is_set).ending()[0] == 0) is is_reported
+    assert start(*is_set).ending()[0] != 0
 
 
 def test_missing_program_is_a_usage_error(start):

@@ -34,6 +34,7 @@ def test_sizes_are_a_stored_format():
         "killed": 69,
         "disk full": 70,
         "invalid update": 71,
+        "restarted after a kill": 72,
     }
 
 

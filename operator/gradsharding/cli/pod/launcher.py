@@ -8,6 +8,7 @@ becomes an exit status for the Job's ``podFailurePolicy``.
 import errno
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from gradsharding.documents.site_failure import (
     Cause,
     read_failure,
 )
+from gradsharding.documents.status_notice import KILLED_VARIABLE
 from gradsharding.model_files.filesystem import LockHeld, exclusive_lock
 
 FINISHED = 0
@@ -95,7 +97,7 @@ class Launcher:
             invitation = self._await_invitation()
             record.unlink(missing_ok=True)
             variables = {FAILURE_VARIABLE: str(record), "TMPDIR": self._prepare_temporary_folder()}
-            status = self._supervisor.run(command, variables)
+            status = self._run_marked(command, variables)
             failure = read_failure(record)
             if status == FINISHED or failure is None:
                 return _ending_of(status)
@@ -114,6 +116,24 @@ class Launcher:
                     report(f"the store is unreachable; starting again in {backoff_seconds} s")
                     self._supervisor.sleep(backoff_seconds)
                     backoff_seconds = min(2 * backoff_seconds, _MAX_BACKOFF_SECONDS)
+
+    def _run_marked(self, command: Sequence[str], variables: dict[str, str]) -> int:
+        """Run the command, with a file that remains if it is killed.
+
+        On cgroup v2, a container that exceeds its memory is killed as a whole, with this process.
+        """
+        mark = self._state / ".gradsharding-running"
+        if mark.exists():
+            report("the site was killed in the previous pod, usually for lack of memory")
+            variables = variables | {KILLED_VARIABLE: "1"}
+        mark.touch()
+        status = None
+        try:
+            status = self._supervisor.run(command, variables)
+        finally:
+            if status != -signal.SIGKILL:
+                mark.unlink(missing_ok=True)
+        return status
 
     def _prepare_temporary_folder(self) -> str:
         """Return the command's TMPDIR. In /tmp, a converted checkpoint could get the pod evicted."""

@@ -17,6 +17,7 @@ from gradsharding.cli.ui.series_table import (
     metric_names,
 )
 from gradsharding.documents.site_values import NORM, SECONDS
+from gradsharding.documents.status_notice import SiteState
 from gradsharding.rounds.participation import ABSENT, SITTING_OUT, status_words
 from gradsharding.sdk.inspection.outliers import latest_rounds
 
@@ -176,7 +177,8 @@ def _status_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
     rounds: dict[tuple[str, str], list[int]] = defaultdict(list)
     for summary in report.rounds:
         for name, notice in summary.status_notices.items():
-            is_news = notice.state.has_ended or summary.state != "Open"
+            is_at_work = notice.state in (SiteState.STARTED, SiteState.UPLOADING)
+            is_news = not is_at_work or summary.state != "Open"
             if is_news and summary.clients[name] == ABSENT:
                 rounds[name, notice.state].append(summary.round)
     for (name, state), numbers in rounds.items():

@@ -18,6 +18,7 @@ from gradsharding.client.connection.operations import put_bytes
 from gradsharding.client.errors import TooLate
 from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.documents.status_notice import (
+    KILLED_VARIABLE,
     OPT_OUT_VARIABLE,
     ClassifiedError,
     SiteState,
@@ -54,6 +55,8 @@ class StatusSender:
     def __init__(self, access: SeriesAccess, *, is_secure: bool) -> None:
         self._access = access
         self._is_enabled = not is_secure and not os.environ.get(OPT_OUT_VARIABLE)
+        self._was_killed = bool(os.environ.get(KILLED_VARIABLE))
+        """Whether the site was killed, and has not answered a round since."""
         self._key: str | None = None
         """The notice's key in the round that the site has entered last."""
         self._has_responded = False
@@ -66,8 +69,12 @@ class StatusSender:
         self.cancel()
         self._key = status_key(pointer.prefix, self._access.client)
         self._has_responded = False
+        delay = QUIET_SECONDS
+        if self._was_killed and state is SiteState.STARTED:
+            state = SiteState.RESTARTED
+            delay = 0  # the next kill may come sooner
         if self._key in self._access.status_keys():
-            self._start(partial(self._put, self._key, state), QUIET_SECONDS)
+            self._start(partial(self._put, self._key, state), delay)
 
     def cancel(self) -> None:
         """Drop a notice that is not due yet."""
@@ -77,6 +84,12 @@ class StatusSender:
         """Note that the round has the site's update, or knows that it gets none."""
         self.cancel()
         self._has_responded = True
+        self._was_killed = False
+
+    def close(self) -> None:
+        """Send nothing more."""
+        self.cancel()
+        self._key = None
 
     def end(self, error: BaseException | None) -> None:
         """Report the end to the first round that will miss the site, and wait briefly for that."""

@@ -246,7 +246,7 @@ class Pruner:
         if spec.secure is not None:  # the protocol's objects expire with the updates
             messages = prefix + SECURE_FOLDER
             named |= {info.key: info.etag for info in listed if info.key.startswith(messages)}
-        named |= self._expired_notices(listed, prefix)
+        named |= self._expired_notices(listed, prefix, manifest)
         expired = [
             info.key
             for info in listed
@@ -257,10 +257,17 @@ class Pruner:
         ]
         return [] if expired and self._owners.is_shared(number) else expired
 
-    def _expired_notices(self, listed: list[ObjectInfo], prefix: str) -> dict[str, str]:
+    def _expired_notices(
+        self, listed: list[ObjectInfo], prefix: str, manifest: Manifest | None
+    ) -> dict[str, str]:
         """Return the ETags of the status notices by key, apart from those that explain an absence."""
-        keys = {status_key(prefix, member.name) for member in self._series.members or ()}
-        senders = {member_of(info.key, prefix) for info in listed if _is_update(info.key)}
+        members = {member.name for member in self._series.members or ()}
+        updates = [info.key for info in listed if _is_update(info.key)]
+        if manifest is not None:  # members may have been removed since, and updates deleted
+            members.update(manifest.members)
+            updates += [used.key for used in manifest.participants if used.key.startswith(prefix)]
+        keys = {status_key(prefix, name) for name in members}
+        senders = {member_of(key, prefix) for key in updates}
         superseded = {status_key(prefix, name) for name in senders}
         return {
             info.key: info.etag

@@ -5,6 +5,7 @@ import errno
 import json
 import shlex
 import threading
+from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -23,7 +24,12 @@ from gradsharding.cli.ui.live import facts
 from gradsharding.cli.ui.members import member_table
 from gradsharding.client import AsyncFederation, Federation
 from gradsharding.client.series import status_sender
-from gradsharding.documents.status_notice import OPT_OUT_VARIABLE, SiteState, status_key
+from gradsharding.documents.status_notice import (
+    KILLED_VARIABLE,
+    OPT_OUT_VARIABLE,
+    SiteState,
+    status_key,
+)
 from gradsharding.errors import StoreRefused
 from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.sdk.session.runtime import Runtime
@@ -164,6 +170,48 @@ def test_asynchronous_site_reports_its_end(study):
 
     asyncio.run(fail())
     assert study.notice() == SiteState.OUT_OF_MEMORY.body
+
+
+def test_exception_that_leaves_the_block_is_reported(study):
+    with pytest.raises(MemoryError), study.enter("north"):
+        raise MemoryError
+    assert study.notice() == SiteState.OUT_OF_MEMORY.body
+
+
+def test_exception_that_leaves_an_asynchronous_block_is_reported(study):
+    async def fail():
+        async with AsyncFederation(urls=study.folder / "north.json") as site:
+            await site.wait(poll_seconds=0.02)
+            raise KeyError("patient 7")
+
+    with pytest.raises(KeyError):
+        asyncio.run(fail())
+    assert study.notice() == SiteState.FAILED.body
+
+
+def test_block_that_ends_normally_or_after_close_reports_nothing(study):
+    with study.enter("north"):
+        pass
+    with suppress(KeyError), study.enter("north") as site:
+        site.close()
+        raise KeyError
+    assert study.notice() is None
+
+
+def test_restart_after_a_kill_is_shown_until_the_site_delivers(study, monkeypatch):
+    monkeypatch.setenv(KILLED_VARIABLE, "1")
+    with study.enter("north") as site:
+        monkeypatch.delenv(KILLED_VARIABLE)
+        wait_for("the notice", study.notice, PATIENCE, every=0.02)
+        _, first, _ = member_table(study.snapshot().report)
+        assert (first[0], first[-1]) == ("north", "reported 'restarted after a kill' in round 1")
+
+        site.upload(initial_tensors(1), num_examples=1)
+        study.deliver("south")
+        monkeypatch.setattr(status_sender, "QUIET_SECONDS", 0)
+        assert site.wait(poll_seconds=0.02).round == 2
+        notice = wait_for("the next notice", lambda: study.notice(2), PATIENCE, every=0.02)
+    assert notice == SiteState.STARTED.body
 
 
 def test_notice_that_lacks_memory_prints_no_traceback(study, monkeypatch):
