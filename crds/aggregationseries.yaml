@@ -660,7 +660,7 @@ spec:
                     Wait keeps its updates and gives it a new deadline, as often as needed, but only three times once
                     minCount sites have responded. Each round skipped since the last success doubles that limit, up to 96.
                     Fail leaves it to onRoundFailure.
-                    A change also applies to the open round. Unset means Fail.
+                    A change also applies to the open round. Unset means Wait.
                   enum: [Fail, Wait]
                 retries:
                   type: integer
@@ -708,9 +708,8 @@ spec:
                           message: must be 1 to 64 characters
                     mode:
                       type: string
-                      description: mode is Min if lower values are better, or Max. Unset means Min.
+                      description: mode is Min if lower values are better, or Max. A new series does not start without it.
                       enum: [Min, Max]
-                      default: Min
                     patience:
                       type: integer
                       format: int32

@@ -93,7 +93,9 @@ def check_result(desk, levels, residuals=2):
         ("Int8", {"method": "FedMedian", "weighting": "Uniform"}),
         pytest.param("Int4", {"method": "FedAvgM", "serverMomentum": 0}, marks=pytest.mark.soak),
         pytest.param("Int4", {"clipping": {"maxNorm": 100}}, marks=pytest.mark.soak),
-        pytest.param("Int8", {"method": "MultiKrum", "byzantine": 1}, marks=pytest.mark.soak),
+        pytest.param(
+            "Int8", {"method": "MultiKrum", "byzantine": 1, "keep": 1}, marks=pytest.mark.soak
+        ),
     ],
 )
 def test_python_clients_transfer_only_patches_and_deltas(desk, compression, aggregation):

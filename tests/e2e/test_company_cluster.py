@@ -112,7 +112,7 @@ def start_series(company):
     study = company.study
     members = f"--members {','.join(SITES)} --min-clients {len(SITES)}"
     method = "--method FedAdam --compression Int1"
-    series = study.init(MODEL_MIB, f"{members} {method} --rounds {len(ROUNDS)}")
+    series = study.init(MODEL_MIB, f"{members} {method} --rounds {len(ROUNDS)} --keep-updates all")
     series["metadata"]["labels"] = {LABEL: "4711"}
     template = series["spec"]["template"]
     template["store"]["endpoint"] = company.functions.endpoint

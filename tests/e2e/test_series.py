@@ -97,7 +97,7 @@ def test_metrics_retention_and_changed_learning_rate(rough_namespace, operators,
         template,
         rounds=4,
         initialModel={"key": key(0)},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
         retention={"rounds": 2},
     )
     for number, loss in enumerate([1.0, 0.25, 1.5, 0.5], 1):

@@ -46,7 +46,7 @@ def change_policy_and_restart(world, random):
 
 
 def change_waiting(world, _random):
-    world.edit(onSilentMembers=None if "onSilentMembers" in world.spec else "Wait")
+    world.edit(onSilentMembers="Fail" if world.series.awaits_silent else None)
 
 
 def change_settings(world, random):
@@ -295,7 +295,7 @@ def possible_events(world):
     }
     if world.mode == "operator":
         weights[change_credentials_secret] = 1
-    if "onSilentMembers" in world.ledger.specs[0]:
+    if world.ledger.specs[0]["onSilentMembers"] == "Wait":
         weights[change_waiting] = 2
     if world.ledger.summaries:
         weights[spoil_summary] = 3

@@ -110,6 +110,7 @@ def series_spec(
         output["statePrefix"] = "{round}/state/"
     spec = {
         "rounds": 3,
+        "onSilentMembers": "Fail",
         "initialModel": {"key": model_key(0)},
         "pointer": {"bucket": BUCKET, "key": POINTER},
         "template": {
@@ -135,7 +136,11 @@ def parse(spec):
 
 
 def random_best(random):
-    goals = [{"metric": "loss"}, {"metric": "accuracy", "mode": "Max"}, {"metric": "accuracy"}]
+    goals = [
+        {"metric": "loss", "mode": "Min"},
+        {"metric": "accuracy", "mode": "Max"},
+        {"metric": "accuracy", "mode": "Min"},
+    ]
     (goal,) = random.choices(goals, [4, 4, 1])
     return edited(goal, {"patience": random.choice([None, None, 1, 2, 3])})
 

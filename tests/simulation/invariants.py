@@ -61,6 +61,8 @@ def check_write(world, runner, key):
     if runner is None or key not in ledger.objects:
         return
     spec = runner.adopted
+    if "secureAggregation" in spec:
+        require(not ledger.discarded, f"the secure rounds {ledger.discarded} are discarded")
     if key == f"{model_key(number)}.series.json":
         is_first_start = number not in ledger.recorded
         ledger.recorded.add(number)
@@ -89,12 +91,23 @@ def check_pointer(world, runner, old, new):
         require(new.round not in outset.dropped, f"the pointer opens dropped round {new.round}")
         require(new.round not in outset.counted, f"the pointer reopens round {new.round}")
         world.samples.check_adopted(new.round, new.sample)
+    if new.state is SeriesState.FINISHED and (old is None or old.state is not new.state):
+        _check_success(world.ledger, runner, new)
     # Only members are offered the best model.
     if "members" in runner.adopted and (rankings := _rankings(world, runner)):
         best_model.check_offered(rankings, world.ledger, new.best)
     world.evaluations.check_pointer(runner, new, round_of(new.model.key))
     if old is not None:
         _check_direction(world, runner, old, new)
+
+
+def _check_success(ledger, runner, new):
+    """Check a pointer that tells the sites that the series has succeeded."""
+    newest = max(runner.outset.counted, default=0)
+    require(newest <= new.round, f"the series finishes at round {new.round}, before model {newest}")
+    last_used = max([round_of(new.model.key), *ledger.dropped])
+    is_early = new.round < runner.adopted["rounds"]
+    require(is_early or new.round - last_used < 3, "the series finishes with three failed rounds")
 
 
 def _check_direction(world, runner, old, new):
@@ -217,6 +230,8 @@ def check_end(world):
             require(len(able) < ledger.min_count, f"although {sorted(able)} are ready, {message}")
         case Reason.OUTPUT_EXISTS:
             require(any(f"/{key}" in message for key in _obstacles(world, newest)), message)
+        case Reason.INVALID_SPEC:
+            require(max(ledger.recorded - ledger.dropped) > world.spec["rounds"], message)
         case _:
             require(False, message)
 

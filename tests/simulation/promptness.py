@@ -17,6 +17,7 @@ PROMPT_SECONDS = 7.0
 """Two peeks, the reducer and a late status take up to 6 s. The shortest deadline is 8 s."""
 
 IDLE_POLL_SECONDS = 30.0
+_REFUSALS = (Reason.OUTPUT_EXISTS, Reason.INVALID_SPEC)
 
 
 class Promptness:
@@ -42,7 +43,7 @@ class Promptness:
     def _is_healthy(self):
         """Return whether there are runners, all of which are running and have the user's spec."""
         world = self._world
-        if world.status is not None and world.status.reason is Reason.OUTPUT_EXISTS:
+        if world.status is not None and world.status.reason in _REFUSALS:
             return False  # it waits for the user, and ``check_end`` checks its reason
         now = world.scheduler.now
         return bool(world.runners) and all(

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from simulation.determinism import small_parts
 from simulation.features import DEADLINE_SECONDS, evaluator_names, random_spec
-from simulation.scheduler import RESTART_SECONDS, Process, Violation
+from simulation.scheduler import RESTART_SECONDS, Process, Violation, require
 from simulation.themes import THEMES
 from simulation.world import RIVAL, simulated
 
@@ -148,8 +148,12 @@ def _skip_round(world, choices):
 
 
 def _settle(world):
-    """Let the series end. If it asks for new invitations, they must get it going again."""
+    """Let the series end. If it asks for more rounds or invitations, they must get it going again."""
     reason = world.settle()
+    if reason is Reason.INVALID_SPEC:
+        world.edit(rounds=max(world.ledger.recorded))
+        reason = world.settle()
+        require(reason is not Reason.INVALID_SPEC, "raising spec.rounds has no effect")
     if reason is not Reason.MEMBERS_EXPIRED:
         return reason
     world.start_sites()
@@ -166,7 +170,7 @@ def _calm(world):
     world.duplicates.stop()
     for site in world.sites.values():
         site.training_seconds = 1.0
-    if "onSilentMembers" in world.spec:  # the series would wait for a lost site for ever
+    if world.series.awaits_silent:  # the series would wait for a lost site for ever
         world.start_sites()
     if world.mode == "run" and RIVAL in world.runners:
         # Two files may disagree for ever, so the user finally runs only the current one.

@@ -14,7 +14,7 @@ EVALUATION = {"deadlineSeconds": 500}
 
 @pytest.fixture
 def start(start):
-    return partial(start, rounds=7, best={"metric": "loss"}, retention={"rounds": 2})
+    return partial(start, rounds=7, best={"metric": "loss", "mode": "Min"}, retention={"rounds": 2})
 
 
 def warnings(world):
@@ -111,7 +111,7 @@ def test_best_model_by_updates_is_spared_until_another_beats_it(start):
     world.start_runner()
     assert world.settle() is Reason.FINISHED
     assert remaining(world) == [2, 6, 7]
-    world.edit(best={"metric": "loss"})
+    world.edit(best={"metric": "loss", "mode": "Min"})
     assert world.settle() is Reason.FINISHED
     assert remaining(world) == [6, 7]
 
@@ -125,7 +125,7 @@ def test_one_more_example_per_round_keeps_no_runners_up(start):
 
 
 def test_lucky_score_on_few_examples_neither_deletes_the_best_model_nor_ends_the_series(start):
-    best = {"metric": "loss", "patience": 3}
+    best = {"metric": "loss", "mode": "Min", "patience": 3}
     world = start(members=members("a", "e"), evaluation=EVALUATION, best=best)
     world.limits = HistoryLimits(min_rounds=2)
     world.sites["e"].test_growth = 1.5

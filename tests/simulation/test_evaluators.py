@@ -31,7 +31,10 @@ def codes(world):
 @pytest.mark.parametrize("compression", [None, "Int8"])
 def test_slow_evaluator_scores_every_model_and_delays_no_round(start, compression):
     world = start(
-        rounds=4, best={"metric": "loss"}, retention={"rounds": 2}, compression=compression
+        rounds=4,
+        best={"metric": "loss", "mode": "Min"},
+        retention={"rounds": 2},
+        compression=compression,
     )
     world.losses[2] = 1
     evaluator = world.sites["e"]
@@ -63,7 +66,9 @@ def test_restarted_evaluator_continues_with_a_long_backlog(start):
 
 
 def test_updates_do_not_rank_models_while_the_evaluator_is_away(start):
-    world = start(best={"metric": "loss"}, evaluation={"deadlineSeconds": DEADLINE_SECONDS})
+    world = start(
+        best={"metric": "loss", "mode": "Min"}, evaluation={"deadlineSeconds": DEADLINE_SECONDS}
+    )
     world.sites["e"].stop()
     assert world.settle() is Reason.FINISHED
     assert world.status.standing.best is None
@@ -77,7 +82,7 @@ def test_slow_evaluator_skips_the_models_that_it_cannot_score_in_time(start, rou
         rounds=last,
         members=members("a", "e"),
         evaluation={"deadlineSeconds": 100},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
         retention={"rounds": 2},
     )
     world.sites["a"].training_seconds = round_seconds
@@ -97,7 +102,7 @@ def test_retention_keeps_the_latest_unscored_models(start, adds_retention_later)
         rounds=7,
         members=members("a", "e"),
         evaluation={"deadlineSeconds": 30},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
         retention=None if adds_retention_later else retention,
     )
     world.limits = HistoryLimits(min_rounds=2)
@@ -216,7 +221,7 @@ def test_evaluator_that_rejoins_through_its_secret_is_no_longer_expired(start, s
 def test_removing_the_only_evaluator_of_a_sampled_series_says_to_remove_best():
     spec = series_spec(members=members("ab"), sampling={"count": 1}, evaluation={})
     with pytest.raises(ResourceError, match=r"remove spec\.best"):
-        parse(spec | {"best": {"metric": "loss"}})
+        parse(spec | {"best": {"metric": "loss", "mode": "Min"}})
     assert parse(spec).best is None
 
 

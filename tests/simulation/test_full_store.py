@@ -8,7 +8,7 @@ from gradsharding.reason import Reason
 
 @pytest.mark.parametrize("kind", ["updates", "rounds"])
 def test_retention_deletes_while_nothing_can_be_written(start_real, kind):
-    world = start_real(rounds=5, best={"metric": "loss"})
+    world = start_real(rounds=5, best={"metric": "loss", "mode": "Min"})
     world.run_until(lambda: world.ledger.stored_updates(4))
     world.outages.begin(Fault.FULL, 600)
     world.scheduler.run(200)

@@ -54,7 +54,9 @@ def test_secure_round_stores_no_record_even_if_sites_share_metrics(start_real, m
 
 
 def test_no_invitation_ever_names_the_record(start_real):
-    world = start_real(rounds=3, members=members("abc"), evaluation={}, best={"metric": "loss"})
+    world = start_real(
+        rounds=3, members=members("abc"), evaluation={}, best={"metric": "loss", "mode": "Min"}
+    )
     documents = set()
     check = world.scheduler.check
 

@@ -10,7 +10,7 @@ from gradsharding.reason import Reason
 
 OUTAGE_SECONDS = 1.7 * LONG_DEADLINE_SECONDS
 SECURE = secure("abc") | {"min_count": 3}
-WITHOUT_WAITING = {"onSilentMembers": None}
+WITHOUT_WAITING = {"onSilentMembers": "Fail"}
 """A series of an earlier release, which only the runner's knowledge of an outage can save."""
 
 only_run = pytest.mark.parametrize("start_real", ["run"], indirect=True)

@@ -59,7 +59,7 @@ def test_unavailable_platform_holds_the_round_and_its_updates(start):
 
 
 def test_best_after_going_back_is_a_model_that_exists(start):
-    world = start(rounds=5, retention={"rounds": 3}, best={"metric": "loss"})
+    world = start(rounds=5, retention={"rounds": 3}, best={"metric": "loss", "mode": "Min"})
     world.losses[1:5] = [2, 9, 3, 1]
     world.settle()
     assert not world.ledger.has_model(1)
@@ -79,7 +79,9 @@ def test_discard_applies_although_the_folders_are_gone(start):
 
 
 def test_patience_outlasts_the_departure_of_a_large_site(start):
-    world = start(rounds=5, members=members("ab"), best={"metric": "loss", "patience": 2})
+    world = start(
+        rounds=5, members=members("ab"), best={"metric": "loss", "mode": "Min", "patience": 2}
+    )
     world.sites["b"].weight = 1000
     world.reach(2)
     world.edit(members=members("a"))
@@ -88,7 +90,7 @@ def test_patience_outlasts_the_departure_of_a_large_site(start):
 
 
 def test_outweighed_model_is_named_for_as_long_as_it_is_kept(start):
-    world = start(rounds=4, retention=KEEP_TWO, best={"metric": "loss"})
+    world = start(rounds=4, retention=KEEP_TWO, best={"metric": "loss", "mode": "Min"})
     world.losses[1:4] = [1, 9, 8]
     world.sites["b"].stop()
     world.sites["b"].weight = 1000
@@ -103,7 +105,7 @@ def test_outweighed_model_is_named_for_as_long_as_it_is_kept(start):
 
 
 def test_patience_does_not_stop_a_rising_accuracy(start):
-    world = start(rounds=4, best={"metric": "accuracy", "patience": 2})
+    world = start(rounds=4, best={"metric": "accuracy", "mode": "Min", "patience": 2})
     assert world.settle() is Reason.FINISHED
     assert world.pointer.round == 4
 
@@ -114,7 +116,7 @@ def test_updates_of_a_skipped_round_rank_the_model_in_the_next_round(start):
         min_count=2,
         onRoundFailure="Skip",
         lateUpdates={"maxStaleness": 1},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
     )
     world.losses[1] = 1
     world.reach(1)
@@ -132,7 +134,7 @@ def test_last_score_changes_the_offered_best_although_the_last_round_is_skipped(
         min_count=2,
         onRoundFailure="Skip",
         evaluation={},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
     )
     world.sites["a"].empty_rounds = {3}
     assert world.settle() is Reason.FINISHED
@@ -278,7 +280,7 @@ def test_former_best_from_a_summary_is_pruned_after_its_test_set_has_doubled():
         rounds=6,
         members=members("ab", "e"),
         evaluation={},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
         retention={"rounds": 5},
     )
     with simulated("run", spec, limits=HistoryLimits(min_rounds=1)) as world:
@@ -293,7 +295,7 @@ def test_former_best_from_a_summary_is_pruned_after_its_test_set_has_doubled():
 
 def test_best_model_is_named_during_a_backlog_of_deletions():
     """The invariants check each step. Seeds are too short to leave such a backlog."""
-    spec = series_spec(rounds=6, best={"metric": "loss"})
+    spec = series_spec(rounds=6, best={"metric": "loss", "mode": "Min"})
     with simulated("run", spec, limits=HistoryLimits(prune_batch=1)) as world:
         world.losses[1:6] = [2, 1, 9, 9, 9]
         world.reach(6)

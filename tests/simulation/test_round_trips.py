@@ -76,7 +76,7 @@ def test_round_trips_after_a_long_wait(start_polling, access):
 
 
 def test_history_and_options_do_not_delay_the_next_round(start_polling):
-    spec = series_spec(ADAM, rounds=12, best={"metric": "loss"}, **ACCESS["invited"])
+    spec = series_spec(ADAM, rounds=12, best={"metric": "loss", "mode": "Min"}, **ACCESS["invited"])
     spec["template"]["output"]["configFrom"] = "config/"
     world = start_polling(spec)
     for name in ("config.json", "tokenizer.json"):

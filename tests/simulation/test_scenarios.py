@@ -104,17 +104,17 @@ def test_going_back_continues_with_the_earlier_model_and_state(start):
 
 
 def test_patience_finishes_early_until_it_is_raised(start):
-    world = start(rounds=4, best={"metric": "loss", "patience": 1})
+    world = start(rounds=4, best={"metric": "loss", "mode": "Min", "patience": 1})
     world.losses[1] = 1
     assert world.settle() is Reason.FINISHED
     assert world.pointer.round == 3
-    world.edit(best={"metric": "loss", "patience": 5})
+    world.edit(best={"metric": "loss", "mode": "Min", "patience": 5})
     assert world.settle() is Reason.FINISHED
     assert world.pointer.round == 4
 
 
 def test_retention_keeps_the_initial_best_and_newest_models(start):
-    world = start(rounds=5, best={"metric": "loss"}, retention={"rounds": 2})
+    world = start(rounds=5, best={"metric": "loss", "mode": "Min"}, retention={"rounds": 2})
     world.losses[2] = 1
     assert world.settle() is Reason.FINISHED
     assert list(filter(world.ledger.has_model, range(6))) == [0, 2, 4, 5]
@@ -151,7 +151,12 @@ def test_member_is_replaced_while_a_round_collects(start):
 
 def test_evaluation_can_make_the_final_model_the_best(start):
     evaluation = {"deadlineSeconds": 8}
-    world = start(rounds=2, members=members("ab"), evaluation=evaluation, best={"metric": "loss"})
+    world = start(
+        rounds=2,
+        members=members("ab"),
+        evaluation=evaluation,
+        best={"metric": "loss", "mode": "Min"},
+    )
     assert world.settle() is Reason.FINISHED
     assert world.pointer.best == world.pointer.model
 

@@ -21,7 +21,7 @@ def start(start):
         ({"compression": "Int8"}, "ab"),
         ({"lateUpdates": {"maxStaleness": 2}}, "ab"),
         ({"sampling": {"count": 1}}, "ab"),
-        ({"best": {"metric": "loss"}}, "ab"),
+        ({"best": {"metric": "loss", "mode": "Min"}}, "ab"),
         ({"members": members("ab", "e")}, "e"),
     ],
 )

@@ -66,7 +66,7 @@ THEMES = {
         has_straggler=True,
     ),
     "history": Theme(
-        {"best": {"metric": "loss"}, "retention": {"rounds": 2}, "evaluation": None},
+        {"best": {"metric": "loss", "mode": "Min"}, "retention": {"rounds": 2}, "evaluation": None},
         (events.spoil_summary, events.discard_round),
     ),
     "lagging evaluators": Theme(

@@ -65,6 +65,7 @@ AT_REST = (
     Reason.MODEL_MISSING,
     Reason.MEMBERS_EXPIRED,
     Reason.OUTPUT_EXISTS,
+    Reason.INVALID_SPEC,
 )
 
 

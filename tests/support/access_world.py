@@ -32,6 +32,7 @@ def series(members=BOTH, store=(), **changes):
     template["output"] |= {"key": model_key("{round}"), "configFrom": "0/"}
     spec = {
         "rounds": 5,
+        "onSilentMembers": "Fail",
         "members": [{"name": name} for name in members],
         "template": template,
         "initialModel": {"key": model_key(0)},
@@ -97,7 +98,7 @@ class World:
     def open(self, session):
         session.read_pointer()
         if (number := session.observe().current) is None:
-            end = finished(session.series, session.progress)
+            end = finished(session.series, session.progress, session.pointer.stored)
             session.publish(Announcement(FINISHED if end.ended else FAILED, end.number))
         else:
             session.publish(

@@ -17,7 +17,11 @@ class OldSeries:
     """``requests`` has those of the last step. Assign to ``spec`` to edit the series."""
 
     def __init__(self, store, age, loss=valley_loss, test_size=None, **changes):
-        defaults = {"rounds": 20_000, "best": {"metric": "loss"}, "retention": {"rounds": 2}}
+        defaults = {
+            "rounds": 20_000,
+            "best": {"metric": "loss", "mode": "Min"},
+            "retention": {"rounds": 2},
+        }
         self.spec = series(**defaults | changes)
         self.world = World(store)
         self.world.clock.now = 1_800_000_000.0

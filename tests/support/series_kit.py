@@ -26,6 +26,7 @@ def series(**changes):
     template |= changes.pop("template", {})
     spec = {
         "rounds": 3,
+        "onSilentMembers": "Fail",
         "template": template,
         "initialModel": {"key": "digits/0.safetensors"},
         "pointer": {"bucket": "federation", "key": POINTER},

@@ -167,6 +167,8 @@ class BestSpec:
     mode: str
     patience: int | None = None
     """The number of scored models in a row without improvement that finishes the series."""
+    has_mode: bool = field(default=True, compare=False)
+    """Whether the resource gives the mode. A series that began without it ranks by Min."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +216,8 @@ class SeriesSpec:
     template: Mapping[str, Any] = field(hash=False)
     secrets: FileSecrets = field(default=NO_SECRETS, compare=False, repr=False)
     """The Secrets in the resource's file. They are not part of the resource."""
+    octal_numbers: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    """A message for each number in that file whose leading zero has changed its value."""
     best: BestSpec | None = None
     retention: RetentionSpec | None = None
     compression: str | None = None
@@ -234,7 +238,7 @@ class SeriesSpec:
     max_request_mib: int | None = None
     """The largest request body that sites with presigned URLs send."""
     on_silent_members: str | None = None
-    """Fail or Wait. None acts as Fail, but the author may not know of the choice."""
+    """Fail or Wait. None acts as Wait."""
     _settings_json: bytes = field(init=False, repr=False)
     """Stands for ``trainer_settings`` in comparisons, because Python takes 1 and True for equal."""
     _cached_rounds: dict[tuple[int, int | None], RoundSpec] = field(
@@ -304,7 +308,7 @@ class SeriesSpec:
     @property
     def awaits_silent(self) -> bool:
         """Whether a round gets a new deadline if silent members could complete its quorum."""
-        return self.on_silent_members == WAIT
+        return self.on_silent_members != FAIL
 
     @property
     def tries(self) -> int:
@@ -437,9 +441,9 @@ class SeriesSpec:
 
 def load_series(text: str, where: str) -> SeriesSpec:
     """Parse a series from YAML. Raises ResourceError, prefixed with the file name ``where``."""
-    document, secrets = resource_in_yaml(text, where)
+    document, secrets, octal_numbers = resource_in_yaml(text, where)
     try:
-        return replace(parse_series(document), secrets=secrets)
+        return replace(parse_series(document), secrets=secrets, octal_numbers=octal_numbers)
     except ResourceError as error:
         raise ResourceError(f"{where}: {error}") from None
 
@@ -520,6 +524,7 @@ def _best(spec: Fields) -> BestSpec | None:
         metric=at.text("metric", _METRIC),
         mode=at.choice("mode", (MIN, MAX), MIN),
         patience=at.integer("patience", range(1, _MAX_ROUNDS + 1), None),
+        has_mode=at.given("mode"),
     )
 
 
@@ -669,7 +674,8 @@ def _check_published(series: SeriesSpec, spec: Fields) -> None:
         published["spec.template.aggregation.buffers"] = first.aggregation.buffers
     if series.sampling is not None:
         largest = min(series.sampling.count * series.tries, MAX_SAMPLE)
-        if series.awaits_silent:  # a silent sample keeps growing
+        # A silent sample keeps growing. A stored file without the field must still be accepted.
+        if series.on_silent_members == WAIT:
             largest = MAX_SAMPLE
         published["spec.sampling"] = sorted(series.trainer_names, key=len)[-largest:]
     check_room(published)

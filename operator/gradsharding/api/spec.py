@@ -105,6 +105,8 @@ class RoundSpec:
     ttl_seconds_after_finished: int | None
     secrets: FileSecrets = field(default=NO_SECRETS, compare=False, repr=False)
     """The Secrets in the resource's file. They are not part of the resource."""
+    octal_numbers: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    """A message for each number in that file whose leading zero has changed its value."""
     members: tuple[Member, ...] | None = None
     """The sites whose updates count, or None for anyone. They may change during collection, so
     they are not part of the digest."""
@@ -170,7 +172,8 @@ class RoundSpec:
     def with_output_key(self, key: str) -> RoundSpec:
         """Return a copy with another output key. Raises ResourceError if the key is invalid."""
         changed = replace(self, output=replace(self.output, key=key))
-        return replace(parse_round(changed.to_manifest()), secrets=self.secrets)
+        parsed = parse_round(changed.to_manifest())
+        return replace(parsed, secrets=self.secrets, octal_numbers=self.octal_numbers)
 
     def to_manifest(self) -> dict[str, Any]:
         """Convert back to a resource, with defaults and without unset fields.
@@ -202,9 +205,9 @@ def load_round(text: str, where: str) -> RoundSpec:
     # Imported here, because only YAML text needs PyYAML.
     from gradsharding.api.files.resource_file import resource_in_yaml
 
-    document, secrets = resource_in_yaml(text, where)
+    document, secrets, octal_numbers = resource_in_yaml(text, where)
     try:
-        return replace(parse_round(document), secrets=secrets)
+        return replace(parse_round(document), secrets=secrets, octal_numbers=octal_numbers)
     except ResourceError as error:
         raise ResourceError(f"{where}: {error}") from None
 
@@ -446,7 +449,7 @@ def _camel_case(section: Any) -> dict[str, Any]:
     """Convert a spec dataclass to a mapping with camelCase keys, omitting unset fields."""
     document: dict[str, Any] = {}
     for row in fields(section):
-        if row.name in ("secrets", "members", "secure", *_ANNOTATED):
+        if row.name in ("secrets", "octal_numbers", "members", "secure", *_ANNOTATED):
             continue
         value = getattr(section, row.name)
         if row.name == "parameters":  # method parameters are siblings of the method name

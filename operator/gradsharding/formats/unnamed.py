@@ -1,8 +1,8 @@
-"""Warn about arrays without names, among which a round cannot recognize statistics."""
+"""Notice arrays without names, among which a round cannot recognize statistics."""
 
 import re
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from itertools import groupby
 
 from gradsharding.errors import ModelWarning
 from gradsharding.formats.header import quoted
@@ -18,20 +18,29 @@ def _numeric_order(name: str) -> list[tuple[int, str]]:
     return [(len(part), part) for part in re.split("[./]", name)]
 
 
-def unnamed_warning(shapes: Mapping[str, Sequence[int]]) -> ModelWarning | None:
-    """Return a warning if the arrays are named by position, and two of them may be statistics.
+def possible_statistics(shapes: Mapping[str, Sequence[int]]) -> list[str]:
+    """List the arrays that may be statistics, if all arrays are named by position.
 
-    A running mean and variance are consecutive vectors of equal length.
+    A normalization layer is a run of vectors of equal length, ending with its mean and variance.
     """
     if not all(map(_POSITION.fullmatch, shapes)):
+        return []
+    found = []
+    for shape, group in groupby(sorted(shapes, key=_numeric_order), key=shapes.__getitem__):
+        names = list(group)
+        if len(shape) == 1 and len(names) > 1:
+            found += names[-2:]
+    return found
+
+
+def unnamed_warning(shapes: Mapping[str, Sequence[int]]) -> ModelWarning | None:
+    """Return a warning if the arrays are named by position, and two of them may be statistics."""
+    names = possible_statistics(shapes)
+    if not names:
         return None
-    for first, second in pairwise(sorted(shapes, key=_numeric_order)):
-        if len(shapes[first]) == 1 and shapes[first] == shapes[second]:
-            return ModelWarning(
-                WarningCode.BUFFERS_UNMATCHED,
-                f"the arrays are named by position, and {quoted(first)} and {quoted(second)} may "
-                "belong to a normalization layer. Its statistics would be treated as parameters, "
-                f"and a variance could turn negative. Name the arrays as the model does"
-                f"{LIST_POSITIONS}.",
-            )
-    return None
+    return ModelWarning(
+        WarningCode.BUFFERS_UNMATCHED,
+        f"the arrays are named by position, and {quoted(names[0])} and {quoted(names[1])} may "
+        "belong to a normalization layer. Its statistics would be treated as parameters, "
+        f"and a variance could turn negative. Name the arrays as the model does{LIST_POSITIONS}.",
+    )

@@ -19,6 +19,7 @@ from gradsharding.formats.metadata.buffers import exact_patterns, fit_spec, mark
 from gradsharding.formats.metadata.encoding import MIN_ENCODED_ELEMENTS
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.formats.tensor_roles import statistics, unusual
+from gradsharding.formats.unnamed import possible_statistics
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.state.warnings import MAX_BUFFERS
 from gradsharding.sdk.session.resources import read_series
@@ -41,7 +42,9 @@ def with_marked_buffers(
         return settings, ()
     covered = statistics(names, settings.buffers or None).intersection(sizes)
     added = marked - covered
-    if not (added or unusual(sizes)):
+    # Rounds accept arrays without names only if the file says which are buffers, even if none are.
+    is_unnamed = bool(possible_statistics({tensor.name: tensor.shape for tensor in floats}))
+    if not (added or unusual(sizes) or is_unnamed):
         return settings, ()
     # Statistics travel uncompressed, or masked in wider words, and large buffers are often constant.
     is_costly = settings.compression is not None or settings.public_keys is not None

@@ -106,6 +106,8 @@ def execute_round(
 ) -> RoundResult:
     """Run a round for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
     started = time.monotonic()
+    if spec.octal_numbers:
+        raise ResourceError(spec.octal_numbers[0])
     runtime.check_platform(platform)
     check_method_file(spec, runtime)
     slips = method_slips(spec, runtime)

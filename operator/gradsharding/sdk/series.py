@@ -233,6 +233,9 @@ def _result(series: SeriesSpec, bucket: str, end: SeriesEnd, seconds: float) -> 
     elif not series.rounds:
         reason = Reason.SUCCEEDED
         message = ONLY_SCORES
+    elif progress.succeeded and not end.position.ended:
+        reason = end.position.reason
+        message = end.position.message
     elif progress.succeeded:
         reason = Reason.SUCCEEDED
         message = f"{progress.succeeded} of {series.rounds} rounds are done"

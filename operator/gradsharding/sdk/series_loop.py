@@ -19,7 +19,7 @@ from gradsharding.api.pointer import Pointer
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreNotWritable
 from gradsharding.execution.store_retries import Sleep, longest_outage, retry_until_reachable
-from gradsharding.reason import Reason, WarningCode
+from gradsharding.reason import Reason
 from gradsharding.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.rounds.state.rejections import RoundRejections
 from gradsharding.rounds.state.step import Finished, RoundPhase, Step
@@ -31,7 +31,8 @@ from gradsharding.series.actions import OwnedRound
 from gradsharding.series.housekeeping.maintenance import SeriesStanding
 from gradsharding.series.progress import RoundEnd, SeriesProgress
 from gradsharding.series.round_cleanup import RoundCleanup
-from gradsharding.series.session import SeriesSession
+from gradsharding.series.session import SeriesBlocked, SeriesSession
+from gradsharding.series.stepping.position import SeriesPosition
 from gradsharding.series.stepping.step import Decision, DeleteRound, SeriesStepper, StartRound
 from gradsharding.store import Bucket
 from gradsharding.threads import in_thread
@@ -69,6 +70,7 @@ class SeriesEnd:
     rounds: tuple[RoundResult, ...]
     failure: RoundResult | None
     standing: SeriesStanding
+    position: SeriesPosition
 
 
 class SeriesRun:
@@ -114,9 +116,7 @@ class SeriesRun:
         self._sleep = sleep
         self._stepper = SeriesStepper(session, in_process=True)
         self._cleanup = RoundCleanup(session)
-        # Such a run never waits for silent sites, so following that warning would change nothing.
-        muted = () if awaits_store else (WarningCode.SILENCE_SKIPS_ROUNDS,)
-        self._messages = SeriesMessages(notify, muted)
+        self._messages = SeriesMessages(notify)
         self._round: OwnedRound | None = None
         self._attempt: asyncio.Task[RoundResult] | None = None
         self._recorded = (-1, 1)
@@ -148,13 +148,14 @@ class SeriesRun:
             await self._require_platform(check_platform)
         with closing(ResultLog(self._keeps_manifests)) as results:
             try:
-                await self._loop(results)
+                position = await self._loop(results)
             finally:
                 await self._forget_round()
                 await self._clean_up_at_exit()
             rounds = results.read()
         failure = None if session.progress.current is None else rounds[-1]
-        return SeriesEnd(session.progress, rounds, failure, session.standing or SeriesStanding())
+        standing = session.standing or SeriesStanding()
+        return SeriesEnd(session.progress, rounds, failure, standing, position)
 
     async def _clean_up_at_exit(self) -> None:
         """Try to clean up a round whose successor was never announced. A resumed run does too."""
@@ -172,7 +173,7 @@ class SeriesRun:
             if progress.current is not None:
                 raise
 
-    async def _loop(self, results: ResultLog) -> None:
+    async def _loop(self, results: ResultLog) -> SeriesPosition:
         lost_writes = SpinGuard(immediate=2)
         # No retry limit bounds a round that succeeds without its manifest appearing.
         reruns = SpinGuard(immediate=1)
@@ -194,7 +195,7 @@ class SeriesRun:
                     if await self._await_edit():  # the final pruning can take long
                         continue
                     await self._serve(self._session.pointer.stored)
-                    return
+                    return position
             pause = lost_writes.delay(0.0, progressed=position is not None or decision.delay > 0)
             match decision.command:
                 case StartRound() as start:
@@ -243,7 +244,12 @@ class SeriesRun:
         return decision
 
     def _warn_once(self, error: Exception) -> None:
-        if not self._is_failing:
+        is_refusal = isinstance(error, SeriesBlocked) and error.reason is Reason.INVALID_SPEC
+        if is_refusal and not self._is_failing:
+            self._notify(
+                f"warning: {Reason.INVALID_SPEC}: the series stops after this round: {error}"
+            )
+        elif not self._is_failing:
             task = "renew the members' access or update the pointer"
             self._notify(f"warning: cannot {task}, retrying: {error}")
         self._is_failing = True

@@ -11,6 +11,7 @@ from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX, ROUND_STORE_SUFFIX
 from gradsharding.documents.manifest import Manifest
+from gradsharding.documents.status_notice import STATUS_SUFFIX
 from gradsharding.errors import ResourceError
 from gradsharding.parallel import parallel_map
 from gradsharding.rounds.results import committed_manifest, ended_manifest
@@ -87,6 +88,12 @@ def stored_models(series: SeriesSpec, output: Bucket) -> set[int]:
     listed = output.list(series.template["output"]["key"].partition(NUMBER)[0])
     numbers = (series.round_of(info.key) for info in listed)
     return {number for number in numbers if number is not None}
+
+
+def has_updates(series: SeriesSpec, updates: Bucket, number: int) -> bool:
+    """Return whether a site has sent a round more than a status notice. Raises StoreError."""
+    listed = updates.list(series.updates_location(number)[1])
+    return any(info.size and not info.key.endswith(STATUS_SUFFIX) for info in listed)
 
 
 def committed(

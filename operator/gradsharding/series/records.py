@@ -164,7 +164,11 @@ def with_settings(
 
 def read_record(output: Bucket, key: str) -> RoundRecord | None:
     """Return the record for an output key, or None if it is missing or invalid. Raises StoreError."""
-    document = read_document(output, key + SERIES_SUFFIX)
+    return parse_record(read_document(output, key + SERIES_SUFFIX))
+
+
+def parse_record(document: Mapping[str, Any] | None) -> RoundRecord | None:
+    """Return the record in a JSON object, or None if it is invalid."""
     if document is None or document.get("version") != VERSION:
         return None
     values: dict[str, Any] = {row.name: document.get(row.name) for row in fields(RoundRecord)}

@@ -6,7 +6,7 @@ the rounds that were skipped when it opened, so neither an edit of ``onRoundFail
 runner can take that back.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.pointer import Pointer, SeriesState
@@ -19,6 +19,7 @@ from gradsharding.store import Bucket
 
 _MAX_NAMED = 5
 _FAILURES_IN_A_ROW = 3
+"""So many failed rounds are no longer bad luck: a series warns, or fails if it ends with them."""
 
 
 def announced_round(series: SeriesSpec, pointer: Pointer | None) -> int | None:
@@ -65,15 +66,28 @@ def rounds_that_passed(
         yield later, record
 
 
-def skip_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWarning, ...]:
-    """Warn about the rounds that were skipped since the last success or restart. No requests."""
-    last = progress.last_successful_round
+def latest_failures(series: SeriesSpec, skipped: Iterable[int], last: int | None) -> list[int]:
+    """List the ``skipped`` rounds that follow the success ``last`` and the latest restart."""
     earliest = series.first_round if last is None else last + 1
     if series.restarts.latest is not None:
         earliest = max(earliest, series.restarts.latest.round)
-    kept = [number for number in progress.skipped if number >= earliest]
+    return [number for number in skipped if earliest <= number <= series.last_round]
+
+
+def ends_in_failure(failures: Sized, read_pointer: Callable[[], Pointer | None]) -> bool:
+    """Return whether a series with no round left has failed because of its ``latest_failures``."""
+    if len(failures) < _FAILURES_IN_A_ROW:
+        return False
+    pointer = read_pointer()
+    return pointer is None or pointer.state is not SeriesState.FINISHED  # sites have taken that
+
+
+def skip_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWarning, ...]:
+    """Warn about the rounds that were skipped since the last success or restart. No requests."""
+    last = progress.last_successful_round
+    kept = latest_failures(series, progress.skipped, last)
     if series.on_round_failure == SKIP and len(kept) >= _FAILURES_IN_A_ROW:
-        return (_failing_warning(earliest, last),)
+        return (_failing_warning(kept[0], last if series.secure is None else None),)
     may_repeat = series.on_round_failure != SKIP and series.secure is None
     if not kept or not may_repeat or progress.current is None:
         return ()
@@ -85,15 +99,15 @@ def skip_warnings(series: SeriesSpec, progress: SeriesProgress) -> tuple[ModelWa
     return (ModelWarning(WarningCode.ROUND_NOT_REPEATED, message),)
 
 
-def _failing_warning(first: int, last_success: int | None) -> ModelWarning:
+def _failing_warning(first: int, discardable: int | None) -> ModelWarning:
     """Only advise, because an outage fails rounds too, and then the series recovers by itself."""
     message = (
         f"every round from round {first} on has failed, and each uses up spec.rounds. "
         "gradsharding report says why. If the sites' training diverges, lower their learning rate"
     )
-    if last_success is not None:
+    if discardable is not None:
         message += (
-            f". The last model, that of round {last_success}, may then be ruined: to go back, add "
-            f"{last_success} or an earlier round to spec.discardedRounds, and raise spec.rounds"
+            f". The last model, that of round {discardable}, may then be ruined: to go back, add "
+            f"{discardable} or an earlier round to spec.discardedRounds, and raise spec.rounds"
         )
     return ModelWarning(WarningCode.ROUNDS_FAILING, message)

@@ -7,7 +7,6 @@ from dataclasses import replace
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.api.spec import RoundSpec, cli_uid
-from gradsharding.documents.status_notice import STATUS_SUFFIX
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed, StoreRefused
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.collection.config_files import config_files
@@ -15,7 +14,7 @@ from gradsharding.rounds.results import committed_manifest, is_planned
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.output import read_output
 from gradsharding.rounds.state.overlap import read_both
-from gradsharding.series.history import next_spec, spec_like
+from gradsharding.series.history import has_updates, next_spec, spec_like
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.series.records import (
     SECURE_ID,
@@ -109,7 +108,7 @@ def _check_not_rebased(
     if before not in stored.skipped or series.pointer is None:
         return
     bucket, prefix = series.updates_location(number)
-    if any(info.size and not info.key.endswith(STATUS_SUFFIX) for info in updates.list(prefix)):
+    if has_updates(series, updates, number):
         raise ResourceError(
             f"{bucket}/{prefix} has updates that were trained while round {before} was skipped. "
             f"That round has succeeded since, so round {number} starts from another model: delete "

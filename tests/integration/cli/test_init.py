@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import load, save, save_file
 from support.encoded_updates import encoded_update
 
-from gradsharding.api.series import load_series
+from gradsharding.api.series import RetentionSpec, load_series
 from gradsharding.client.secure.identity_file import create_identity
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding_reducer.methods import METHODS, built_in
@@ -25,6 +25,12 @@ TENSORS = {
 SHARDS = {
     "model-00001-of-00002.safetensors": ("a", "b"),
     "model-00002-of-00002.safetensors": ("empty", "c"),
+}
+REQUIRED = {
+    "FedTrimmedAvg": "beta=0.34",
+    "MultiKrum": "keep=2",
+    "Bulyan": "byzantine=0",
+    "FedAdagrad": "serverLearningRate=0.01",
 }
 CONFIG = {"config.json": b'{"model_type": "gpt2"}', "tokenizer.json": b"{}", "merges.txt": b""}
 
@@ -109,17 +115,40 @@ def test_init_samples_members(init_with):
     assert series.round(1, None).updates.min_count == 2
 
 
-def test_updates_are_kept_unless_the_option_limits_them(init):
-    init("first.safetensors")
-    assert read_series().retention is None
-    Path("series.yaml").unlink()
-    status, _, err = init("first.safetensors", "--keep-updates", "2")
+@pytest.mark.parametrize(
+    ("options", "retention"),
+    [
+        ((), RetentionSpec(updates=2)),
+        (("--keep-updates", "1"), RetentionSpec(updates=1)),
+        (("--keep-updates", "all"), None),
+    ],
+)
+def test_updates_of_two_rounds_and_all_models_are_kept_by_default(init, options, retention):
+    status, _, err = init("first.safetensors", *options)
     assert status == 0, err
-    assert (read_series().retention.rounds, read_series().retention.updates) == (None, 2)
+    assert read_series().retention == retention
+
+
+@pytest.mark.parametrize("value", ["0", "-1", "none", "", "1.5"])
+def test_invalid_number_of_kept_updates_is_rejected(init, value):
+    status, _, err = init("first.safetensors", f"--keep-updates={value}")
+    assert (status, "--keep-updates" in err) == (2, True)
+
+
+@pytest.mark.parametrize(("clients", "status"), [("4", 2), ("5", 0)])
+def test_trimmed_mean_needs_beta_only_if_the_default_trims_nothing(init, clients, status):
+    result = init("first.safetensors", "--method", "FedTrimmedAvg", "--clients", clients)
+    assert (result[0], "--parameter beta" in result[2]) == (status, bool(status))
+
+
+def test_best_mode_is_not_inferred_from_a_negated_name(init):
+    status, _, err = init("first.safetensors", "--best", "neg_log_loss")
+    assert (status, "--best-mode" in err) == (2, True)
+    assert init("first.safetensors", "--best", "neg_log_loss", "--best-mode", "Max")[0] == 0
 
 
 def test_commented_settings_are_valid(init):
-    init("first.safetensors")
+    init("first.safetensors", "--keep-updates", "all")
     text = re.sub("# (best|retention):", r"\1:", Path("series.yaml").read_text())
     series = load_series(text, "series.yaml")
     assert series.best.metric == "loss"
@@ -128,7 +157,12 @@ def test_commented_settings_are_valid(init):
 
 @pytest.mark.parametrize("method", sorted(built_in().keys() - {"ModularSum"}))
 def test_init_supports_method(init, method):
-    status, out, err = init("first.safetensors", "--method", method)
+    options = ["--method", method]
+    if method in REQUIRED:
+        status, _, err = init("first.safetensors", *options)
+        assert (status, REQUIRED[method].partition("=")[0] in err) == (2, True)
+        options += ["--parameter", REQUIRED[method]]
+    status, out, err = init("first.safetensors", *options)
     assert status == 0, err
     assert ("--uniform" in out) != METHODS[method].takes_weights
     assert read_series().round(2, 1).aggregation.method == method
@@ -485,15 +519,14 @@ def test_invalid_assignment_or_patience_uploads_nothing(init, bucket, prefix, op
 
 
 @pytest.mark.parametrize(
-    ("options", "total", "has_hint"),
+    ("options", "total"),
     [
-        (("--rounds", "10"), "11.5 MB", False),
-        (("--rounds", "10000"), "11.2 GB", True),
-        (("--rounds", "10000", "--keep-updates", "1"), "2.8 GB", False),
+        (("--rounds", "10", "--keep-updates", "all"), "11.5 MB"),
+        (("--rounds", "10000", "--keep-updates", "all"), "11.2 GB"),
+        (("--rounds", "10000"), "2.8 GB"),
     ],
 )
-def test_init_says_what_the_series_will_store(init, options, total, has_hint):
+def test_init_says_what_the_series_will_store(init, options, total):
     status, out, err = init("first.safetensors", *options)
     assert status == 0, err
     assert total in out + err
-    assert ("--keep-updates" in out + err) is has_hint

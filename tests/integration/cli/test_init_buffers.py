@@ -118,5 +118,31 @@ def test_repeated_init_does_not_lose_edits_in_silence(init, store, command):
     assert status == 2
     assert "delete" not in err.lower()
     FILE.unlink()
-    _, (warning,) = init(None)
-    assert warning["code"] == "SeriesExists"
+    assert init(None, "--rounds", "1") == (None, [])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [["--rounds", "2"], ["--method", "FedAdam"], ["--setting", "lr=0.1"], ["--name", "other"]],
+    ids=lambda options: options[0],
+)
+def test_init_refuses_a_used_prefix_with_other_settings(init, store, command, options):
+    init(None, "--rounds", "1")
+    store.put("s/1/updates/a.safetensors", model())
+    sdk.run_series(FILE)
+    FILE.unlink()
+    arguments = ["first.safetensors", f"s3://{store.name}/s/", "--clients", "1", "--rounds", "1"]
+    status, _, err = command("init", *arguments, *options)
+    assert (status, FILE.exists()) == (2, False)
+    assert "another prefix" in " ".join(err.split())
+
+
+@pytest.mark.parametrize(("given", "expected"), [("none", ()), ("arr_[34]", ("arr_[34]",))])
+def test_optimizer_needs_to_know_the_buffers_of_unnamed_arrays(store, command, given, expected):
+    np.savez("first.npz", np.ones((4, 4), "f4"), *np.ones((4, 4), "f4"))
+    arguments = ["first.npz", f"s3://{store.name}/s/", "--clients", "1", "--method", "FedAdam"]
+    status, _, err = command("init", *arguments)
+    assert (status, list(store.list("s/"))) == (2, [])
+    assert '["arr_3", "arr_4"]' in " ".join(err.split())
+    assert command("init", *arguments, "--buffers", given)[0] == 0
+    assert read_series(FILE).round(1, None).aggregation.buffers == expected

@@ -92,8 +92,8 @@ def test_runs_of_different_lengths_share_their_axes(play, command):
 
 
 def test_best_names_the_model_and_not_the_round_that_scored_it(play, command):
-    first = play("a", {1: 4, 2: 2}, best={"metric": "loss"})
-    second = play("b", {1: 4}, best={"metric": "loss"})
+    first = play("a", {1: 4, 2: 2}, best={"metric": "loss", "mode": "Min"})
+    second = play("b", {1: 4}, best={"metric": "loss", "mode": "Min"})
     out = command("report", first, second)[1]
     assert [row[-1] for row in rows(out)[1:3]] == [
         "loss (updates) 2 (the model of round 1)",

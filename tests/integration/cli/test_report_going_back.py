@@ -48,7 +48,7 @@ def store_restart(series, restart):
 
 
 def test_final_and_best_model_ignore_discarded_rounds(start, command, tmp_path):
-    series = start(rounds=4, best={"metric": "loss"})
+    series = start(rounds=4, best={"metric": "loss", "mode": "Min"})
     series.play(1, 2, 3)
     series.discard(2)
     series.run(3)
@@ -127,7 +127,7 @@ def test_damaged_record_is_an_error_instead_of_a_wrong_model(start, bucket, comm
 
 
 def test_watch_follows_the_store_back_and_keeps_its_exports(start):
-    series = start(rounds=5, best={"metric": "loss"})
+    series = start(rounds=5, best={"metric": "loss", "mode": "Min"})
     series.play(1, 2)
     following = watcher(series)
     exported = set(scalars_of(following.poll().report))

@@ -28,6 +28,8 @@ from gradsharding.api.pointer import SeriesState, digest_of
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import cli_uid, parse_round
 from gradsharding.errors import StoreRefused
+from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.starts import start_round
 from gradsharding.verification.verify import verify
 
 AWAITS_REPLACEMENT = r"replace.*digits/1/updates/1\.safetensors"
@@ -456,12 +458,16 @@ def test_own_round_resumes_between_output_and_manifest(bucket, command, series_f
     assert (status, json.loads(out)["skipped"]) == (0, []), err
 
 
-def test_second_series_on_a_prefix_warns_and_keeps_the_updates(bucket, command, series_file):
+def test_series_that_has_begun_on_a_shared_prefix_warns_and_keeps_the_updates(
+    bucket, command, series_file
+):
     fill(bucket)
     status, out, err = command("run", series_file(rounds=1), "--json")
     assert (status, json.loads(out).get("warnings")) == (0, None), err
     output = {"bucket": "federation", "key": "other/{round}/model.safetensors"}
     template = {"output": output, "aggregation": {}}
+    spec = parse_series(series(template=template, pointer=None))
+    start_round(spec, bucket, bucket, SeriesProgress(1, None, 0, ()), resume=True)
     file = series_file(template=template, pointer=None, retention={"rounds": 2})
     for _ in ("first run", "restart"):
         status, out, err = command("run", file, "--json")
@@ -481,7 +487,7 @@ def test_partial_metric_is_shown_and_is_not_the_best(bucket, command, series_fil
         "aggregation": {},
         "output": {"bucket": "federation", "key": default["output"]["key"]},
     }
-    file = series_file(template=template, initialModel=None, best={"metric": "loss"})
+    file = series_file(template=template, initialModel=None, best={"metric": "loss", "mode": "Min"})
     status, out, err = command("run", file)
     assert status == 0, err
     assert "loss 0.3 (1% of the weight)" in out

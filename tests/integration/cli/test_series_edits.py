@@ -93,7 +93,7 @@ def test_failed_renewal_warns_and_round_continues(bucket, command, file):
 
 def test_run_stays_for_evaluations_of_final_model(bucket, command, file):
     fill(bucket)
-    document = with_members("012", rounds=1, evaluation={}, best={"metric": "loss"})
+    document = with_members("012", rounds=1, evaluation={}, best={"metric": "loss", "mode": "Min"})
     file.write_text(json.dumps(document))
     listings = []
 

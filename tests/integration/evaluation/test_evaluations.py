@@ -40,7 +40,10 @@ PER_CLASS = {f"dice_{index}": 0.5 for index in range(320)}
 
 class Evaluated(World):
     def start(self, members=BOTH, **changes):
-        defaults = {"evaluation": {"deadlineSeconds": WAIT}, "best": {"metric": "loss"}}
+        defaults = {
+            "evaluation": {"deadlineSeconds": WAIT},
+            "best": {"metric": "loss", "mode": "Min"},
+        }
         self.spec = series(members, **defaults | changes)
         self.restart()
         return self
@@ -224,7 +227,7 @@ def test_crashed_evaluator_does_not_make_a_worse_model_win(world):
     world.score(1, north=0.1, south=0.1, west=2)
     world.score(2, north=0.3, south=0.3)
     assert world.final_warnings() == []
-    assert (world.agreed_best(), world.models()) == (model_key(1), [0, 1, 4, 5])
+    assert (world.agreed_best(), world.models()) == (model_key(1), [0, 1, 3, 4, 5])
 
 
 def test_better_model_wins_after_a_site_with_harder_data_joins(world):
@@ -232,7 +235,7 @@ def test_better_model_wins_after_a_site_with_harder_data_joins(world):
     world.score(1, north=0.3, south=0.3)
     world.score(2, north=0.1, south=0.1, west=2)
     assert world.final_warnings() == []
-    assert (world.agreed_best(), world.models()) == (model_key(2), [0, 2, 4, 5])
+    assert (world.agreed_best(), world.models()) == (model_key(2), [0, 2, 3, 4, 5])
 
 
 @pytest.mark.parametrize("loss", [0.1, 0.9])
@@ -246,7 +249,7 @@ def test_models_with_too_few_common_sites_are_both_kept(world, partial, full, lo
     assert model_key(partial) in warning.message
     assert warning.message in world.reader().read().warnings
     world.restart()
-    assert (world.agreed_best(), world.models()) == (model_key(full), [0, 1, 2, 4, 5])
+    assert (world.agreed_best(), world.models()) == (model_key(full), [0, 1, 2, 3, 4, 5])
 
 
 def test_model_that_beats_two_incomparable_ones_releases_both(world):
@@ -288,7 +291,7 @@ def test_damaged_record_pauses_retention_until_it_is_restored(world):
     assert (warning.code, key in warning.message) == (WarningCode.UPKEEP_FAILED, True)
     assert world.models() == [0, 1, 2, 3, 4, 5]
     world.bucket.put(key, original)
-    assert (world.agreed_best(), world.models()) == (model_key(1), [0, 1, 4, 5])
+    assert (world.agreed_best(), world.models()) == (model_key(1), [0, 1, 3, 4, 5])
 
 
 def test_record_of_a_replaced_model_is_not_ranked(world):
@@ -338,7 +341,7 @@ def test_site_keeps_the_ranking_metric_of_its_evaluation(world, tmp_path, monkey
 def test_pointer_withdraws_a_best_model_that_is_no_longer_ranked(world):
     world.start().train(2)
     assert world.running.pointer.stored.best.key == model_key(0)
-    world.start(best={"metric": "error"})
+    world.start(best={"metric": "error", "mode": "Min"})
     assert world.running.pointer.stored.best is None
 
 
@@ -458,7 +461,9 @@ def test_time_with_rejected_keys_does_not_count_against_evaluations(world):
 
 
 def start_beside_evaluator(world, **fields):
-    document = series(BOTH, evaluation={"deadlineSeconds": WAIT, **fields}, best={"metric": "loss"})
+    document = series(
+        BOTH, evaluation={"deadlineSeconds": WAIT, **fields}, best={"metric": "loss", "mode": "Min"}
+    )
     lab = Member("lab", is_evaluator=True)
     world.spec = replace(document, members=(*document.members, lab))
     world.clock.now = time.time()
@@ -497,7 +502,7 @@ def test_series_that_has_trained_cannot_be_left_without_rounds(world):
     without_rounds = replace(world.spec, rounds=0)
     with pytest.raises(ResourceError, match="lowered to 0"):
         check_edit(world.spec, without_rounds)
-    with pytest.raises(ResourceError, match="lowered to 0"):
+    with pytest.raises(ResourceError, match="at least 1"):
         world.session(without_rounds).observe()
     assert world.bucket.get(POINTER) == pointer
 

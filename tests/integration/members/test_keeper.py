@@ -45,7 +45,12 @@ def world():
 
 
 def test_members_read_only_existing_models_patches_and_config(world):
-    spec = series(compression="Int4", best={"metric": "loss"}, retention={"rounds": 2}, rounds=4)
+    spec = series(
+        compression="Int4",
+        best={"metric": "loss", "mode": "Min"},
+        retention={"rounds": 2},
+        rounds=4,
+    )
     north, session = world.invite("north", spec), world.session(spec)
     assert world.read(north).urls is None
     world.open(session)
@@ -367,7 +372,7 @@ def test_suspended_series_is_polled_like_a_finished_one(world):
 
 
 def test_best_model_follows_added_rounds(world):
-    spec = series(best={"metric": "loss"}, rounds=1)
+    spec = series(best={"metric": "loss", "mode": "Min"}, rounds=1)
     north, session = world.invite("north", spec), world.session(spec)
     session.update(replace(spec, rounds=3))
     for loss in (0.9, 0.5, 0.1):

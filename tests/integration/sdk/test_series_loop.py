@@ -56,14 +56,6 @@ def run(bucket, messages=None, on_round=lambda _result: None, awaits_store=False
     return asyncio.run(runs.run()), clock.slept
 
 
-@pytest.mark.parametrize("awaits_store", [True, False])
-def test_only_a_run_that_could_wait_for_silent_sites_suggests_it(bucket, awaits_store):
-    fill(bucket)
-    messages = []
-    run(bucket, messages, awaits_store=awaits_store, onRoundFailure="Skip")
-    assert any("SilenceSkipsRounds" in message for message in messages) is awaits_store
-
-
 def outage(bucket, operation, key, times, states=()):
     """Fail an operation on a key this many times, while the pointer is in one of the states."""
     left = [times]

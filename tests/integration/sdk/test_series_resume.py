@@ -211,6 +211,6 @@ def test_end_has_metrics_and_best(bucket):
             metadata = {"num_examples": "10", METRICS: encoded({"loss": loss})}
             body = safetensors.numpy.save(tensors(10 * number + client), metadata=metadata)
             bucket.put(f"digits/{number}/updates/{client}.safetensors", body)
-    standing = run(bucket, best={"metric": "loss"}).standing
+    standing = run(bucket, best={"metric": "loss", "mode": "Min"}).standing
     assert standing.metrics == {"loss": 0.5}
     assert standing.best == Best(2, 0.25, "digits/1/model.safetensors")

@@ -149,7 +149,7 @@ def test_discard_during_the_last_evaluations_changes_the_final_model(bucket, run
 
 
 def patient(patience, **changes):
-    return series(rounds=6, best={"metric": "loss", "patience": patience}, **changes)
+    return series(rounds=6, best={"metric": "loss", "mode": "Min", "patience": patience}, **changes)
 
 
 def send_losses(bucket, losses):
@@ -194,7 +194,9 @@ def test_restart_finishes_the_round_that_had_started(bucket, run):
 
 def test_better_final_evaluation_does_not_reopen_the_series(bucket, run):
     names = ["north", "south"]
-    document = with_members(names, rounds=6, evaluation={}, best={"metric": "loss", "patience": 1})
+    document = with_members(
+        names, rounds=6, evaluation={}, best={"metric": "loss", "mode": "Min", "patience": 1}
+    )
     fill(bucket, rounds=())
     run.start(document)
     for number, loss in ((1, 0.5), (2, 0.6)):

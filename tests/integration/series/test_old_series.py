@@ -83,7 +83,7 @@ def test_partial_ranking_does_not_use_up_the_patience(store):
     def loss(number):
         return 0.5 if number == AGE - 1 else 1.0
 
-    old = OldSeries(store, AGE, loss, best={"metric": "loss", "patience": 3})
+    old = OldSeries(store, AGE, loss, best={"metric": "loss", "mode": "Min", "patience": 3})
     assert old.settle().position.progress.stop is None
 
 

@@ -84,7 +84,7 @@ def test_summary_does_not_change_the_results_of_edits():
         {"discarded_rounds": (55,)},
         {"best": None},
         {"retention": series(retention={"rounds": 2}).retention},
-        {"best": series(best={"metric": "loss"}).best},
+        {"best": series(best={"metric": "loss", "mode": "Min"}).best},
     ]
 
     def results(has_summary):

@@ -17,7 +17,7 @@ from gradsharding.series.ranking.best import BestTracker
 from gradsharding.series.ranking.ranker import Ranker
 from gradsharding.series.ranking.replay import RECHECKED_MISSING
 
-LOSS = {"metric": "loss"}
+LOSS = {"metric": "loss", "mode": "Min"}
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def test_deleted_round_that_was_skipped_has_no_descendants(world):
 
 
 def unimproved_after_each(documents, metric="loss"):
-    tracker = BestTracker(series(rounds=20, best={"metric": metric, "patience": 2}))
+    tracker = BestTracker(series(rounds=20, best={"metric": metric, "mode": "Min", "patience": 2}))
     counts = []
     for number, document in enumerate(documents, 1):
         tracker.add(number, Manifest(document))

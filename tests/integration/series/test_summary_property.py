@@ -67,7 +67,7 @@ def test_resuming_equals_replaying(seed):
     features = {"evaluation": {}} if seed % 2 else {}
     if seed % 3:
         features["retention"] = {"rounds": chance.choice([2, 8])}
-    spec = series(SITES, rounds=99, best={"metric": "loss"}, **features)
+    spec = series(SITES, rounds=99, best={"metric": "loss", "mode": "Min"}, **features)
     key = summary_key(spec)
     with MemoryStore() as first, MemoryStore() as second:
         resumed = first.bucket("federation")

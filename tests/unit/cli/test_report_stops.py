@@ -38,7 +38,7 @@ def renderings(bucket, command, file):
 
 
 def test_early_finish_is_explained_until_the_patience_is_raised(bucket, command, tmp_path):
-    best = {"metric": "loss", "patience": 1}
+    best = {"metric": "loss", "mode": "Min", "patience": 1}
     watched = WatchedSeries(bucket, command, tmp_path, rounds=5, best=best)
     for number in (1, 2):
         watched.upload(number, "east", "north", "west", loss=number)

@@ -7,7 +7,7 @@ from support.watched_series import WatchedSeries
 
 
 def test_run_pointer_and_report_compare_models_on_common_sites(bucket, command, tmp_path):
-    goal = {"evaluation": {"deadlineSeconds": 60}, "best": {"metric": "loss"}}
+    goal = {"evaluation": {"deadlineSeconds": 60}, "best": {"metric": "loss", "mode": "Min"}}
     series = WatchedSeries(bucket, command, tmp_path, rounds=2, **goal)
     series.play(1, 2)
     series.record(0, "loss", east=3, north=3, west=3)

@@ -55,7 +55,7 @@ def test_json_is_encoded_in_less_memory_than_its_length(bucket, request):
 
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_json_pieces_equal_the_dictionary(bucket, rounds):
-    report = history(bucket, rounds, evaluation={}, best={"metric": "loss"})
+    report = history(bucket, rounds, evaluation={}, best={"metric": "loss", "mode": "Min"})
     assert len(report.evaluations) >= rounds
     assert "".join(report_json(report)) == json.dumps(report.to_dict())
 

@@ -19,7 +19,6 @@ from gradsharding.rounds.collection.silence import Silence, find_silence, renewa
 from gradsharding.rounds.state.step import Calls
 from gradsharding.secure.phases import Phase, message_key
 from gradsharding.secure.roster import default_threshold
-from gradsharding.series.spec_warnings import spec_warnings
 
 SECONDS = 60
 MEMBERS = [{"name": name} for name in "abc"]
@@ -147,18 +146,6 @@ def test_secure_round_does_not_wait_for_dropouts(bucket, clock):
 def test_setting_changes_no_digest():
     waiting = replace(series(onSilentMembers="Wait").round(1, None), widenings=2)
     assert waiting.digest() == series().round(1, None).digest()
-
-
-@pytest.mark.parametrize(
-    ("fields", "codes"),
-    [
-        ({"onRoundFailure": "Skip"}, ["SilenceSkipsRounds"]),
-        ({"onRoundFailure": "Skip", "onSilentMembers": "Fail"}, []),
-        ({"onRoundFailure": "Stop"}, []),
-    ],
-)
-def test_series_that_skips_is_warned_until_it_chooses(fields, codes):
-    assert [warning.code for warning in spec_warnings(series(**fields))] == codes
 
 
 def count_renewals(new_round, clock):

@@ -61,7 +61,7 @@ def step_in_full_store(world, **changes):
     [("updates", [1, 2, 3, 4], are_updates_pruned), ("rounds", [1, 3, 4], is_pruned)],
 )
 def test_retention_frees_a_full_store_and_writes_its_records_later(world, kind, models, is_marked):
-    best = {"metric": "loss"}
+    best = {"metric": "loss", "mode": "Min"}
     world.open(run_rounds(world, series(best=best)))
     session = step_in_full_store(world, best=best, retention={kind: 2})
     assert with_updates(world) == [3, 4]
@@ -80,7 +80,7 @@ def test_retention_frees_a_full_store_and_writes_its_records_later(world, kind, 
 
 
 def test_records_and_the_best_model_survive_an_edit_in_a_full_store(world):
-    best = {"metric": "loss"}
+    best = {"metric": "loss", "mode": "Min"}
     world.open(run_rounds(world, series(best=best)))
     session = step_in_full_store(world, best=best, retention={"rounds": 2})
     session.update(series(retention={"rounds": 2}))
@@ -94,7 +94,7 @@ def test_records_and_the_best_model_survive_an_edit_in_a_full_store(world):
 
 
 def test_runner_that_restarts_before_the_records_are_written_continues(world):
-    changes = {"best": {"metric": "loss"}, "retention": {"rounds": 2}}
+    changes = {"best": {"metric": "loss", "mode": "Min"}, "retention": {"rounds": 2}}
     world.open(run_rounds(world, series(best=changes["best"])))
     step_in_full_store(world, **changes)
 

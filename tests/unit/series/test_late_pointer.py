@@ -62,7 +62,7 @@ def test_late_updates_are_immutable(bucket):
 
 
 def test_pointer_names_the_evaluations_of_its_model_and_keeps_the_best(bucket):
-    series = late_series(evaluation={}, best={"metric": "loss"})
+    series = late_series(evaluation={}, best={"metric": "loss", "mode": "Min"})
     assert series.evaluation.deadline_seconds == 600
     first = publish(bucket, series)
     assert (first.evaluation, first.best) == (f"{POINTER}.evaluations/0/", None)

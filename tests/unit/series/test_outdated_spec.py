@@ -5,7 +5,9 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
+from gradsharding.reason import Reason
 from gradsharding.series.outdated_spec import lost_protections
+from gradsharding.series.session import SeriesBlocked
 
 CAPPED = {"maxWeightShare": 0.9}
 CLIPPED = {"weighting": "Uniform", "clipping": {"maxNorm": 1}}
@@ -23,15 +25,13 @@ def with_aggregation(aggregation):
 @pytest.mark.parametrize(
     ("before", "after", "lost"),
     [
-        (noisy(6), CLIPPED, ["noise"]),
-        (noisy(6), {}, ["noise", "clipping"]),
-        (noisy(6), noisy(0.6), ["noise"]),
+        (noisy(6), {}, ["clipping"]),
         (CAPPED, {}, ["maxWeightShare"]),
         (noisy(6), noisy(6), []),
         (noisy(6), noisy(7), []),
         (CAPPED, noisy(6), []),
     ],
-    ids=["no noise", "older copy", "less noise", "no cap", "same", "more noise", "equal weights"],
+    ids=["older copy", "no cap", "same", "more noise", "equal weights"],
 )
 def test_warning_names_what_the_edit_takes_back(before, after, lost):
     with MemoryStore() as store:
@@ -41,3 +41,15 @@ def test_warning_names_what_the_edit_takes_back(before, after, lost):
         warnings = lost_protections(with_aggregation(after), world.bucket, session.progress)
     message = "".join(warning.message for warning in warnings)
     assert [name for name in ("noise", "clipping", *CAPPED) if f'"{name}":' in message] == lost
+
+
+@pytest.mark.parametrize("corrected", [CLIPPED, noisy(0.6)], ids=["no noise", "less noise"])
+def test_noise_can_be_corrected_until_the_first_update_arrives(corrected):
+    with MemoryStore() as store:
+        world = World(store)
+        world.open(world.session(with_aggregation(noisy(60))))
+        world.open(world.session(with_aggregation(noisy(6))))
+        world.bucket.put("1/updates/north.safetensors", b"update")
+        with pytest.raises(SeriesBlocked, match=r"at least 6\.0") as caught:
+            world.open(world.session(with_aggregation(corrected)))
+        assert caught.value.reason is Reason.INVALID_SPEC

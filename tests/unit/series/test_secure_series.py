@@ -170,7 +170,7 @@ def test_round_that_exceeds_the_functions_limits_uses_up_no_number(world):
 
 
 def test_missing_best_metric_names_the_option_that_shares_it():
-    tracker = BestTracker(series(best={"metric": "loss"}))
+    tracker = BestTracker(series(best={"metric": "loss", "mode": "Min"}))
     tracker.add(1, Manifest({}))
     (warning,) = tracker.warnings()
     assert (warning.code, "--share-metrics" in warning.message) == ("BestUnavailable", True)
@@ -338,16 +338,6 @@ def test_model_digest_can_be_added_to_a_running_series(world):
     world.open(session)
     assert pointer(world).roster == pinned().roster
     assert "ModelNotPinned" not in [warning.code for warning in session.maintain().warnings]
-
-
-@pytest.mark.parametrize("threshold", [3, 4])
-def test_going_back_warns_that_sums_can_be_compared(world, threshold):
-    secure = {"threshold": threshold}
-    session = opened(world, series(4, secure))
-    assert "SumsComparable" not in [warning.code for warning in session.maintain().warnings]
-    session.update(series(4, secure, discardedRounds=[1]))
-    world.open(session)
-    assert "SumsComparable" in [warning.code for warning in session.maintain().warnings]
 
 
 def test_changed_config_blocks_the_next_round_and_names_its_digest(world):

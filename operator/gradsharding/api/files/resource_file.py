@@ -3,7 +3,6 @@
 As for ``kubectl apply``, a file may have several documents, and a document may be a ``List``.
 """
 
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -22,19 +21,16 @@ class FoundResource(NamedTuple):
 
     document: object
     secrets: FileSecrets
+    octal_numbers: tuple[str, ...] = ()
+    """A message for each number whose leading zero has changed its value, as with kubectl."""
 
 
 def resource_in_yaml(text: str, where: str) -> FoundResource:
-    """Find the resource in YAML text. Raises ResourceError, prefixed with ``where``.
-
-    An octal number keeps its value, as with kubectl, and issues a ModelWarning.
-    """
+    """Find the resource in YAML text. Raises ResourceError, prefixed with ``where``."""
     file = YamlFile(text, where)
-    node, secrets = _select(file.documents, where)
-    document = file.plain(node)
-    for warning in file.octal_warnings(node):
-        warnings.warn(warning, stacklevel=2)
-    return FoundResource(normalize_members(document), secrets)
+    found = _select(file.documents, where)
+    document = normalize_members(file.plain(found.document))
+    return FoundResource(document, found.secrets, tuple(file.octal_numbers(found.document)))
 
 
 def resource_in_mapping(document: object) -> FoundResource:

@@ -14,8 +14,7 @@ from yaml.constructor import ConstructorError
 from yaml.scanner import ScannerError
 
 from gradsharding.api.fields import describe_value
-from gradsharding.errors import ModelWarning, ResourceError
-from gradsharding.reason import WarningCode
+from gradsharding.errors import ResourceError
 
 MAX_CHARACTERS = 256 * 1024
 """Leaves room for a Secret with a CA bundle next to the resource."""
@@ -79,23 +78,22 @@ class YamlFile:
                     raise error
             return _PlainLoader("").construct_document(node)
 
-    def octal_warnings(self, node: object) -> Iterator[ModelWarning]:
-        """Yield a warning for each number whose leading zero changes its value.
+    def octal_numbers(self, node: object) -> Iterator[str]:
+        """Yield a message for each number whose leading zero changes its value.
 
         The node must have passed ``plain``, which rules out cycles and invalid numbers.
         """
         if isinstance(node, yaml.CollectionNode):
             is_mapping = isinstance(node, yaml.MappingNode)
             for child in chain.from_iterable(node.value) if is_mapping else node.value:
-                yield from self.octal_warnings(child)
+                yield from self.octal_numbers(child)
         elif isinstance(node, yaml.ScalarNode) and node.tag == _INT:
             octal = _OCTAL.fullmatch(node.value.replace("_", ""))
             if octal is not None:
                 decimal = octal["sign"] + octal["digits"]
-                yield ModelWarning(
-                    WarningCode.OCTAL_NUMBER,
+                yield (
                     f"{self._where}{position_of(node)}: the leading zero makes {node.value} an octal "
-                    f"number, so it means {int(decimal, 8)}. Remove the zero if you mean {decimal}",
+                    f"number, so it means {int(decimal, 8)}. Write {decimal} or {int(decimal, 8)}"
                 )
 
     @contextmanager

@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from gradsharding.api.series import WAIT
+from gradsharding.api.series import FAIL
 from gradsharding.kube.rounds.status import find_condition, parse_time
 from gradsharding.reason import Reason
 
@@ -87,7 +87,7 @@ def _values(body: Mapping[str, Any]) -> dict[str, float]:
     if "members" in body["spec"]:
         values[_MISSING] = len(status.get("awaited", ()))
         values[_EXPIRED] = len(status.get("expired", ()))
-    if body["spec"].get("onSilentMembers") == WAIT:
+    if body["spec"].get("onSilentMembers") != FAIL:
         reason = find_condition(status, "Succeeded").get("reason")
         values[_SILENT] = float(reason == Reason.MEMBERS_SILENT)
     if "lastModelTime" in status:

@@ -45,6 +45,7 @@ from gradsharding.series.ranking.ranker import Ranker
 from gradsharding.series.ranking.value import Best
 from gradsharding.series.records import read_record
 from gradsharding.series.restart_record import with_restarts
+from gradsharding.series.skipped_rounds import ends_in_failure, latest_failures
 from gradsharding.series.stepping.position import deferred
 
 RoundState = Literal["Succeeded", "Failed", "Skipped", "Open", "Missing", "Abandoned"]
@@ -430,7 +431,7 @@ class SeriesReader:
         state: Literal["Finished", "Failed", "Unfinished"]
         stop = None
         if current > series.last_round:
-            state = "Failed" if self._newest is None else "Finished"
+            state = "Failed" if self._newest is None or self._ends_in_failure() else "Finished"
         elif (stop := read_stop(series, self._output, self._newest)) is not None:
             state = "Finished"
         else:
@@ -491,6 +492,10 @@ class SeriesReader:
             evaluators=series.evaluators,
             outliers=self._outliers,
         )
+
+    def _ends_in_failure(self) -> bool:
+        skipped = (number for number, summary in self._rounds.items() if summary.state == "Skipped")
+        return ends_in_failure(latest_failures(self._series, skipped, self._newest), self.pointer)
 
     def _pause(self, number: int) -> str | None:
         """Say why the open round does not start. One that has started always runs to its end."""

@@ -70,6 +70,14 @@ def review_discards(series: SeriesSpec, output: Bucket, progress: SeriesProgress
                 "the series has no spec.initialModel: start a series with other output keys"
             )
             continue
+        if restart is not None and rounds.would_reveal_update(restart):
+            problems.append(
+                f"spec.discardedRounds names round {entry}, but the secure round "
+                f"{restart.discarded[0]} has succeeded. A second sum from the same model would "
+                "reveal the update of any site that is in only one: continue from the newest "
+                "model, or download an earlier one and use it without further rounds"
+            )
+            continue
         restarts = _with_restart(restarts, restart)
         restarts = replace(restarts, entries=(*restarts.entries, entry))
     return Review(restarts, tuple(problems))
@@ -152,6 +160,13 @@ class _Rounds:
         discarded = tuple(filter(self._had_model, dropped))
         abandoned = tuple(sorted(set(dropped) - set(discarded)))
         return Restart(number, self._remaining(entry, restarts), discarded, abandoned)
+
+    def would_reveal_update(self, restart: Restart) -> bool:
+        """Return whether a secure series would publish a second sum from one model."""
+        if self._series.secure is None or not restart.discarded:
+            return False
+        # A restart whose round has started is only being rebuilt, because its record was deleted.
+        return not self.has_started(restart.round)
 
     def _descends(self, number: int, entry: int, restarts: Restarts) -> bool:
         before = self._before(number)

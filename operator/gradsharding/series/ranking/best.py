@@ -38,17 +38,21 @@ UNSCORED_WINDOW = 20
 
 _USUAL_MODES = {
     # Min comes first, so that dice_loss and top1_error count as losses.
-    MIN: "loss|err|error|perplexity|ppl|nll|mse|rmse|mae|mape|wer|cer|fid",
+    MIN: "loss|err|error|perplexity|ppl|nll|mse|rmse|mae|mape|wer|cer|fid|hd|hausdorff|assd|brier",
     MAX: (
         "acc|accuracy|top1|top5|auc|auroc|auprc|f1|precision|recall|dice|iou|miou|map|bleu|rouge"
-        "|rougel|reward|r2|psnr|ssim|ndcg|mrr"
+        "|rougel|reward|r2|psnr|ssim|ndcg|mrr|dsc|nsd|c_index|sensitivity|specificity"
     ),
 }
+_REVERSING = "neg|negative|minus|inv|inverse|free|drop|gap|gain|reduction|improvement|std"
+"""scikit-learn's neg_log_loss is a score, but a negative_log_likelihood_loss is not."""
 
 
 def usual_mode(metric: str) -> str | None:
     """Return the mode that the words of a metric's name suggest, if any."""
     words = re.sub("(?<=[a-z]{2})(?=[A-Z])", "_", metric).lower()
+    if re.search(f"(?<![a-z])({_REVERSING})(?![a-z])", words):
+        return None
     for mode, pattern in _USUAL_MODES.items():
         if re.search(f"(?<![a-z])({pattern})(?![a-z])", words):
             return mode

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 
+from gradsharding.api.pointer import Pointer
 from gradsharding.api.restarts import Restart
 from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
 from gradsharding.reason import Reason
@@ -9,6 +10,7 @@ from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.series.actions import Defer, OwnedRound, RetryRound
 from gradsharding.series.housekeeping.maintenance import SeriesStanding
 from gradsharding.series.progress import SeriesProgress
+from gradsharding.series.skipped_rounds import ends_in_failure, latest_failures
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,9 @@ def stopped(failed: OwnedRound) -> SeriesPosition:
     )
 
 
-def finished(series: SeriesSpec, progress: SeriesProgress) -> SeriesPosition:
+def finished(
+    series: SeriesSpec, progress: SeriesProgress, stored: Pointer | None
+) -> SeriesPosition:
     """Describe a series that has no round left."""
     number = series.last_round if progress.stop is None else progress.stop.round
     message = f"{progress.succeeded} of {series.rounds} rounds succeeded"
@@ -164,6 +168,17 @@ def finished(series: SeriesSpec, progress: SeriesProgress) -> SeriesPosition:
         message += f"; {progress.stop.describe()}"
     if not series.rounds:
         message = ONLY_SCORES
+    last = progress.last_successful_round
+    failures = latest_failures(series, progress.skipped, last)
+    if last is not None and progress.stop is None and ends_in_failure(failures, lambda: stored):
+        model = f"s3://{series.template['output']['bucket']}/{series.output_key(last)}"
+        message = (
+            f"the last {len(failures)} rounds failed. The last good model is {model}: download "
+            "it, or fix the cause that gradsharding report shows, and raise spec.rounds"
+        )
+        return SeriesPosition(
+            Reason.ROUND_FAILED, message, ended=False, number=number, event="Warning"
+        )
     if progress.succeeded or not series.rounds:
         return SeriesPosition(Reason.FINISHED, message, ended=True, number=number, event="Normal")
     if progress.dropped:

@@ -26,7 +26,7 @@ def evaluate(world, losses):
 
 @pytest.mark.soak  # tests/unit/evaluation and tests/simulation cover the logic.
 def test_status_and_pointer_compare_models_on_common_sites(world, training):
-    goal = {"evaluation": {}, "best": {"metric": "loss"}}
+    goal = {"evaluation": {}, "best": {"metric": "loss", "mode": "Min"}}
     send_scores(world, 1, 0.5, "123")
     training.apply(members=members("123"), template={"updates": UPDATES}, rounds=2, **goal)
     world.operator()

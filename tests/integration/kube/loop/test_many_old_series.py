@@ -44,7 +44,7 @@ class OldSeries:
     """A series in a bucket of its own, so that the memory store lists it quickly."""
 
     def __init__(self, world, name):
-        rules = {"best": {"metric": "loss"}, "retention": {"rounds": 2}}
+        rules = {"best": {"metric": "loss", "mode": "Min"}, "retention": {"rounds": 2}}
         spec = series_spec(rounds=2 * AGE, members=members(MEMBERS), **rules)
         template = spec["template"]
         template["store"] = FEDAVG["store"]

@@ -191,7 +191,7 @@ def test_failed_renewal_of_finished_series_causes_only_an_event(world, training)
 
 def test_series_succeeds_only_once_final_model_is_evaluated(world, training):
     training.send(1)
-    apply(training, "12", rounds=1, evaluation={}, best={"metric": "loss"})
+    apply(training, "12", rounds=1, evaluation={}, best={"metric": "loss", "mode": "Min"})
     first = world.operator()
     world.cluster.wait(
         lambda: "evaluation" in (training.succeeded() or {}).get("message", ""), "the last round"

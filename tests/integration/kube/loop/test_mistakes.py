@@ -1,5 +1,6 @@
 """The real operator shows the warnings about mistakes in a series' status and Events."""
 
+import safetensors.numpy
 from support.operator_series import FEDAVG, Training
 from support.round_kit import tensors, upload
 
@@ -22,7 +23,7 @@ def test_older_file_causes_events_until_it_is_corrected(world, eager):
     assert kind == "Warning"
     assert '"maxWeightShare": 0.9' in message
     training.patch(rounds=1)
-    training.events("RoundsCutOff")
+    assert "at least 2" in training.until("InvalidSpec")["message"]
 
     training.patch(rounds=3, template={"aggregation": {"maxWeightShare": 0.9}})
     training.until_round(2, "Collecting")
@@ -42,6 +43,28 @@ def test_status_names_a_dominant_site_and_failing_rounds(world, eager):
     updates = FEDAVG["updates"] | {"deadlineSeconds": 1}
     training.apply(rounds=4, onRoundFailure="Skip", template={"updates": updates})
     world.operator()
-    training.until("Finished")
+    assert "digits/1/model.safetensors" in training.until("RoundFailed")["message"]
     assert {"DominantUpdate", "RoundsFailing"} <= codes(training)
     training.events("RoundsFailing")
+
+
+def test_noise_can_be_corrected_until_the_first_update_arrives(world, eager):
+    def noise(multiplier):
+        noise = {"multiplier": multiplier, "secretName": "noise"}
+        return {"aggregation": {"weighting": "Uniform", "clipping": {"maxNorm": 1}, "noise": noise}}
+
+    training = Training(world)
+    world.secret("noise", noise="0123456789abcdef" * 4)
+    world.bucket.put("digits/0.safetensors", safetensors.numpy.save(tensors(0, 400)))
+    training.apply(initialModel={"key": "digits/0.safetensors"}, template=noise(60))
+    world.operator()
+    training.until_round(1, "Collecting")
+    training.patch(template=noise(6))
+    world.cluster.wait(lambda: training.created() == ["digits-1"] * 2, "the corrected round")
+    training.send(1)
+    training.until_round(2, "Collecting")
+
+    training.patch(template=noise(1))
+    training.send(2)
+    assert "at least 6.0" in training.until("InvalidSpec")["message"]
+    assert len(training.outputs()) == 2

@@ -56,7 +56,7 @@ def test_round_below_threshold_is_never_run_again(world, eager):
     assert training.created() == ["digits-1", "digits-2", "digits-2"]
 
 
-def test_going_back_warns_in_the_status_and_an_event(world, eager):
+def test_open_round_can_be_abandoned(world, eager):
     training = Training(world)
     world.bucket.put("digits/0.safetensors", safetensors.numpy.save(tensors(0, 400)))
     training.apply(
@@ -68,8 +68,7 @@ def test_going_back_warns_in_the_status_and_an_event(world, eager):
     world.operator()
     until_awaited(training, list(NAMES), "(Keys)")
     training.patch(discardedRounds=[1])
-    assert training.events("SumsComparable")[0][0] == "Warning"
-    world.cluster.wait(lambda: "SumsComparable" in str(training.get()["status"]), "the status")
+    training.until_round(2, "Collecting")
 
 
 def test_wrong_model_digest_blocks_the_series_until_it_is_corrected(world, eager):

@@ -546,24 +546,15 @@ def test_status_reports_warnings_of_rounds(world, training):
 def test_status_reports_partial_metric_and_shared_prefix(world, training):
     fill_with_partial_loss(world.bucket)
     world.operator()
-    training.apply(best={"metric": "loss"})
+    training.apply(best={"metric": "loss", "mode": "Min"})
     training.until("Finished")
     status = training.get()["status"]
     assert (status["best"]["round"], status["coverage"]) == (2, {"loss": 0.01})
     assert [one["code"] for one in status["warnings"]] == ["PartialMetrics"]
     output = {"bucket": "federation", "key": "other/{round}/model.safetensors"}
-    training.apply(
-        "other",
-        template={"output": output},
-        pointer=None,
-        retention={"rounds": 2},
-        best={"metric": "accuracy"},
-    )
-    training.until("Finished", "other")
-    codes = {one["code"] for one in training.get("other")["status"]["warnings"]}
-    assert codes == {"PrefixShared", "BestDirection", "BestUnavailable"}
-    assert len(keys_under(world.bucket, "digits/1/updates/")) == 2
-    assert world.bucket.stat("other/1/model.safetensors") is not None
+    training.apply("other", template={"output": output}, pointer=None)
+    assert "updates.prefix" in training.until("InvalidSpec", "other")["message"]
+    assert keys_under(world.bucket, "other/") == []
 
 
 def test_rounds_get_the_common_labels(world):

@@ -74,7 +74,7 @@ def test_ignored_initial_model_is_reported(world, training):
 def test_patience_finishes_the_series_until_it_is_raised(world, training):
     for number, loss in enumerate([0.9, 0.5, 0.6, 0.7], 1):
         send_loss(world.bucket, number, loss, "12")
-    training.apply(rounds=4, best={"metric": "loss", "patience": 1})
+    training.apply(rounds=4, best={"metric": "loss", "mode": "Min", "patience": 1})
     world.operator()
     training.until_round(3, "Finished")
     assert "spec.best.patience" in training.events("Finished")[0][1]

@@ -25,7 +25,7 @@ FAILED = replace(SECOND, reason=Reason.ROUND_FAILED, ended=False)
 FINISHED = replace(SECOND, reason=Reason.FINISHED, ended=True)
 
 
-def series(*positions, uid="uid", **spec):
+def series(*positions, uid="uid", on_silent="Fail", **spec):
     """Return a series that has been in each position for an hour."""
     status = {}
     for hours, position in enumerate(positions):
@@ -36,6 +36,8 @@ def series(*positions, uid="uid", **spec):
         "uid": uid,
         "creationTimestamp": "2026-11-01T00:00:00Z",
     }
+    if on_silent is not None:
+        spec["onSilentMembers"] = on_silent
     return {"metadata": metadata, "spec": spec, "status": status}
 
 
@@ -62,8 +64,8 @@ def test_series_that_does_not_run_is_not_blocked(positions):
 
 def test_silence_shows_only_while_it_blocks_the_series():
     silent = replace(FIRST, reason=Reason.MEMBERS_SILENT)
-    assert gauges_of(series(silent, onSilentMembers="Wait"))["blocked_by_silence"] == 1
-    assert gauges_of(series(silent, SECOND, onSilentMembers="Wait"))["blocked_by_silence"] == 0
+    assert gauges_of(series(silent, on_silent=None))["blocked_by_silence"] == 1
+    assert gauges_of(series(silent, SECOND, on_silent="Wait"))["blocked_by_silence"] == 0
 
 
 def test_gauges_follow_the_status():
