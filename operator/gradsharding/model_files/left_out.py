@@ -61,7 +61,7 @@ def warn_about_none(names: Sequence[str]) -> None:
     warn_left_out(names, f"which are None. {advice}")
 
 
-def holds_arrays(value: Any) -> bool:
+def holds_arrays(value: Any, *, counts_scalars: bool = True) -> bool:
     """Check whether a value is an array, or a container or object from which one is reachable."""
     pending = [value]
     seen = {}
@@ -72,8 +72,9 @@ def holds_arrays(value: Any) -> bool:
             continue
         seen[id(held)] = held
         if hasattr(type(held), "dtype") and hasattr(type(held), "shape"):
-            return True
-        if isinstance(held, Mapping):
+            if counts_scalars or held.shape != ():
+                return True
+        elif isinstance(held, Mapping):
             pending.extend(held.values())
         elif isinstance(held, _CONTAINERS):
             pending.extend(held)

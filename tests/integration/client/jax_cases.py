@@ -123,10 +123,9 @@ def case_unregistered_container_is_named(folder):
         kernel: jax.Array
 
     tree = {"w": jnp.ones(2), "head": Unregistered(jnp.ones(2)), "activation": jax.nn.relu}
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        file = save_update(tree, folder / "u.safetensors", num_examples=None, content="Deltas")
-    assert [one.message.code for one in caught] == ["TensorsLeftOut"]
-    assert "out 'head', w" in str(caught[0].message)
+    file = folder / "u.safetensors"
+    rejected("'head'", save_update, tree, file, num_examples=None)
+    save_update(tree, file, num_examples=None, content="Deltas", exclude=["head"])
     rejected("Deltas", load_aggregate, tree, file)
 
 

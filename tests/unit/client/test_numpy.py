@@ -168,10 +168,29 @@ class Slots:
         MappingProxyType({"kernel": np.ones(2)}),
         SimpleNamespace(layers=[np.ones(2)]),
         Slots(np.ones(2)),
-        deque([0.5]),
     ],
 )
-def test_unknown_container_is_named(tmp_path, leaf):
+def test_arrays_inside_an_object_are_refused(tmp_path, leaf):
+    path = tmp_path / "u.safetensors"
+    tree = {"w": np.ones(2), "head": leaf}
+    with pytest.raises(UpdateError, match="'head'"):
+        save_update(tree, path, num_examples=1)
+    assert not path.exists()
+    assert list(load(save_update(tree, path, num_examples=1, exclude=["head"]))) == ["w"]
+    tree["head"] = {"kernel": np.ones(2)}
+    assert list(load(save_update(tree, path, num_examples=1))) == ["head.kernel", "w"]
+
+
+def test_object_that_holds_only_settings_is_skipped_quietly(tmp_path):
+    settings = SimpleNamespace(lr=0.1, sizes=[64, 10], activation=np.tanh, dtype=np.float32)
+    path = save_update(
+        {"w": np.ones(2), "settings": settings}, tmp_path / "u.safetensors", num_examples=1
+    )
+    assert list(load(path)) == ["w"]
+
+
+@pytest.mark.parametrize("leaf", [deque([0.5]), SimpleNamespace(lr=np.float32(0.1))])
+def test_unknown_container_of_numbers_is_named(tmp_path, leaf):
     tree = {"w": np.ones(2), "head": leaf, "activation": np.tanh, "dtype": np.float32}
     with collected_warnings() as found:
         save_update(tree, tmp_path / "u.safetensors", num_examples=1)
