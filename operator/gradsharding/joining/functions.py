@@ -7,7 +7,6 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass, field, fields
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,6 @@ from gradsharding.joining.weights import (
     Weights,
     as_arrays,
     in_order,
-    may_mix_up,
     read_weights,
     split_ties,
     value_samples,
@@ -37,18 +35,10 @@ from gradsharding.model_files.filesystem import remove_path
 from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
 
 _METRICS = 'a mapping such as {"loss": 0.31}'
-_READS_INDEX = (
-    "reads site.index, which is 0 at every site that has not set it, so all would choose the same "
-    "share of the data. Load this site's own data, or set GRADSHARDING_SITE_INDEX and "
+_UNSET_POSITION = (
+    "reads {}, which only a trial sets, so every site would get the same value and choose the same "
+    "data. Load this site's own data, or give each site its GRADSHARDING_SITE_INDEX, from 0, and "
     "GRADSHARDING_SITE_COUNT"
-)
-_READS_COUNT = (
-    "reads site.count, which is 1 unless you set GRADSHARDING_SITE_COUNT to the number of sites"
-)
-_TAKES_BY_POSITION = (
-    "takes the weights by position, but outside a trial they are not in the initial model's "
-    "order, so tensors of the same shape may be swapped. Look them up by name, or name them "
-    '"0", "1" and so on'
 )
 
 
@@ -118,7 +108,7 @@ class _SiteFunction:
         index: The value of ``site.index``, or None if nobody has set it.
         count: The value of ``site.count``, likewise.
         seed: Makes ``site.rng`` reproducible.
-        order: The initial model's names in its order, which only a trial knows.
+        order: The initial model's names in its order, for a trial whose models do not record it.
     """
 
     function: Callable[..., object]
@@ -126,7 +116,8 @@ class _SiteFunction:
     index: int | None = None
     count: int | None = None
     seed: int | None = None
-    order: Sequence[str] | None = None
+    order: Sequence[str] = ()
+    _read: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
     _warnings: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
@@ -135,11 +126,7 @@ class _SiteFunction:
     def _weights_for(self, task: Task) -> Weights:
         model = task.assignment.model
         weights = {} if model is None else read_weights(model)
-        if self.order is not None:
-            return in_order(weights, self.order)
-        if may_mix_up(self.function, weights):
-            self._warn_once(task, f"{self} {_TAKES_BY_POSITION}")
-        return weights
+        return in_order(weights, self.order)
 
     def _site_for(self, task: Task, purpose: str, number: int) -> Site:
         assignment = task.assignment
@@ -159,14 +146,8 @@ class _SiteFunction:
         )
         if isinstance(site, _WatchedSite):
             # The dataclass is frozen.
-            object.__setattr__(site, "on_read", partial(self._warn_if_unset, task))
+            object.__setattr__(site, "on_read", self._read.add)
         return site
-
-    def _warn_if_unset(self, task: Task, attribute: str) -> None:
-        if attribute == "index" and self.index is None:
-            self._warn_once(task, f"{self} {_READS_INDEX}")
-        elif attribute == "count" and self.count is None:
-            self._warn_once(task, f"{self} {_READS_COUNT}")
 
     def _warn_once(self, task: Task, message: str) -> None:
         if message not in self._warnings:
@@ -192,6 +173,7 @@ class FunctionTrainer(_SiteFunction):
         number = task.assignment.round
         place = f"at {self.site} in round {number}"
         result = _call(self.function, place, given, self._site_for(task, "train", number))
+        self._check_position()
         try:
             weights, num_examples, metrics = _parse_result(result)
         except UpdateError as error:
@@ -202,6 +184,14 @@ class FunctionTrainer(_SiteFunction):
         self._warn_of_ties(task, weights, samples)
         write_weights(path, weights, num_examples)
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
+
+    def _check_position(self) -> None:
+        """Raise SetupError if the function has relied on an index or count that nobody has set."""
+        if self.count is None and {"index", "count"} <= self._read:
+            return  # It takes share 0 of 1, which is all of the site's own data.
+        for name, value in (("index", self.index), ("count", self.count)):
+            if value is None and name in self._read:
+                raise SetupError(f"{self} {_UNSET_POSITION.format(f'site.{name}')}")
 
     def _warn_of_ties(self, task: Task, weights: Weights, before: Weights) -> None:
         rules = task.pointer.validation

@@ -1,8 +1,6 @@
 """Read, write and check the weights that a function takes and returns."""
 
-import inspect
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +12,7 @@ from gradsharding.formats import quoted
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.formats.serialize import safetensors_layout, to_buffers
 from gradsharding.model_files.filesystem import explain_full_disk, replacing
-from gradsharding.model_files.mapped import POSITION, load, numpy_dtype
+from gradsharding.model_files.mapped import load, numpy_dtype
 
 Weights = dict[str, NDArray[Any]]
 
@@ -30,23 +28,6 @@ def in_order(weights: Weights, order: Sequence[str]) -> Weights:
     """Put the named weights first, in this order. Files are ordered by dtype and name."""
     known = {name: weights[name] for name in order if name in weights}
     return known | weights
-
-
-def may_mix_up(function: Callable[..., object], weights: Weights) -> bool:
-    """Check whether a function lists the weights, and a wrong order could go unnoticed.
-
-    This reads its source, because JAX would not accept a subclass of dict that records its use.
-    """
-    shapes = {array.shape for array in weights.values()}
-    if len(shapes) == len(weights) or all(map(POSITION.fullmatch, weights)):
-        return False
-    try:
-        source = inspect.getsource(function)
-        parameter = next(iter(inspect.signature(function).parameters), "")
-    except (OSError, TypeError, ValueError):
-        return False
-    listing = rf"\b(list|tuple|zip)\(.*\b{parameter}\.values\(\)"
-    return re.search(listing, source) is not None
 
 
 def value_samples(weights: Weights) -> Weights:

@@ -18,7 +18,7 @@ from gradsharding.joining.events import Problem
 from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, SiteScorer
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
-from gradsharding.joining.weights import may_mix_up, split_ties, value_samples
+from gradsharding.joining.weights import split_ties, value_samples
 from gradsharding.joining.workspace import Workspace
 
 
@@ -204,25 +204,40 @@ def test_generator_depends_on_the_seed_the_site_and_the_round(series):
     assert len(numbers | {draw("a", 0)}) == 6
 
 
-@pytest.mark.parametrize(
-    ("use", "position", "named"),
-    [
-        (lambda site: site.index, (None, None), ["site.index"]),
-        (lambda site: site.index, (None, 4), ["site.index"]),
-        (lambda site: site.count, (None, None), ["site.count"]),
-        (lambda site: site.index, (0, None), []),
-        (lambda site: (site.index, site.count), (0, 1), []),
-        (lambda site: (site.name, site.round, f"{site}"), (None, None), []),
-    ],
-)
-def test_position_that_nobody_set_warns_once_if_it_is_read(series, use, position, named):
+def using(use):
     def train(weights, site):
         use(site)
         return add_one(weights, site)
 
-    warnings = warnings_of(series, FunctionTrainer(train, "a", *position))
-    assert len(warnings) == len(named)
-    assert all(name in warning for name, warning in zip(named, warnings, strict=True))
+    return train
+
+
+@pytest.mark.parametrize(
+    ("use", "position"),
+    [
+        (lambda site: range(9)[site.index :: site.count], (None, None)),
+        (lambda site: range(9)[site.index :: site.count], (2, 4)),
+        (lambda site: site.index, (0, None)),
+        (lambda site: (site.name, site.round, f"{site}"), (None, None)),
+    ],
+)
+def test_honest_use_of_the_position_is_quiet(series, use, position):
+    assert warnings_of(series, FunctionTrainer(using(use), "a", *position)) == []
+    assert series.bucket.get(update_key(2)) is not None
+
+
+@pytest.mark.parametrize(
+    ("use", "position", "named"),
+    [
+        (lambda site: site.index, (None, None), "site.index"),
+        (lambda site: range(9)[site.index :: site.count], (None, 4), "site.index"),
+        (lambda site: site.count, (None, None), "site.count"),
+    ],
+)
+def test_position_that_nobody_set_is_refused_before_the_upload(series, use, position, named):
+    with pytest.raises(SetupError, match=named):
+        warnings_of(series, FunctionTrainer(using(use), "a", *position))
+    assert series.bucket.get(update_key(1)) is None
 
 
 def test_site_without_a_position_can_be_sent_to_a_data_loader(series):
@@ -232,32 +247,6 @@ def test_site_without_a_position_can_be_sent_to_a_data_loader(series):
 
     warnings_of(series, FunctionTrainer(train, "a"), rounds=1)
     assert series.bucket.get("1/model.safetensors") is not None
-
-
-def by_position(weights, _site):
-    return list(weights.values())
-
-
-def in_place(weights, _site):
-    for array in weights.values():
-        array += 1
-
-
-@pytest.mark.parametrize(
-    ("function", "shapes", "expected"),
-    [
-        (by_position, {"gamma": 2, "beta": 2}, True),
-        (by_position, {"gamma": 2, "beta": 3}, False),
-        (by_position, {"0": 2, "1": 2}, False),
-        (in_place, {"gamma": 2, "beta": 2}, False),
-        (print, {"gamma": 2, "beta": 2}, False),
-    ],
-)
-def test_unknown_order_matters_only_to_a_function_that_lists_the_weights(
-    function, shapes, expected
-):
-    weights = {name: np.zeros(size) for name, size in shapes.items()}
-    assert may_mix_up(function, weights) is expected
 
 
 @pytest.fixture
