@@ -32,7 +32,7 @@ from gradsharding.trials.events import (
     Started,
     Warned,
 )
-from gradsharding.trials.fingerprints.changes import adopt_functions, warn_of_outdated_results
+from gradsharding.trials.fingerprints.changes import adopt_functions, refuse_outdated_results
 from gradsharding.trials.fingerprints.of_job import job_fingerprints
 from gradsharding.trials.flower.server_scores import with_server_scores
 from gradsharding.trials.folder import TrialFolder
@@ -120,7 +120,7 @@ def _finish(
     functions = job_fingerprints(job, folder)
     if first.has_ended and _holds(folder.completed_series, content):
         if functions is not None:
-            warn_of_outdated_results(folder, functions, on_event)
+            refuse_outdated_results(folder, functions)
         return write_results(folder, client_for(store), series, first, on_event), False
     bucket, _ = runtime.buckets(series.round(series.first_round, None))
     restart_deadlines(bucket, series, first.report, time.time())
@@ -136,7 +136,8 @@ def _finish(
         free = shutil.disk_usage(folder.path).free
         if shortage := space_warning(series, sizes, _ended_rounds(first), free):
             on_event(Warned(shortage))
-    if job.series.exclude and job.test is not None:
+    # Workers check the sites' values instead, but a script keeps those in its own process.
+    if job.series.exclude and job.test is not None and not job.uses_workers:
         on_event(Warned(_TEST_LACKS_LOCAL_TENSORS))
     if job.series.exclude and job.uses_workers:
         write_initial_values(job, folder, series, client_for(store))

@@ -10,6 +10,7 @@ from support.trials import Desk
 
 from gradsharding.client import load
 from gradsharding.numpy import save_update
+from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.sdk.session.series_file import SETTLE_SECONDS
 from gradsharding.trials import TrialFailed, simulate
 
@@ -54,15 +55,15 @@ def test_open_round_is_trained_again(tmp_path, caplog, wrong_round, options):
     assert re.search(rf"training code .*\(wrong_round\).* round {wrong_round}", caplog.text)
 
 
-@pytest.mark.soak
 def test_finished_trial_keeps_its_results_until_it_is_overwritten(tmp_path, caplog):
     run(tmp_path / "trial")
     run(tmp_path / "trial")
     assert "changed" not in caplog.text
 
     for _ in range(2):
-        assert load(run(tmp_path / "trial", 3).model)["w"][0] == 2
-    assert caplog.text.count("earlier version") == 2
+        with pytest.raises(UsageError, match=r"wrong_round.*report\.json.*`overwrite`"):
+            run(tmp_path / "trial", 3)
+    assert load(tmp_path / "trial/model.safetensors")["w"][0] == 2
 
     caplog.clear()
     trial = run(tmp_path / "trial", 3, overwrite=True, method="FedMedian")

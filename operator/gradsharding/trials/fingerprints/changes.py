@@ -1,6 +1,6 @@
-"""Warn when a trial resumes with other functions, and keep two versions out of one round."""
+"""Notice when a trial resumes with other functions, and keep two versions out of one round."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from gradsharding.abbreviation import abbreviate
 from gradsharding.api.series import SeriesSpec
@@ -8,22 +8,31 @@ from gradsharding.documents.keys import ROUND_STORE_SUFFIX
 from gradsharding.joining.finished_update import forget_update
 from gradsharding.joining.local_folder import LocalFolder
 from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding.sdk.session.arguments import UsageError
 from gradsharding.store import Bucket
 from gradsharding.trials.events import OnEvent, Warned
-from gradsharding.trials.fingerprints.fingerprint import Fingerprint
-from gradsharding.trials.fingerprints.versions import TRAIN, Version, add_version, read_versions
+from gradsharding.trials.fingerprints.fingerprint import PYTHON, Fingerprint
+from gradsharding.trials.fingerprints.versions import (
+    COMMAND,
+    TRAIN,
+    Version,
+    add_version,
+    read_versions,
+)
 from gradsharding.trials.folder import TrialFolder
 
 _NAMED_PARTS = 4
 _START_AGAIN = "To start again, pass --overwrite or choose another --dir"
 
 
-def warn_of_outdated_results(
-    folder: TrialFolder, functions: Mapping[str, Fingerprint], on_event: OnEvent
-) -> None:
-    """Warn if a trial that has no round left ran with other functions. Raises UsageError."""
-    for _, change in _changes(folder, read_versions(folder), functions):
-        on_event(Warned(f"{change}. The results are those of the earlier version. {_START_AGAIN}"))
+def refuse_outdated_results(folder: TrialFolder, functions: Mapping[str, Fingerprint]) -> None:
+    """Raise UsageError if a trial that has no round left ran with other functions."""
+    for role, parts in _changes(read_versions(folder), functions).items():
+        if parts != [PYTHON]:  # which hides whether the code has changed
+            raise UsageError(
+                f"{_describe(folder, role, parts)}, and no round is left. The earlier version's "
+                f"results are in {folder.report_json} and beside it. {_START_AGAIN}."
+            )
 
 
 def adopt_functions(
@@ -36,37 +45,38 @@ def adopt_functions(
 ) -> None:
     """Record the functions with which the trial continues. No runner or site may be running."""
     versions = read_versions(folder)
-    changes = dict(_changes(folder, versions, functions))
-    if versions and not changes:
+    changes = _changes(versions, functions)
+    if versions and not changes and versions[-1].functions.keys() == functions.keys():
         return
+    changes.pop(COMMAND, None)  # A new argument may only choose a device, so it discards no work.
     current = report.latest
     is_collecting = _is_collecting(bucket, current)
     from_round = current.round if is_collecting else current.round + 1
-    for role, change in changes.items():
+    for role, parts in changes.items():
         if role == TRAIN:
             effects = _effects(folder, series, from_round, is_collecting)
             if is_collecting:
                 _discard_updates(folder, bucket, series, current.round)
         else:
             effects = "The models that it has scored keep their scores"
-        on_event(Warned(f"{change}. {effects}. {_START_AGAIN}"))
+        on_event(Warned(f"{_describe(folder, role, parts)}. {effects}. {_START_AGAIN}"))
     # Last, so that a run that is killed before this discards the updates again.
     add_version(folder, versions, Version(from_round, dict(functions)))
 
 
-def _changes(
-    folder: TrialFolder, versions: list[Version], functions: Mapping[str, Fingerprint]
-) -> Iterator[tuple[str, str]]:
-    """Yield the role of each changed function, and a description."""
-    if not versions:
-        return
-    recorded = versions[-1].functions
-    for role in dict.fromkeys([*recorded, *functions]):
-        parts = recorded.get(role, Fingerprint()).differences(functions.get(role, Fingerprint()))
-        if parts:
-            named = abbreviate(parts, _NAMED_PARTS)
-            subject = "training code" if role == TRAIN else f"{role} function"
-            yield role, f"the {subject} has changed since {folder.path} last ran ({named})"
+def _changes(versions: list[Version], functions: Mapping[str, Fingerprint]) -> dict[str, list[str]]:
+    """Return the changed parts of each changed function, by its role."""
+    recorded = versions[-1].functions if versions else {}
+    shared = [role for role in functions if role in recorded]
+    return {
+        role: parts for role in shared if (parts := recorded[role].differences(functions[role]))
+    }
+
+
+def _describe(folder: TrialFolder, role: str, parts: list[str]) -> str:
+    subject = {TRAIN: "training code", COMMAND: COMMAND}.get(role, f"{role} function")
+    named = abbreviate(parts, _NAMED_PARTS)
+    return f"the {subject} has changed since {folder.path} last ran ({named})"
 
 
 def _is_collecting(bucket: Bucket, current: RoundSummary) -> bool:

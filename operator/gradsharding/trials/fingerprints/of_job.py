@@ -10,7 +10,7 @@ from gradsharding.flower_apps.project import FlowerApp
 from gradsharding.joining.loading import load_function
 from gradsharding.trials.fingerprints.fingerprint import Fingerprint
 from gradsharding.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
-from gradsharding.trials.fingerprints.versions import TRAIN
+from gradsharding.trials.fingerprints.versions import COMMAND, TRAIN
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 from gradsharding.trials.sites.launch import shared_environment
@@ -23,15 +23,20 @@ _INTERRUPT_SECONDS = 0.1
 
 def job_fingerprints(job: Job, folder: TrialFolder) -> dict[str, Fingerprint] | None:
     """Return them by role, or None if a file cannot be imported, which the sites will report."""
-    if job.flower is not None and not job.is_secure:
-        return {TRAIN: _of_flower_app(job.flower)}
+    # A secure round starts again anyway, with new updates.
+    code_role = COMMAND if job.is_secure else TRAIN
+    if job.flower is not None:
+        return {code_role: _of_flower_app(job.flower)}
     given = {TRAIN: job.function, "test": job.test, "evaluate": job.evaluate}
     functions = {role: function for role, function in given.items() if function is not None}
     fingerprints = _of_functions(functions, job, folder)
     command = job.script or job.trainer
-    # A secure round starts again anyway, with new updates.
-    if fingerprints is not None and command is not None and not job.is_secure:
-        fingerprints[TRAIN] = _of_command(command)
+    if fingerprints is not None and command is not None:
+        fingerprints[code_role] = _of_command(command)
+        words = [*shlex.split(command), *shlex.split(job.evaluator or "")]
+        arguments = [word for word in words if not Path(word).name.startswith("python")]
+        digest = hashlib.sha256(repr(arguments).encode()).hexdigest()
+        fingerprints.setdefault(COMMAND, Fingerprint()).parts["its arguments"] = digest
     return fingerprints
 
 
@@ -48,7 +53,7 @@ def _of_flower_app(app: FlowerApp) -> Fingerprint:
 
 
 def _of_command(command: str) -> Fingerprint:
-    """Describe the first Python file that it names. Its arguments may hold a seed or a device."""
+    """Describe the first Python file that it names."""
     for word in shlex.split(command):
         if word.endswith(".py") and Path(word).is_file():
             return take_script_fingerprint(Path(word))

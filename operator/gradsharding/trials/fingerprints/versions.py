@@ -10,6 +10,8 @@ from gradsharding.trials.fingerprints.fingerprint import Fingerprint
 from gradsharding.trials.folder import TrialFolder
 
 TRAIN = "train"
+COMMAND = "command"
+"""The role of what only a finished trial must repeat."""
 
 
 @dataclass(frozen=True, slots=True)
