@@ -1,4 +1,4 @@
-"""A trial says what its seeding means for a Flower app that uses PyTorch and Opacus."""
+"""A trial keeps an app's own seed of PyTorch, and says what its seeding means for Opacus."""
 
 import os
 import shutil
@@ -11,14 +11,36 @@ from support.flower_example import APP, PATIENCE, app_variables, needs_framework
 pytestmark = [pytest.mark.framework, needs_frameworks, pytest.mark.timeout(PATIENCE)]
 
 
-@pytest.mark.parametrize(
-    ("at_import", "expected", "unexpected"),
-    [
-        ("import torch; torch.manual_seed(7)", "seeds torch when", "Opacus"),
-        ("import opacus, torch; torch.rand(1)", "Opacus", "app seeds"),
-    ],
-)
-def test_trial_warns_of_its_seed(tmp_path, at_import, expected, unexpected):
+RECORDS_DRAW = """
+import torch
+from flwr.clientapp import ClientApp
+
+torch.manual_seed(7)
+torch.rand(3)
+call = ClientApp.__call__
+
+
+def recording(*arguments, **options):
+    with open("draws", "a") as file:
+        print(torch.randperm(20).tolist(), file=file)
+    return call(*arguments, **options)
+
+
+ClientApp.__call__ = recording
+"""
+
+
+def test_every_call_starts_from_the_state_after_the_import(tmp_path):
+    assert "Opacus" not in simulate(tmp_path, RECORDS_DRAW)
+    first, *others = next(tmp_path.rglob("draws")).read_text().splitlines()
+    assert set(others) == {first}
+
+
+def test_trial_warns_of_seeded_noise(tmp_path):
+    assert simulate(tmp_path, "import opacus, torch; torch.rand(1)").count("Opacus") == 1
+
+
+def simulate(tmp_path, at_import):
     app = shutil.copytree(APP, tmp_path / "app")
     with (app / "flower_digits/client_app.py").open("a") as code:
         code.write(at_import)
@@ -31,5 +53,4 @@ def test_trial_warns_of_its_seed(tmp_path, at_import, expected, unexpected):
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count(expected) == 1
-    assert unexpected not in done.stderr
+    return done.stderr

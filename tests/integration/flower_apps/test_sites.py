@@ -51,10 +51,10 @@ def test_default_for_a_missing_id_warns(simulate):
     assert "{partition-id}" in output
 
 
-def test_split_that_depends_on_a_replaced_seed_warns(simulate, flowers_result, tmp_path):
+def test_split_that_follows_a_seed_from_the_import_is_flowers(simulate, flowers_result, tmp_path):
     output = simulate(APP, "--exclude", "head", "--run-config", "global-split=true")
-    assert result_in(tmp_path) != flowers_result
-    assert output.count("seeds numpy.random") == 1
+    assert result_in(tmp_path) == flowers_result
+    assert "warning" not in output
 
 
 def test_trial_says_that_privacy_noise_follows_from_its_seed(simulate, tmp_path):

@@ -61,12 +61,22 @@ def test_resumed_sample_scores_with_each_sites_own_tensors(tmp_path):
     assert len({row["train_drawn"] for row in trial.history[1:]}) == 3
 
 
-def test_central_score_of_untrained_tensors_is_explained(tmp_path, caplog):
-    trial = run(tmp_path, is_central=True, compression="Int8", sample=None, sites=2, rounds=2)
+def test_central_score_is_refused_once_a_site_has_changed_an_excluded_tensor(tmp_path):
+    options = {"sample": None, "sites": 1, "rounds": 1, "workers": 0}
+    for _ in range(2):  # Resuming must not get past it.
+        with pytest.raises(TrialFailed, match=r"'head'.*`test`.*`evaluate`.*`overwrite`"):
+            run(tmp_path, is_central=True, **options)
 
-    assert [row["test_head"] for row in trial.history] == [10, 10, 10]
-    (warning,) = caplog.messages
-    assert all(argument in warning for argument in ("`test`", "`exclude`", "`evaluate`"))
+    trial = run(tmp_path, overwrite=True, **options)
+
+    assert [row["test_head"] for row in trial.history] == [10, 11]
+
+
+def test_central_score_of_an_excluded_frozen_tensor_is_quiet(tmp_path, caplog):
+    trial = run(tmp_path, is_central=True, exclude=["beta"], sample=None, sites=2, rounds=2)
+
+    assert [row["test_head"] for row in trial.history] == [10, 11, 12]
+    assert caplog.messages == []
 
 
 @pytest.mark.soak

@@ -25,12 +25,6 @@ def global_names() -> dict[int, tuple[str, str]]:
     }
 
 
-def global_state(package: str) -> object:
-    """Return the state of the global generator of ``random``, ``numpy.random`` or ``torch``."""
-    module, name = next(place for place in _GLOBAL if place[0].startswith(package))
-    return _state(getattr(sys.modules[module], name))
-
-
 class CopiedGenerators:
     """Remembers their states. One that only split the data before the trial never changes."""
 

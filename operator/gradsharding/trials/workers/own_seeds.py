@@ -1,26 +1,26 @@
-"""Notice that a trial replaces a seed which a Flower app has set when it was imported.
+"""Keep the seeds that a Flower app sets when it is imported.
 
-Keeping that seed would make each site's numbers depend on the calls that its worker ran earlier.
+A SuperNode imports the app for each call, so each call starts from the state after the import. Apps
+rely on that to split their data in the same way at every site.
 """
 
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from gradsharding.trials.workers.generators import global_state
 from gradsharding.trials.workers.seeding import seed_generators, torch_seed
 
 
 class OwnSeeds:
-    """The global generators that the app has seeded in this worker, by their modules' names."""
+    """The global generators that the app has seeded in this worker."""
 
     def __init__(self) -> None:
-        self.warnings: set[str] = set()
-        self._seeded: list[str] | None = None
+        self._restorers: list[Callable[[], object]] | None = None
 
     @contextmanager
     def importing(self, worker_seed: int) -> Iterator[None]:
@@ -28,24 +28,25 @@ class OwnSeeds:
         called: set[str] = set()
         with _noting_seed(random, called), _noting_seed(np.random, called):
             yield
-        if self._seeded is None:
-            torch = sys.modules.get("torch")
-            if torch is not None and torch.initial_seed() != torch_seed(worker_seed):
-                called.add("torch")
-            self._seeded = sorted(called)
+        if self._restorers is not None:
+            return
+        self._restorers = []
+        if random.__name__ in called:
+            self._restorers.append(partial(random.setstate, random.getstate()))
+        if np.random.__name__ in called:
+            self._restorers.append(partial(np.random.set_state, np.random.get_state()))
+        torch = sys.modules.get("torch")
+        if torch is not None and torch.initial_seed() != torch_seed(worker_seed):
+            self._restorers.append(partial(torch.manual_seed, torch.initial_seed()))  # for GPUs
+            self._restorers.append(partial(torch.set_rng_state, torch.get_rng_state()))
 
     @contextmanager
     def calling(self, *identity: int | str) -> Iterator[None]:
-        """Seed all generators, and warn if the block uses one that the app had seeded."""
+        """Seed the generators for one call, except those that the app has seeded itself."""
         seed_generators(*identity)
-        states = {name: global_state(name) for name in self._seeded or ()}
+        for restore in self._restorers or ():
+            restore()
         yield
-        if used := [name for name in states if global_state(name) != states[name]]:
-            self.warnings.add(
-                f"the app seeds {' and '.join(used)} when it is imported, but a trial sets another "
-                "seed for each site and round. If the ClientApp splits its data with those numbers, "
-                "the sites' shares overlap: give the split its own generator with a fixed seed"
-            )
 
 
 @contextmanager
@@ -53,7 +54,8 @@ def _noting_seed(module: Any, called: set[str]) -> Iterator[None]:
     original = module.seed
 
     def seed(*arguments: object, **keywords: object) -> None:
-        called.add(module.__name__)
+        if any(value is not None for value in (*arguments, *keywords.values())):
+            called.add(module.__name__)
         original(*arguments, **keywords)
 
     module.seed = seed

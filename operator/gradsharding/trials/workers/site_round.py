@@ -17,6 +17,7 @@ from gradsharding.client.series.federation import Federation
 from gradsharding.documents.invitation import Invitation
 from gradsharding.errors import GradsShardingError, MemberRemoved, ModelWarning
 from gradsharding.flower_apps.project import FlowerApp
+from gradsharding.formats.header import listed
 from gradsharding.joining.calls import score_model, train_round
 from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
 from gradsharding.joining.errors import SetupError, TrainerFailed
@@ -37,10 +38,14 @@ from gradsharding.joining.functions import (
     Train,
 )
 from gradsharding.joining.loading import load_function
+from gradsharding.joining.local_folder import LocalFolder
 from gradsharding.joining.options import JoinOptions
 from gradsharding.joining.site_round import Outcome
 from gradsharding.joining.trainer import Scorer, Trainer
 from gradsharding.joining.workspace import STATE, Workspace
+from gradsharding.model_files.locating import locate
+from gradsharding.model_files.reading import stored_tensors
+from gradsharding.model_files.values import is_unchanged
 from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.generators import CopiedGenerators
 from gradsharding.trials.workers.own_seeds import OwnSeeds
@@ -152,7 +157,7 @@ def run_task(work: Work, task: Task) -> list[str]:
         raise TaskFailed(f"{error}\n{details}".rstrip()) from error.__cause__
     if "opacus" in sys.modules:
         problems.append(_SEEDED_NOISE)
-    return [*problems, *_own_seeds.warnings, *_imported_generators.new_warnings()]
+    return [*problems, *_imported_generators.new_warnings()]
 
 
 def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
@@ -174,6 +179,26 @@ def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
             site.unfinished.unlink(missing_ok=True)
             if outcome is Outcome.NOT_NEEDED:
                 _require_closed(federation, task.round)
+    if work.test is not None:
+        _require_initial_values(work, site)
+
+
+def _require_initial_values(work: Work, site: TrialSite) -> None:
+    """Raise TaskFailed if the site has changed a tensor of which ``test`` sees the first values."""
+    if work.initial_values is None or not work.initial_values.exists():
+        return
+    initial = stored_tensors(locate(work.initial_values).headers)
+    changed = [
+        name
+        for name, own in LocalFolder(site.folder).values().items()
+        if name in initial and not is_unchanged(own, initial[name], is_delta=False)
+    ]
+    if changed:
+        raise TaskFailed(
+            f"it has changed the excluded {listed(sorted(changed))}, but --test would score their "
+            "initial values. Score each site's own model with --evaluate instead, and start again "
+            "with --overwrite."
+        )
 
 
 def _require_closed(federation: Federation, number: int) -> None:
