@@ -17,31 +17,33 @@ from gradsharding.flower_apps.server import Leave
 from gradsharding.flower_apps.strategies import StrategyRun, asking_strategy
 
 _KINDS = (TRAIN, EVALUATE)
+_EARLIEST_TIME = 10**9
+"""The Unix time of a day in 2001."""
 
 
 class LiveConfigs:
-    """Warns of the first config that differs, except in the ``overridden`` names."""
+    """Reports the first config that differs, except in the ``overridden`` names and in times."""
 
     def __init__(
         self,
         run: StrategyRun,
         recorded: Instructions,
         overridden: Iterable[str],
-        warn: Callable[[str], None],
+        report: Callable[[str, str], None],
     ) -> None:
         self._run = run
         self._recorded = recorded
-        self._warn = warn
+        self._report = report
         self._ignored = set(overridden)
         self._calls = 0
-        self._compares = False
+        self._compared: set[str] = set()
         # A value that differs before there is any result, such as a random seed, is no reaction.
         run.rewind()
         with suppress(GradsShardingError, Leave):
             for kind in _KINDS:
                 for config in self._ask(kind, 1)[:1]:
                     self._ignored |= _different_names(config, recorded.config(kind, 1) or {})
-            self._compares = True
+            self._compared = set(_KINDS)
         run.rewind()
 
     def configure(self, kind: str, number: int, *, compares: bool = True) -> None:
@@ -51,12 +53,14 @@ class LiveConfigs:
             earlier_rounds, index = divmod(call, len(_KINDS))
             difference = self._difference(_KINDS[index], earlier_rounds + 1)
             self._calls += 1
-            if difference and call == last and compares and self._compares:
-                self._compares = False
-                self._warn(
+            if difference and call == last and compares and kind in self._compared:
+                self._compared.remove(kind)
+                self._report(
+                    kind,
                     f"the app's {kind} config for round {number} {difference}. The sites get the "
-                    "configs that were recorded before round 1, so the results may differ from "
-                    "Flower's. Use a schedule by round, or edit spec.trainerSettings"
+                    "configs that were recorded before round 1, so the results would differ from "
+                    "Flower's. Use a schedule by round, or set the values that differ in "
+                    "spec.trainerSettings of the trial's series.yaml",
                 )
 
     def _difference(self, kind: str, number: int) -> str | None:
@@ -70,7 +74,8 @@ class LiveConfigs:
         if recorded is None:
             return "now goes to some sites, instead of none" if sent else None
         for config in sent:
-            if names := _different_names(config, recorded) - self._ignored:
+            different = _different_names(config, recorded) - self._ignored
+            if names := {name for name in different if not _may_be_time(config.get(name))}:
                 return f"now has {_spell(config, names)} instead of {_spell(recorded, names)}"
         return None if sent else "now goes to no site"
 
@@ -84,6 +89,13 @@ class LiveConfigs:
 
 def _different_names(first: Config, second: Config) -> set[str]:
     return {name for name in first | second if first.get(name) != second.get(name)}
+
+
+def _may_be_time(value: object) -> bool:
+    """A time in whole seconds or as text may not have changed yet when round 1 is compared."""
+    if isinstance(value, str):
+        return any(map(str.isdigit, value))
+    return isinstance(value, int | float) and value > _EARLIEST_TIME
 
 
 def _spell(config: Config, names: set[str]) -> str:

@@ -12,6 +12,7 @@ from nvflare.app_common.np.constants import NPConstants
 from gradsharding.client import load
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
+from gradsharding.formats.header import listed
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 NUMPY = "numpy"
 PYTORCH = "pytorch"
+_SAMPLE_SIZE = 1024
 
 
 def read_params(offer: Offer, tensors: str | None) -> dict[str, Any]:
@@ -56,6 +58,26 @@ def trained_weights(params: object, offer: Offer, *, is_diff: bool) -> dict[str,
             array = array.astype(start.dtype, copy=False)
         weights[name] = array
     return weights
+
+
+def sample_of(array: NDArray[Any]) -> NDArray[np.float64]:
+    """Copy evenly spaced values."""
+    return np.array(array.reshape(-1)[:: array.size // _SAMPLE_SIZE + 1], np.float64)
+
+
+def check_unmoved(omitted: Mapping[str, NDArray[np.float64]], offer: Offer) -> None:
+    """Raise UpdateError if the series has changed tensors, given as samples, that a DIFF omitted.
+
+    NVFlare averages a tensor over its senders, but a round counts the others as a change of zero.
+    """
+    model = _global_model(offer) if omitted else {}
+    shared = sorted(omitted.keys() & model.keys())
+    if moved := [name for name in shared if not np.allclose(sample_of(model[name]), omitted[name])]:
+        raise UpdateError(
+            f"the series changes {listed(moved)}, which this site's DIFF omits and so dilutes. "
+            "Start a series that has them in --exclude, and keep their values in the script. To "
+            "count this site as a change of zero instead, send zeros for them"
+        )
 
 
 def _global_model(offer: Offer) -> dict[str, NDArray[Any]]:

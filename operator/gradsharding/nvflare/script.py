@@ -21,9 +21,15 @@ from gradsharding.client.in_process.participant import Participant
 from gradsharding.documents.site_failure import recording_errors
 from gradsharding.errors import SettingsError
 from gradsharding.flower_nvflare import whole_weight
-from gradsharding.formats.header import listed
 from gradsharding.numpy import save_update
-from gradsharding.nvflare.params import NUMPY, PYTORCH, read_params, trained_weights
+from gradsharding.nvflare.params import (
+    NUMPY,
+    PYTORCH,
+    check_unmoved,
+    read_params,
+    sample_of,
+    trained_weights,
+)
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -125,6 +131,8 @@ class SeriesAPI(InProcessClientAPI):
         self._offer: Offer | None = None
         """The current task. None between tasks, and after the last."""
         self._received: FLModel | None = None
+        self._omitted: dict[str, Any] = {}
+        """Samples of the aggregated tensors that the script's last DIFF omitted."""
         self._has_trained = False
         self._has_ended = False
         self._has_begun = False
@@ -140,6 +148,8 @@ class SeriesAPI(InProcessClientAPI):
         if self._offer is not None or self._has_ended:
             return self._offer
         offer = self._participant.fetch()
+        if not offer.reset_state:
+            check_unmoved(self._omitted, offer)
         if offer.is_final and not offer.wants_evaluation:
             self.shutdown()
             return None
@@ -216,12 +226,8 @@ class SeriesAPI(InProcessClientAPI):
         weight = 1 if steps is None else whole_weight(steps, MetaKey.NUM_STEPS_CURRENT_ROUND)
         is_diff = model.params_type == ParamsType.DIFF
         weights = trained_weights(model.params, offer, is_diff=is_diff)
-        if omitted := sorted(filter(offer.selection.takes, weights.keys() - model.params.keys())):
-            self._warn_once(
-                f"the DIFF omits {listed(omitted)}, which counts as a change of zero. If other "
-                "sites train such a tensor, it moves less than in NVFlare, which averages only "
-                "its senders: --exclude it from the series, and keep its values in the script"
-            )
+        omitted = filter(offer.selection.takes, weights.keys() - model.params.keys())
+        self._omitted = {name: sample_of(weights[name]) for name in omitted}
         save_update(weights, offer.update, num_examples=weight, content="Weights")
         metrics = None if offer.wants_evaluation else model.metrics
         self._participant.upload(weight, metrics)

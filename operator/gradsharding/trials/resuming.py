@@ -26,6 +26,7 @@ from gradsharding.trials.events import (
     Warned,
 )
 from gradsharding.trials.flower.resuming import adopt_stored
+from gradsharding.trials.flower.strategy_memory import check_memory
 from gradsharding.trials.folder import TrialFolder, TrialRecord
 from gradsharding.trials.job import (
     Job,
@@ -93,6 +94,7 @@ def resume_series(
             f"{folder.path} was started from another model than {given}. Give that model{hint}, "
             f"or {_START_ANOTHER}."
         ) from None
+    _check_strategy(job, folder, record)
     check_edit(job, folder, runtime, on_event)
     if _changes_rounds(job, record):
         rounds = job.series.rounds
@@ -115,6 +117,18 @@ def remove_rejected_updates(
         forget_update(folder.site(name).folder)
         keys = [info.key for info in bucket.list(prefix) if member_of(info.key, prefix) == name]
         bucket.delete(keys)
+
+
+def _check_strategy(job: Job, folder: TrialFolder, record: TrialRecord) -> None:
+    """Raise UsageError if a Flower strategy would go on without what it has remembered."""
+    is_extended = _changes_rounds(job, record) or _changes_patience(job, record)
+    completed = folder.completed_series
+    is_complete = completed.exists() and completed.read_bytes() == folder.series.read_bytes()
+    if job.strategy is None or (is_complete and not is_extended):
+        return
+    check_memory(job.strategy.strategy, folder.server_scores)
+    if job.strategy.runs_subclass:
+        check_memory(job.strategy.strategy, folder.strategy)
 
 
 def _check_repeated_options(

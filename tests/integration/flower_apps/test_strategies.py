@@ -70,19 +70,40 @@ def test_second_run_of_fedavgm_keeps_its_metrics_and_sees_no_edit(simulate, on_f
 
 
 @pytest.mark.parametrize("api", ["functions", "legacy"])
-def test_lowered_lr_and_failing_metric_function_only_warn(simulate, on_flower, tmp_path, api):
-    output = simulate(f"{api} lowers-lr bad-function")
-    assert "round 2 now has lr=0.25 instead of lr=1.0" in output
-    assert output.count(REACTS) == output.count("KeyError('accuracy')") == 1
+def test_timestamps_pass_and_failing_metric_function_only_warns(simulate, on_flower, tmp_path, api):
+    output = simulate(f"{api} timestamps bad-function")
+    assert REACTS not in output
+    assert output.count("KeyError('accuracy')") == 1
     result = result_in(tmp_path)
     assert result["evaluate"] == on_flower(api)["evaluate"]
     assert result["train"]["3"]["epsilon"] == pytest.approx((25 + 105 + 225) / 90)
 
 
-def test_config_that_exits_or_queries_after_a_result_only_warns(simulate, tmp_path):
-    output = simulate("subclass stops-early", "--method", "FedAvg")
-    assert "round 2 now raises SystemExit(0)" in output
+def test_lowered_lr_stops_the_trial_until_it_is_a_setting(simulate, tmp_path):
+    assert "round 2 now has lr=0.25 instead of lr=1.0" in simulate("lowers-lr", status=3)
+    file = tmp_path / "trial/series.yaml"
+    series = yaml.safe_load(file.read_text())
+    series["spec"]["trainerSettings"] = {"lr": 0.25}
+    file.write_text(yaml.safe_dump(series))
+    assert REACTS not in simulate("lowers-lr")
     assert result_in(tmp_path)["models"]["3"] == final_model(tmp_path)
+
+
+def test_config_that_exits_after_a_result_stops_the_trial(simulate):
+    output = simulate("subclass stops-early", "--method", "FedAvg", status=3)
+    assert "round 2 now raises SystemExit(0)" in output
+
+
+def test_subclass_that_has_lost_its_best_score_resumes_only_with_consent(simulate, tmp_path):
+    for _ in range(2):
+        simulate("subclass saves-best", "--rounds", "1")
+    output = simulate("subclass saves-best", "--rounds", "2", status=2)
+    assert (tmp_path / "best").read_text() == "1"
+    marker = "trial/sites/.strategy/remembered"
+    assert marker in output
+    (tmp_path / marker).unlink()
+    simulate("subclass saves-best", "--rounds", "2")
+    assert (tmp_path / "best").read_text() == "2"
 
 
 def test_change_of_one_bit_stops_the_trial_until_it_gets_a_method(simulate, on_flower, tmp_path):
@@ -102,7 +123,7 @@ def test_change_of_one_bit_stops_the_trial_until_it_gets_a_method(simulate, on_f
 def test_resumed_subclass_repeats_its_unfinished_round(simulate, on_flower, tmp_path):
     assert "no room for the checkpoint" in simulate("subclass full-disk", status=3)
     output = simulate("subclass")
-    assert "has lost" in output
+    assert "has lost" not in output
     assert REACTS not in output
     result = result_in(tmp_path)
     flowers = on_flower("subclass")

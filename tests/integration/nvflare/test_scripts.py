@@ -107,24 +107,31 @@ def test_killed_script_resumes_without_repeating_a_round(uses_opacus):
     np.testing.assert_array_equal(load("trial/model.safetensors")["w"], [111] * 4)
 
 
-def simulate_own_heads(options):
+def simulate_own_heads(options, status=0):
     """Return a round's warnings, its model, and the model of NVFlare's aggregation."""
     Path("train.py").write_text(OWN_HEAD)
     np.savez("initial.npz", body=np.zeros(2), head1=np.zeros(2), head2=np.zeros(2))
     shell(shlex.join(["python", "-c", ON_NVFLARE]))
     command = "gradsharding simulate initial.npz --sites 2 --rounds 1 --script 'python train.py'"
-    warnings = shell(f"{command} {options}")
+    warnings = shell(f"{command} {options}", status)
+    if status != 0:
+        return warnings, None, None
     with np.load("nvflare.npz") as theirs:
         return warnings, load("trial/model.safetensors"), dict(theirs)
 
 
-def test_heads_that_move_less_than_in_nvflare_are_named():
-    warnings, ours, theirs = simulate_own_heads("")
-    np.testing.assert_allclose(ours["body"], theirs["body"])
-    for name, share in (("head1", 0.1), ("head2", 0.9)):
-        np.testing.assert_allclose(ours[name], share * theirs[name])
-        assert name in warnings
-    assert "is_evaluate" not in warnings
+def test_heads_that_would_move_less_than_in_nvflare_are_refused():
+    errors, _, _ = simulate_own_heads("", status=3)
+    assert "DIFF omits" in errors
+    assert "'head1'" in errors or "'head2'" in errors
+
+
+def test_frozen_tensor_that_every_site_omits_is_quiet():
+    Path("train.py").write_text(OWN_HEAD.replace(', f"head{site}": np.ones(2)', ""))
+    np.savez("initial.npz", body=np.zeros(2), frozen=np.array([0.1, 0.7], np.float32))
+    command = "gradsharding simulate initial.npz --sites 2 --rounds 2 --script 'python train.py'"
+    assert "DIFF" not in shell(command)
+    assert load("trial/model.safetensors")["body"].tolist() == pytest.approx([3.8, 3.8])
 
 
 def test_script_with_excluded_heads_is_only_warned_that_it_trains_the_final_model():

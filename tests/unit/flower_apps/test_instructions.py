@@ -35,12 +35,20 @@ def test_resuming_rejects_an_edited_number_and_warns_of_other_changes():
     first = {"lr": 0.1, "path": "monday"}
     stored = instructions(first)
     assert list(compare_configs(stored, instructions(first, first))) == []
-    changed = instructions(first | {"path": "tuesday"}, first | {"lr": 0.05})
-    of_path, of_added_round = compare_configs(stored, changed)
+    tuesday = first | {"path": "tuesday"}
+    of_path, of_added_round = compare_configs(stored, instructions(tuesday, tuesday))
     assert "tuesday" in of_path
     assert "added rounds" in of_added_round
     with pytest.raises(UsageError, match=r"lr=0\.2"):
         list(compare_configs(stored, instructions(first | {"lr": 0.2})))
+
+
+def test_rounds_that_continue_a_schedule_need_a_setting():
+    stored = instructions({"lr": 0.1})
+    longer = instructions({"lr": 0.1}, {"lr": 0.05})
+    with pytest.raises(UsageError, match=r"round 2 is lr=0\.05"):
+        list(compare_configs(stored, longer))
+    assert list(compare_configs(stored, longer, {"lr": 0.05})) == []
 
 
 def test_trial_with_the_node_ids_of_an_earlier_release_resumes():

@@ -37,12 +37,6 @@ def adopt_stored(job: Job, series: SeriesSpec, store: Store, on_event: OnEvent) 
     stored = read_instructions(job.model)
     if warnings := list(compare_configs(stored, wanted, series.trainer_settings, job.sites)):
         on_event(Warned(warnings[0]))
-    if job.strategy is not None and job.strategy.runs_subclass:
-        message = (
-            f"the strategy {type(job.strategy.strategy).__name__} has lost what it remembered of "
-            "earlier rounds, such as its best score, so it may overwrite its checkpoints and logs"
-        )
-        on_event(Warned(message))
 
 
 def compare_configs(
@@ -51,7 +45,7 @@ def compare_configs(
     settings: Mapping[str, Any] | None = None,
     sites: Sequence[str] = (),
 ) -> Iterator[str]:
-    """Yield a warning for each config that differs. Raises UsageError for an edited number.
+    """Yield a warning for each config that differs. Raises UsageError for another number.
 
     ``settings`` override both configs, so an app that draws a new seed at every start can resume.
     """
@@ -70,7 +64,8 @@ def compare_configs(
             )
             # Earlier releases gave the ServerApp other IDs than the sites have.
             has_old_ids = _names_nodes(new, sites) and not _names_nodes(kept, sites)
-            if not (is_added or has_old_ids) and _without_text(kept) != _without_text(new):
+            is_harmless = has_old_ids or (is_added and kind == EVALUATE)
+            if not is_harmless and _without_text(kept) != _without_text(new):
                 raise UsageError(f"{message}.")
             yield message
 

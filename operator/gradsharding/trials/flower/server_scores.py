@@ -23,6 +23,7 @@ from gradsharding.model_files.mapped import load
 from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.store import Bucket
 from gradsharding.trials.errors import TrialFailed
+from gradsharding.trials.flower.strategy_memory import noting_memory
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 
@@ -33,7 +34,7 @@ def with_server_scores(
     """Return a ``serve`` that first scores the pointer's model, if the job has a function for it."""
     if job.strategy is None or not job.strategy.evaluates:
         return serve
-    evaluate = job.strategy.evaluate
+    run = job.strategy
     folder.server_scores.mkdir(parents=True, exist_ok=True)
 
     def score(model: Model) -> None:
@@ -45,7 +46,8 @@ def with_server_scores(
         download(store, model.key, copy, pointed=model)
         weights = app_weights(job, copy)
         try:
-            metrics = evaluate(number, weights)
+            with noting_memory(run.strategy, folder.server_scores):
+                metrics = run.evaluate(number, weights)
         except (Exception, SystemExit) as error:
             details = traceback.format_exc().rstrip()
             raise TrialFailed(f"evaluate_fn failed for round {number}:\n{details}") from error

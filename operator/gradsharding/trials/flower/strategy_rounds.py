@@ -34,6 +34,7 @@ from gradsharding.sdk.series_loop import ServeSites
 from gradsharding.store import Bucket
 from gradsharding.trials.errors import TrialFailed
 from gradsharding.trials.flower.server_scores import app_weights, write_metrics
+from gradsharding.trials.flower.strategy_memory import noting_memory
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import Job
 
@@ -64,7 +65,9 @@ class StrategyRounds:
         self._configs = None
         if self._run.evaluates or self._run.aggregates_metrics:
             settings = series.trainer_settings or ()
-            self._configs = LiveConfigs(self._run, read_instructions(job.model), settings, warn)
+            self._configs = LiveConfigs(
+                self._run, read_instructions(job.model), settings, self._report_config
+            )
         self._aggregator = Aggregator(self._run, warn)
         self._lock = threading.Lock()  # The thread of a cancelled attempt keeps running.
         self._model: Model | None = None
@@ -168,6 +171,11 @@ class StrategyRounds:
         if self._configs is not None:
             self._configs.configure(kind, number, compares=compares)
 
+    def _report_config(self, kind: str, message: str) -> None:
+        if kind == TRAIN:
+            raise TrialFailed(f"{message}.")
+        self._warn(message)  # It changes no model.
+
     @contextmanager
     def _calling_subclass(self, number: int) -> Iterator[None]:
         subject = f"in round {number}, the strategy {type(self._run.strategy).__name__}"
@@ -176,7 +184,8 @@ class StrategyRounds:
             f"{self._job.series.method}."
         )
         try:
-            yield
+            with noting_memory(self._run.strategy, self._folder):
+                yield
         except ModelChanged as change:
             raise TrialFailed(
                 f"{subject} returned {change}. A subclass must pass the replies to its base class "

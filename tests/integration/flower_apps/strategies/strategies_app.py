@@ -8,6 +8,7 @@ import json
 import os
 import pickle
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
@@ -79,6 +80,9 @@ class Saving(BASE):
         if "full-disk" in TRAITS and server_round == 2:
             raise OSError("no room for the checkpoint")
         seen["checkpoints"][server_round] = self.latest.tolist()
+        if "saves-best" in TRAITS and float(self.latest.sum()) < getattr(self, "best", np.inf):
+            self.best = float(self.latest.sum())
+            Path("best").write_text(str(server_round))
         return super().aggregate_evaluate(server_round, *results)
 
 
@@ -130,6 +134,9 @@ def score(number, arrays, config):
     seen["models"][number] = np.concatenate(arrays).tolist()
     if "lowers-lr" in TRAITS and number == 1:
         config["lr"] /= 4
+    if "timestamps" in TRAITS:
+        config["sent"] = int(time.time()) + number
+        config["folder"] = f"runs/12-00-0{number}"
 
 
 def run_messages(grid, rounds, config):
