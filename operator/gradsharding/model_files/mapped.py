@@ -10,6 +10,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import IN_MEMORY
+from gradsharding.formats.metadata.order import ORDER, in_marked_order
 from gradsharding.model_files.file_errors import retry_if_stale
 
 if TYPE_CHECKING:
@@ -35,7 +36,8 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
         path: A ``.safetensors`` or ``.npy`` file, an index, or a folder with one of these.
 
     Returns:
-        The arrays by name. Those of a saved list are in the list's order.
+        The arrays by name. Those of a saved list are in the list's order, and those of a series'
+        model in the order of its initial one.
 
     Raises:
         UpdateError: The file is invalid or a patch, or uses bfloat16 and ml_dtypes is not
@@ -63,6 +65,8 @@ def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
             values = decoded.get(tensor.name, data[tensor.start : tensor.end])
             values.flags.writeable = False
             arrays[tensor.name] = values.view(numpy_dtype(tensor.dtype)).reshape(tensor.shape)
+    if ORDER in model.metadata:
+        return {name: arrays[name] for name in in_marked_order(arrays, model.metadata)}
     if all(POSITION.fullmatch(name) for name in arrays):
         # Files are ordered by dtype and by name as text, which puts 10 before 2.
         return {name: arrays[name] for name in sorted(arrays, key=_indexes)}

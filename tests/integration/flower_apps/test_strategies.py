@@ -95,14 +95,15 @@ def test_config_that_exits_after_a_result_stops_the_trial(simulate):
 
 
 def test_subclass_that_has_lost_its_best_score_resumes_only_with_consent(simulate, tmp_path):
+    command = ("subclass saves-best", "--setting", "lr=0.5", "--rounds")
     for _ in range(2):
-        simulate("subclass saves-best", "--rounds", "1")
-    output = simulate("subclass saves-best", "--rounds", "2", status=2)
+        simulate(*command, "1")
+    output = simulate(*command, "2", status=2)
     assert (tmp_path / "best").read_text() == "1"
     marker = "trial/sites/.strategy/remembered"
     assert marker in output
     (tmp_path / marker).unlink()
-    simulate("subclass saves-best", "--rounds", "2")
+    simulate(*command, "2")
     assert (tmp_path / "best").read_text() == "2"
 
 
@@ -149,7 +150,7 @@ def test_trial_that_stops_early_leaves_no_replies(simulate, tmp_path):
 
 
 def test_subclass_follows_a_sampled_and_compressed_series_back(simulate, tmp_path):
-    options = ("--sample", "2", "--compression", "Int8", "--exclude", "1")
+    options = ("--sample", "2", "--compression", "Int8", "--exclude", "1", "--setting", "lr=0.5")
     simulate("subclass", *options, "--rounds", "2")
     first = result_in(tmp_path)["checkpoints"]["1"]
     file = tmp_path / "trial/series.yaml"

@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
-from support.stepped_series import SteppedSeries, initial_tensors, update_key
+from support.stepped_series import SteppedSeries, initial_tensors, model_key, update_key
 
+from gradsharding.client import load
 from gradsharding.errors import StoreUnreachable
+from gradsharding.formats.metadata.order import order_mark
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.calls import score_model, train_round
 from gradsharding.joining.errors import SetupError, TrainerFailed
@@ -95,6 +97,27 @@ def test_local_tensors_outlast_the_call(tmp_path):
             train_once(series, train, keeps_local=True)
             series.close(others=0)
     assert seen == [1, 2, 3]
+
+
+@pytest.mark.parametrize("compression", [None, "Int8"])
+def test_weights_have_the_initial_order_in_every_round(tmp_path, compression):
+    names = [f"encoder.layers.{index}.attention.query.weight" for index in range(1500)]
+    orders = []
+
+    def train(weights, _site):
+        orders.append(list(weights))
+        return {name: array + 1 for name, array in weights.items()}, 1
+
+    with MemoryStore() as store:
+        series = SteppedSeries(store.bucket("federation"), tmp_path, compression=compression)
+        initial = {name: np.zeros(1, np.float32) for name in names}
+        series.bucket.put(model_key(0), safetensors.numpy.save(initial, order_mark(names)))
+        series.publish()
+        for _ in range(2):
+            train_once(series, train)
+            series.close(others=0)
+        series.download(series.client())
+    assert [*orders, list(load(series.model))] == [names] * 3
 
 
 def test_outage_is_raised_and_the_next_call_does_not_train_again(series):

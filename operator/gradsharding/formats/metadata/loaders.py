@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gradsharding.formats.json_text import json_fields
+from gradsharding.formats.metadata.order import ORDER
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
@@ -40,7 +41,9 @@ def loader_entries(metadata: Mapping[str, str], names: Container[str]) -> dict[s
         return key not in names and value in names and not value.isdecimal()  # unlike an epoch
 
     return {
-        key: value for key, value in metadata.items() if key in LOADER_KEYS or is_tie(key, value)
+        key: value
+        for key, value in metadata.items()
+        if key in LOADER_KEYS or key == ORDER or is_tie(key, value)
     }
 
 

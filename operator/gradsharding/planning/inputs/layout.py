@@ -27,6 +27,7 @@ from gradsharding.formats.metadata.loaders import (
     torchao_keys,
 )
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
+from gradsharding.formats.metadata.order import ORDER
 from gradsharding.formats.model_config import diffusers_meaning, encoded
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.formats.selection import TensorPatterns
@@ -339,6 +340,7 @@ def merge_metadata(
     agreed.sort(key=lambda key: (-votes[key].total(), key not in LOADER_KEYS, key))
     elected = {key: _most_common(key, votes[key], inherited.get(key)) for key in agreed}
     needed = {*loader_entries(elected, names), *torchao_keys(elected), *PYTORCH, OVERSIZED_CONFIG}
+    needed.discard(ORDER)  # or one site could reorder the weights that the others get
     if keeps_description:
         needed.update(key for key in elected if key == "config" or key.startswith("modelspec."))
     min_votes = max(2, len(headers) // 2 + 1)

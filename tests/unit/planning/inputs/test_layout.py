@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader
 from gradsharding.formats.differences import difference
+from gradsharding.formats.metadata.order import ORDER
 from gradsharding.planning.inputs.layout import (
     DROPPED,
     METADATA_BYTES,
@@ -217,3 +218,9 @@ def test_repeated_values_and_marks_are_limited_too():
     repeated = {f"{i}": "x" * 512 for i in range(10_000)} | {"tensor_names": "[]"}
     marks = {f"{DROPPED}{i}{'k' * 500}": "v" * 500 for i in range(1000)}
     assert len(canonical_json(merged(*[repeated | marks] * 2))) < 18 * METADATA_BYTES
+
+
+def test_one_site_can_neither_add_nor_change_the_order_of_tensors():
+    headers = [header(metadata=metadata) for metadata in ({ORDER: "own"}, {}, {})]
+    assert merge_metadata(headers, {}) == {}
+    assert merge_metadata(headers, {ORDER: "initial"}) == {ORDER: "initial"}
