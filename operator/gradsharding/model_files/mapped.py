@@ -10,7 +10,6 @@ from typing import IO, TYPE_CHECKING, Any
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import IN_MEMORY
-from gradsharding.formats.metadata.order import ORDER, in_marked_order
 from gradsharding.model_files.file_errors import retry_if_stale
 
 if TYPE_CHECKING:
@@ -49,6 +48,8 @@ def load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
 def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     import numpy as np
 
+    from gradsharding.formats.metadata.loaders import ORDER
+    from gradsharding.formats.metadata.order import in_marked_order
     from gradsharding.model_files.locating import locate
     from gradsharding.model_files.reading import decoded_tensors
 

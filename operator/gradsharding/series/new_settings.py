@@ -11,7 +11,7 @@ from gradsharding.api.aggregation import MAX_PATTERNS
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
-from gradsharding.formats import TensorEntry
+from gradsharding.formats import TensorEntry, quoted
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.buffers import exact_patterns
 from gradsharding.formats.tensor_roles import statistics
@@ -21,7 +21,7 @@ from gradsharding.rounds.collection.expected_model import ExpectedModel
 from gradsharding.series.prefix_owner import PrefixOwners
 from gradsharding.store import Bucket
 from gradsharding_reducer.methods import METHODS
-from gradsharding_reducer.task import has_state
+from gradsharding_reducer.task import FLOATS, has_state
 
 _REQUIRED = {
     "MultiKrum": ("keep", "keeps only one update", "the number of sites that you trust"),
@@ -33,6 +33,8 @@ _REQUIRED = {
 
 _FEWEST_TRIMMED = 5
 """The number of updates from which FedTrimmedAvg's default of 0.2 trims one at each end."""
+
+_EXACT_FOR_INTEGERS = ("ModularSum", "Krum")
 
 _IMMUTABLE = "In a cluster, delete the series first, because the field is immutable"
 
@@ -98,6 +100,18 @@ def check_buffers(series: SeriesSpec, tensors: Sequence[TensorEntry]) -> None:
             f"spec.template.aggregation.buffers replaces the default names, so the statistics "
             f"{listed(sorted(omitted))} {harm}: set it to {json.dumps(patterns)}. {_IMMUTABLE}"
         )
+
+
+def check_integers(series: SeriesSpec, tensors: Sequence[TensorEntry]) -> None:
+    """Raise ResourceError if the rounds would compute nothing but rounded means."""
+    method = series.round(series.first_round, None).aggregation.method
+    if method in _EXACT_FOR_INTEGERS or any(tensor.dtype in FLOATS for tensor in tensors):
+        return
+    raise ResourceError(
+        f"the model has only integer tensors, such as {quoted(tensors[0].name)}, so {method} would "
+        "round each mean, and counts would not add up. Store them as F64 (float64), in the model "
+        "and in the updates"
+    )
 
 
 def _moves_parameters(spec: RoundSpec) -> bool:

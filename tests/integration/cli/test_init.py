@@ -530,3 +530,16 @@ def test_init_says_what_the_series_will_store(init, options, total):
     status, out, err = init("first.safetensors", *options)
     assert status == 0, err
     assert total in out + err
+
+
+def test_repeated_init_accepts_a_model_with_or_without_its_order(init, bucket, prefix):
+    np.savez("unsorted.npz", weight=np.ones(2), bias=np.zeros(2))
+    np.savez("sorted.npz", bias=np.zeros(2), weight=np.ones(2))
+    assert [init("unsorted.npz")[0] for _ in range(2)] == [0, 0]
+    key = read_series().initial_model
+    assert b"tensor_order" in bucket.get(key)
+
+    bucket.delete([key])
+    assert init("sorted.npz")[0] == 0  # which stores what earlier releases made of either
+    assert init("unsorted.npz")[0] == 0
+    assert b"tensor_order" not in bucket.get(key)

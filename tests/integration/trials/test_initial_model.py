@@ -1,12 +1,14 @@
-"""Every model of a series loads in the order in which the user gave the initial one."""
+"""A trial keeps the order of its initial model, and refuses one whose means would be rounded."""
 
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
 from gradsharding.client import load
-from gradsharding.formats.metadata.order import ORDER
+from gradsharding.errors import ResourceError
+from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.model_files.locating import locate
+from gradsharding.numpy import save_update
 from gradsharding.trials import simulate
 
 pytestmark = pytest.mark.server
@@ -42,3 +44,29 @@ def test_sorted_model_is_stored_without_an_order(tmp_path):
     save_file(INITIAL, tmp_path / "initial.safetensors")
     trial = run(tmp_path / "initial.safetensors", tmp_path / "trial", rounds=1)
     assert ORDER not in locate(trial.model).metadata
+
+
+def test_arrays_keep_their_order_when_the_trial_resumes(tmp_path):
+    run(INITIAL, tmp_path, rounds=1)
+    trial = run(INITIAL, tmp_path)
+    assert first_values(trial.model) == [("weight", 0), ("scale", 2), ("bias", 4)]
+
+
+def test_trial_that_stored_no_order_still_passes_it(tmp_path):
+    save_update(INITIAL, tmp_path / "sorted.safetensors", num_examples=None)
+    run(tmp_path / "sorted.safetensors", tmp_path / "trial", rounds=1)  # as earlier releases did
+    trial = run(INITIAL, tmp_path / "trial")
+    assert first_values(trial.model) == [("bias", 0 + 2), ("scale", 1 + 1), ("weight", 2 + 0)]
+
+
+def count(weights, site):
+    counts = [[5, 0, 1], [5, 0, 1], [4, 1, 0]][site.index]
+    return {"counts": np.array(counts, weights["counts"].dtype)}, 1
+
+
+def test_mean_of_only_integers_is_refused_and_works_in_f64(tmp_path):
+    job = {"train": count, "sites": 3, "rounds": 1, "workers": 0, "directory": tmp_path}
+    with pytest.raises(ResourceError, match=r"'counts'.*F64"):
+        simulate({"counts": np.zeros(3, np.int64)}, **job)
+    trial = simulate({"counts": np.zeros(3)}, **job)
+    assert 3 * load(trial.model)["counts"] == pytest.approx([14, 1, 2])

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from gradsharding.formats.json_text import json_fields
-from gradsharding.formats.metadata.order import ORDER
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
@@ -15,6 +14,9 @@ DIFFUSERS_ADAPTER = "lora_adapter_metadata"
 
 TORCHAO_NAMES = "tensor_names"
 """Metadata key with which torchao lists the tensors. Each has an entry that describes its type."""
+
+ORDER = "tensor_order"
+"""Metadata key of our mark of order. Rounds would not pass it on if it had the reserved prefix."""
 
 _KOHYA_ARGUMENTS = "ss_network_args"
 _COMPARED_ARGUMENTS = ("algo", "rs_lora", "conv_alpha", "block_alphas", "conv_block_alphas")

@@ -10,11 +10,10 @@ import hashlib
 from base64 import b64encode
 from typing import TYPE_CHECKING
 
+from gradsharding.formats.metadata.loaders import ORDER
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-
-ORDER = "tensor_order"
-"""The metadata key. It lacks the reserved prefix, because rounds do not pass such keys on."""
 
 _MAX_TENSORS = 6000
 _DIGEST_LENGTH = 8

@@ -22,12 +22,12 @@ from gradsharding.formats.header import AdditionalFile, byte_length
 from gradsharding.formats.metadata.loaders import (
     DIFFUSERS_ADAPTER,
     LOADER_KEYS,
+    ORDER,
     TORCHAO_NAMES,
     loader_entries,
     torchao_keys,
 )
 from gradsharding.formats.metadata.num_examples import NUM_EXAMPLES
-from gradsharding.formats.metadata.order import ORDER
 from gradsharding.formats.model_config import diffusers_meaning, encoded
 from gradsharding.formats.safetensors import PYTORCH
 from gradsharding.formats.selection import TensorPatterns

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry, UpdateHeader
 from gradsharding.formats.differences import difference
-from gradsharding.formats.metadata.order import ORDER
+from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.planning.inputs.layout import (
     DROPPED,
     METADATA_BYTES,
