@@ -158,8 +158,13 @@ class UrlSet:
         Raises:
             ResourceError: The document is invalid or of an unsupported version.
         """
+        if len(body) > _MAX_BYTES:
+            raise ResourceError(
+                f"{where} exceeds the {_MAX_BYTES >> 20} MiB of a URL file: check its name, or "
+                "request a file for fewer rounds"
+            )
         try:
-            document = json.loads(body) if len(body) <= _MAX_BYTES else None
+            document = json.loads(body)
         except json.JSONDecodeError as error:
             raise ResourceError(
                 f"{where} is not a URL file ({syntax_problem(error)}): "

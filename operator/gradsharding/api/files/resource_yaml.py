@@ -189,6 +189,7 @@ def _bounded_events(text: str) -> Iterator[yaml.Event]:
     sizes: dict[str | None, int] = {}
     unclosed: list[tuple[str | None, int]] = []
     """The anchor of each enclosing collection, and the size before it."""
+    event: Any
     for event in yaml.parse(text, _Scanner):
         if isinstance(event, yaml.ScalarEvent):
             sizes[event.anchor] = len(event.value) + 1

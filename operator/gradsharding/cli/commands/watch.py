@@ -196,6 +196,6 @@ class _Outputs:
 
         before = self._exported.pop(export, None)  # after a failure, it needs all scalars again
         if snapshot != before:
-            scalars = new_scalars(snapshot.report, before and before.report)
+            scalars = new_scalars(snapshot.report, None if before is None else before.report)
             export.write(scalars, snapshot.report.state if snapshot.has_ended else "Unfinished")
         self._exported[export] = snapshot

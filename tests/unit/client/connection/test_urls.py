@@ -114,3 +114,8 @@ def test_part_layout_covers_requested_size(size):
     assert PART_BYTES <= part_bytes <= 5 << 30
     assert count <= MAX_PARTS
     assert size > 128 << 30 or count <= 256
+
+
+def test_file_above_the_limit_is_rejected_with_it():
+    with pytest.raises(ResourceError, match="f exceeds the 256 MiB"):
+        UrlSet.from_json(bytes((256 << 20) + 1), "f")
