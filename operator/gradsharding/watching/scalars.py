@@ -108,7 +108,8 @@ def scalars_of(report: SeriesReport) -> Iterator[Scalar]:
         if model.frozen_at is None:
             continue
         for name, metric in model.metrics.items():
-            values = {"mean": metric.mean, "worst": metric.sites[metric.worst]}
+            extreme = "furthest" if metric.mode is None else "worst"
+            values = {"mean": metric.mean, extreme: metric.sites[metric.worst]}
             values |= {f"sites/{site}": value for site, value in metric.sites.items()}
             for suffix, value in values.items():
                 tag = intern(f"evaluation/{_tag_part(name)}/{suffix}")

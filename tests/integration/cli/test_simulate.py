@@ -465,7 +465,7 @@ def run_saved_commands(desk, seaweedfs, prefix):
         ("--sites 2 --function train.py:train --num-examples 1", "--num-examples"),
         ("--sites 3 --function train.py:train --secure", "--secure cannot"),
         ("--sites 2 --script python --test train.py:score", "--test"),
-        ("--sites 2 --exec python --evaluate python --test train.py:score", "--test"),
+        ("--sites 2 --rounds 0", "--evaluate"),
         ("--sites 3 --exec python --sample 2 --secure", "--sample"),
         ("--sites 2 --exec train.py", "train.py"),
         ("--sites 2 --exec 'A=1 python'", "gradsharding simulate itself"),

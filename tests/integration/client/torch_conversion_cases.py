@@ -19,6 +19,7 @@ import torch
 from gradsharding.client import Store, upload
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.torch import save_update
+from gradsharding.torch._checkpoint import write_state_dict
 
 STORE = Store(
     sys.argv[2], "conversion", os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
@@ -91,6 +92,19 @@ def case_second_name_of_a_shared_layer_is_reported(folder):
     assert "load_aggregate" in warning.message
     (folder / "config.json").write_text("{}")  # from which transformers restores the tie
     assert not send(saved(state, folder / "pytorch_model.bin"))[1]
+
+
+def case_state_dict_regains_its_tied_names_and_dtypes(folder):
+    state = torch.nn.Sequential(MODEL[0], MODEL[0]).state_dict()
+    state |= {
+        "narrow": torch.ones(2).bfloat16(),
+        "count": torch.tensor(3),
+        "none": torch.ones(0, 2),
+    }
+    (folder / "stored.safetensors").write_bytes(send(saved(state, folder / "tied.pt"))[0])
+    write_state_dict(folder / "stored.safetensors", folder / "restored.pt")
+    restored = torch.load(folder / "restored.pt", weights_only=True)
+    torch.testing.assert_close(restored, dict(state), rtol=0, atol=0)
 
 
 def case_bare_tensor(folder):

@@ -130,6 +130,15 @@ def test_evaluation_finds_the_best_model_and_the_worst_site(tmp_path):
     assert tables in output
 
 
+def test_final_test_compares_models_at_real_sites(tmp_path):
+    page = "docs/guides/final-test.md"
+    output = run_page(page, tmp_path)
+    (table,) = re.findall(r"```text\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    assert table in output
+    assert "warning" not in output
+    assert "16 (n=20)" in (tmp_path / "tested/models.html").read_text()
+
+
 def test_secure_series_gives_the_weighted_mean_of_masked_updates(tmp_path):
     page = "docs/guides/secure-aggregation.md"
     output = run_page(page, tmp_path)

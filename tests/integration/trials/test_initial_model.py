@@ -70,3 +70,11 @@ def test_mean_of_only_integers_is_refused_and_works_in_f64(tmp_path):
         simulate({"counts": np.zeros(3, np.int64)}, **job)
     trial = simulate({"counts": np.zeros(3)}, **job)
     assert 3 * load(trial.model)["counts"] == pytest.approx([14, 1, 2])
+
+
+def test_trial_that_stored_no_ties_resumes_with_a_model_that_has_them(tmp_path):
+    save_update({"w": np.zeros(2)}, tmp_path / "old.safetensors", num_examples=None)
+    marks = dict(locate(tmp_path / "old.safetensors").metadata)
+    save_file({"w": np.zeros(2)}, tmp_path / "tied.safetensors", marks | {"alias": "w"})
+    run(tmp_path / "old.safetensors", tmp_path / "trial", rounds=1)
+    assert len(run(tmp_path / "tied.safetensors", tmp_path / "trial").history) == 2

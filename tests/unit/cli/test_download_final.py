@@ -75,7 +75,7 @@ def test_conflicting_option_is_rejected(download, options):
 
 @pytest.mark.parametrize(
     ("name", "warns"),
-    [("best.pt", True), ("best.npz", True), ("best.safetensors", False), ("best", False)],
+    [("best.ckpt", True), ("best.npz", True), ("best.safetensors", False), ("best", False)],
 )
 def test_name_of_another_format_is_reported(series, download, name, warns):
     series.finish()
@@ -83,3 +83,11 @@ def test_name_of_another_format_is_reported(series, download, name, warns):
     status, _, error = download()
     assert (status, "load_aggregate" in error) == (0, warns)
     assert series.model.read_bytes() == series.bucket.get(model_key(2))
+
+
+def test_state_dict_is_refused_without_pytorch_before_the_download(series, download):
+    series.finish()
+    series.model = series.folder / "best.pt"
+    status, _, error = download()
+    assert (status, "PyTorch" in error) == (2, True)
+    assert not list(series.folder.glob("*best.pt*"))

@@ -208,8 +208,8 @@ def _tie_warnings(source: Path, checkpoint: Mapping[str, Any]) -> list[ModelWarn
         return []
     message = (
         f"tensors with several names are stored only under the first, without {listed(names)}. "
-        "load_state_dict reports those as missing: load the result with "
-        "gradsharding.torch.load_aggregate, which restores them"
+        "load_state_dict reports those as missing: download the result as a .pt file, or load it "
+        "with gradsharding.torch.load_aggregate. Both restore them"
     )
     return [ModelWarning(WarningCode.TENSORS_LEFT_OUT, message)]
 

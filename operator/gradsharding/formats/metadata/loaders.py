@@ -37,15 +37,20 @@ LOADER_KEYS = frozenset(
 
 def loader_entries(metadata: Mapping[str, str], names: Container[str]) -> dict[str, str]:
     """Select what a loader needs from the metadata of a model with these tensor names."""
-
-    def is_tie(key: str, value: str) -> bool:
-        """safetensors' ``save_model`` maps each name that it omits to the one that it keeps."""
-        return key not in names and value in names and not value.isdecimal()  # unlike an epoch
-
+    tied = ties(metadata, names)
     return {
         key: value
         for key, value in metadata.items()
-        if key in LOADER_KEYS or key == ORDER or is_tie(key, value)
+        if key in LOADER_KEYS or key == ORDER or key in tied
+    }
+
+
+def ties(metadata: Mapping[str, str], names: Container[str]) -> dict[str, str]:
+    """Map each omitted name of a tied tensor to the stored one, as safetensors' ``save_model`` does."""
+    return {
+        key: value
+        for key, value in metadata.items()
+        if key not in names and value in names and not value.isdecimal()  # unlike an epoch
     }
 
 

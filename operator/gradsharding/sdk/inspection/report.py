@@ -12,6 +12,7 @@ from gradsharding.abbreviation import abbreviate
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import MANIFEST_SUFFIX
+from gradsharding.documents.local_tensors import describe_local_tensors
 from gradsharding.documents.manifest import Manifest
 from gradsharding.documents.shapes import DocumentError
 from gradsharding.documents.sit_out import NOTICE_BYTES
@@ -188,6 +189,7 @@ class SeriesReport:
         pause: Why the open round does not start, or None unless `spec.suspend` holds it.
         trial: The folder of a trial, as it was given to the command. None for any other series.
         sample: The `count` in `spec.sampling`, or None if every member trains in every round.
+        local_tensors: Which tensors of `model` stay at the sites, or None if all are aggregated.
         evaluators: The `members` that score the models and never train.
         outliers: The members whose values in `sites` stand out, the furthest first.
     """
@@ -213,6 +215,7 @@ class SeriesReport:
     sample: int | None = None
     evaluators: tuple[str, ...] = ()
     outliers: tuple[Outlier, ...] = ()
+    local_tensors: str | None = None
 
     @property
     def trainers(self) -> tuple[str, ...]:
@@ -356,6 +359,7 @@ class SeriesReader:
         self._model = series.initial_model
         """The model that the next round starts from, or None if that is unknown."""
         aggregation = any_round(series).aggregation
+        self._local_tensors: str | None = None
         self._method: str | None = aggregation.method
         self._parameters: dict[str, Any] = dict(aggregation.parameters)
         if aggregation.custom is not None:
@@ -484,6 +488,7 @@ class SeriesReader:
             members=self._members,
             evaluations=self._evaluations.summaries,
             ancestry=ancestry,
+            local_tensors=self._local_tensors,
             method=self._method,
             parameters=self._parameters,
             early_finish=None if stop is None else stop.describe(),
@@ -698,6 +703,7 @@ class SeriesReader:
         if state == "Succeeded" and manifest is not None:
             if not summary.discarded:
                 self._newest = number
+                self._local_tensors = describe_local_tensors(manifest)
                 self._method = manifest.method
                 self._parameters = manifest.parameters
                 self._ranker.add(number, manifest)
