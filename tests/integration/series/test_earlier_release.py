@@ -53,7 +53,7 @@ def published(**changes):
     [
         ({}, 1),
         ({"compression": "Int8"}, 2),
-        ({"lateUpdates": {"maxStaleness": 1}}, 3),
+        ({"lateUpdates": {"maxStaleness": 1}, "members": [{"name": name} for name in "abc"]}, 3),
         ({"secureAggregation": {"id": "3f2a"}, "members": keyed(3)}, 4),
         ({"secureAggregation": {"id": "3f2a", "modelDigest": "0a" * 32}, "members": keyed(3)}, 5),
         ({"compression": "Int1"}, 6),
