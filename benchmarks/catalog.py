@@ -122,6 +122,11 @@ SUITES = {
         "Which CPU time per byte and per quantized value should `plan` assume?",
         "6 minutes; needs MinIO; 2 GB of disk",
     ),
+    "verdicts": Suite(
+        "suites.verdicts.main",
+        "How often does `report` name the site with bad labels, and how often a healthy one?",
+        "A minute; needs no idle cores",
+    ),
     "paper_model": Suite(
         "reporting.paper_model",
         "Does the cost model match the paper's measurements on AWS?",

@@ -1,4 +1,4 @@
-"""Who stands out from a round's median, and since when."""
+"""Who stands out from a round's median or from their own past, and since when."""
 
 import pytest
 from support.outliers import find_outliers
@@ -18,25 +18,62 @@ def series(*changes, **options):
     return [summary(n, HEALTHY | change, **options) for n, change in enumerate(changes, 1)]
 
 
+def worse(member, first, last, name="loss", is_current=True):
+    return Outlier(member, name, first, last, is_current, has_worsened=True)
+
+
+def hospitals(*later):
+    """Three sites whose losses converge for six rounds, and then have these values."""
+    losses = [(x, x * 1.1, x * 0.9) for x in (0.95, 0.6, 0.4, 0.3, 0.23, 0.19)]
+    rows = enumerate([*losses, *later], 1)
+    return [summary(number, dict(zip("abc", row, strict=True))) for number, row in rows]
+
+
+@pytest.mark.parametrize("bad", [1.09, 0.57])
+@pytest.mark.parametrize("rounds_after", [0, 1, 2, 3])
+def test_site_that_spoils_the_model_keeps_its_date_when_the_others_follow(bad, rounds_after):
+    later = [(bad, 0.19, 0.16), (bad, bad * 1.3, bad), (bad * 1.4, bad, bad), (bad, bad, bad)]
+    first, *others = find_outliers(hospitals(*later[: rounds_after + 1]))
+    assert first == worse("a", 7, 7 + rounds_after)
+    assert not any(other.has_worsened for other in others)
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        pytest.param([(0.5, 0.2, 0.16), (0.17, 0.18, 0.15)], id="a spike that has passed"),
+        pytest.param([(0.6, 0.2, 0.2), (0.17, 0.2, 0.2), (0.6, 0.2, 0.2)], id="oscillation"),
+        pytest.param([(0.9, 0.95, 0.85)], id="all sites at once"),
+        pytest.param([(0.01, 0.01, 0.01), (0.04, 0.01, 0.01)], id="near zero"),
+    ],
+)
+def test_no_site_has_worsened(later):
+    assert not any(found.has_worsened for found in find_outliers(hospitals(*later)))
+
+
+def test_site_with_the_lowest_loss_can_worsen():
+    rounds = series({"a": 0.2}, {"a": 0.2}, {"a": 0.7})
+    assert find_outliers(rounds) == (worse("a", 3, 3),)
+
+
+def test_falling_score_is_a_setback():
+    rounds = series({}, {"c": 0.5}, name="dice", mode="Max")
+    assert find_outliers(rounds) == (worse("c", 2, 2, "dice"),)
+
+
 def test_diverged_site_does_not_hide_another():
     rounds = series({}, {"e": 2}, {"e": 2, "a": 1e308})
-    assert find_outliers(rounds) == (
-        Outlier("a", "loss", 3, 3, is_current=True),
-        Outlier("e", "loss", 2, 3, is_current=True),
-    )
+    assert find_outliers(rounds) == (worse("e", 2, 3), worse("a", 3, 3))
 
 
 def test_divergence_of_a_site_with_different_data_has_its_own_date():
     rounds = series({"a": 1.3}, {"a": 1.3}, {"a": 50}, {"a": 1e9})
-    assert find_outliers(rounds) == (Outlier("a", "loss", 3, 4, is_current=True),)
+    assert find_outliers(rounds) == (worse("a", 3, 4),)
 
 
 def test_ruined_model_does_not_erase_who_stood_out_before():
     rounds = series({}, {"e": 2}, {"e": 2, "a": 1e9}, dict.fromkeys(HEALTHY, 1e8))
-    assert find_outliers(rounds) == (
-        Outlier("a", "loss", 3, 3, is_current=False),
-        Outlier("e", "loss", 2, 3, is_current=False),
-    )
+    assert find_outliers(rounds) == (worse("e", 2, 4), worse("a", 3, 4))
 
 
 def test_model_that_recovered_from_a_divergence_hides_nobody():

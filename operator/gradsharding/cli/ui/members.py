@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 Column = dict[str, str]
 """The cells of one column, by member."""
 
-MARKED = "The mark ! means far from the median site. Different data can cause that, as can a fault."
+MARKED = (
+    "The mark ! means far from the median site, or much worse than the site was before. "
+    "Different data can cause that, as can a fault."
+)
 _MEASURED = {NORM: "norm", SECONDS: "seconds"}
 _MAX_OUTLIERS = 5
 _MAX_PERIODS = 3
@@ -84,18 +87,21 @@ def training_columns(report: SeriesReport, members: Iterable[str]) -> dict[str, 
         for member, summary in latest.items():
             if name in summary.sites and member in summary.sites[name].sites:
                 mark = " !" if (member, name) in marked else ""
-                cells[member] = f"{summary.sites[name].sites[member]:.5g}{mark}"
+                cells[member] = evaluations.format_score(summary.sites[name].sites[member]) + mark
     return columns
 
 
 def _describe(outliers: Iterable[Outlier]) -> dict[str, str]:
-    """Say for each member when it stood out, such as ``since round 5 (accuracy, loss)``."""
+    """Say for each member when it stood out, such as ``worse since round 5 (accuracy, loss)``."""
     periods: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for outlier in outliers:
         period = f"in {format_rounds(range(outlier.first_round, outlier.last_round + 1))}"
         if outlier.is_current:
             period = f"since round {outlier.first_round}"
-        periods[outlier.member][period].append(_MEASURED.get(outlier.metric, outlier.metric))
+        verdict = "worse" if outlier.has_worsened else "differs"
+        periods[outlier.member][f"{verdict} {period}"].append(
+            _MEASURED.get(outlier.metric, outlier.metric)
+        )
     return {
         member: abbreviate([f"{when} ({', '.join(own[when])})" for when in own], _MAX_PERIODS)
         for member, own in periods.items()
@@ -138,8 +144,7 @@ def _named_members(report: SeriesReport) -> Iterator[tuple[RoundSummary, str, st
 
 
 def _outlier_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
-    for name, periods in _describe(report.outliers).items():
-        yield name, f"differs {periods}"
+    yield from _describe(report.outliers).items()
 
 
 def _warning_notes(report: SeriesReport) -> Iterator[tuple[str, str]]:
