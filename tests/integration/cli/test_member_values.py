@@ -54,7 +54,8 @@ def test_report_and_watch_name_the_site_and_the_round(start, report, command, tm
     document = report(series, "--json")
     assert document["rounds"][1]["sites"]["loss"]["sites"] == LOSSES
     assert document["outliers"] == [
-        {"member": "north", "metric": "loss", "first_round": 2, "last_round": 3, "is_current": True}
+        {"member": "north", "metric": "loss", "first_round": 2, "last_round": 3}
+        | {"is_current": True, "has_worsened": True}
     ]
     page = tmp_path / "report.html"
     rows = [line for line in report(series, "--html", str(page)).splitlines() if line]
@@ -64,7 +65,9 @@ def test_report_and_watch_name_the_site_and_the_round(start, report, command, tm
     assert len(others) == 2
     assert "svg" in Page(page.read_text()).tags
     assert 'lagging"><title>north</title>' in page.read_text()
-    assert "north since round 2" in command("watch", series.file)[1]
+    assert "north worse since round 2" in page.read_text()
+    assert page.read_text().count('aria-label="loss by round') == 1
+    assert "north worse since round 2" in command("watch", series.file)[1]
 
 
 def test_manifest_has_no_value_of_a_member(start, bucket):

@@ -65,6 +65,7 @@ def test_pause_is_explained(bucket, command, tmp_path, spec):
     report = json.loads(command("report", watched.file, "--json")[1])
     assert (report["state"], report["early_finish"]) == ("Unfinished", None)
     assert "round 2" in report["pause"]
+    assert report["rounds"][-1]["clients"] == {}  # nobody is absent from a round that never started
 
 
 def test_running_round_and_finished_series_are_not_paused(bucket, command, tmp_path):

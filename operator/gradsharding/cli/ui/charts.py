@@ -62,17 +62,19 @@ class Chart:
 
     @property
     def line(self) -> str:
-        """The SVG path through the points, interrupted at rounds without a value."""
-        rounds = {point.round for point in self.points}
+        """The SVG path through the marks, interrupted at rounds without a value."""
         return "".join(
-            f"{'L' if point.round - 1 in rounds else 'M'}{point.x} {point.y}"
-            for point in self.points
+            "M" + "L".join(f"{point.x} {point.y}" for point in run) for run in self._runs()
         )
 
     @property
-    def joined(self) -> str:
-        """The SVG path through the points without gaps, for sites that score only some models."""
-        return "M" + "L".join(f"{point.x} {point.y}" for point in self.marks())
+    def dots(self) -> str:
+        """The SVG path of the marks between two gaps, which ``line`` cannot show."""
+        return "".join(f"M{run[0].x} {run[0].y}h0" for run in self._runs() if len(run) == 1)
+
+    def _runs(self) -> list[list[Point]]:
+        missed = {point: point.round - index for index, point in enumerate(self.points)}
+        return [list(run) for _, run in groupby(self.marks(), key=missed.get)]
 
     def bands(self, runs: Sequence[tuple[int, int]]) -> list[tuple[float, float]]:
         """Return the left edge and the width of each inclusive range of rounds that is in view."""

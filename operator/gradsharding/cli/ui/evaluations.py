@@ -32,7 +32,7 @@ LAGGING = (
 
 def format_score(value: float) -> str:
     """Format a score with as many digits as anyone reads."""
-    return f"{value:.4g}"
+    return f"{value:.0f}" if 1e3 <= abs(value) < 1e7 else f"{value:.4g}"
 
 
 def metric_order(name: str) -> tuple[bool, tuple[str, str]]:

@@ -191,7 +191,8 @@ class SeriesReport:
         sample: The `count` in `spec.sampling`, or None if every member trains in every round.
         local_tensors: Which tensors of `model` stay at the sites, or None if all are aggregated.
         evaluators: The `members` that score the models and never train.
-        outliers: The members whose values in `sites` stand out, the furthest first.
+        outliers: The members whose values in `sites` stand out. Those that have worsened and not
+            recovered come first, by date. The others follow, the furthest first.
     """
 
     name: str
@@ -473,6 +474,9 @@ class SeriesReader:
             model = series.initial_model
             state = "Finished" if self._evaluations.summaries else "Unfinished"
         pause = self._pause(current) if state == "Unfinished" else None
+        rounds = [self._with_waiting_late_updates(summary) for summary in self._rounds.values()]
+        if pause is not None and rounds and rounds[-1].state == "Open":
+            rounds[-1] = _without_absences(rounds[-1])
         self._current = current
         return SeriesReport(
             name=series.name,
@@ -480,7 +484,7 @@ class SeriesReader:
             bucket=self._output.name,
             first_round=series.first_round,
             last_round=series.last_round,
-            rounds=tuple(map(self._with_waiting_late_updates, self._rounds.values())),
+            rounds=tuple(rounds),
             model=model,
             best_metric=None if series.best is None else series.best.metric,
             best=best,
@@ -834,6 +838,12 @@ class SeriesReader:
         absent = [name for name in summary.members if clients[name] == ABSENT]
         notices = find_notices(absent, prefix, listing)
         return replace(summary, clients=clients, status_notices=notices)
+
+
+def _without_absences(summary: RoundSummary) -> RoundSummary:
+    """A round that has not started has asked nobody for an update."""
+    clients = {name: outcome for name, outcome in summary.clients.items() if outcome != ABSENT}
+    return replace(summary, members=(), clients=clients)
 
 
 def _elapsed(start: float | None, end: float | None) -> float | None:

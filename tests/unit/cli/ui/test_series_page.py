@@ -101,3 +101,10 @@ def test_page_is_named_after_its_trial():
     page = series_page(replace(report([succeeded(1)]), trial="sweep/<b>"))
     assert "<h1>sweep/&lt;b&gt;</h1>" in page
     assert "<b>" not in page
+
+
+def test_line_stops_at_missing_values_and_a_lone_value_is_a_dot():
+    chart = charts.chart("m", range(1, 8), dict.fromkeys([1, 2, 4, 6, 7], 1.0), str)
+    lone = chart.points[2]
+    assert [run.count("L") for run in chart.line.split("M")[1:]] == [1, 0, 1]
+    assert chart.dots == f"M{lone.x} {lone.y}h0"
