@@ -14,6 +14,7 @@ STAGES = {
     ".access/": "access document",
     POINTER: "pointer",
     ".manifest.json": "manifest",
+    ".view": "manifest",
     "/updates/": "own update",
     "/model.safetensors": "model",  # or its patch
 }

@@ -15,6 +15,7 @@ from gradsharding.formats.metadata.metrics import METRICS
 from gradsharding.members.keeper import (
     AccessKeeper,
 )
+from gradsharding.rounds.views import ANYONE, view_key
 from gradsharding.series.access import MemberServices
 from gradsharding.series.pointer.desired import Announcement
 from gradsharding.series.session import SeriesSession
@@ -80,7 +81,10 @@ class World:
 
     def reads(self, invitation):
         urls = self.read(invitation).urls
-        assert all(self.key(one.url) == one.key for one in urls.reads)
+        for read in urls.reads:
+            model = read.key.removesuffix(".manifest.json")
+            views = {view_key(model, name) for name in (ANYONE, invitation.member)}
+            assert self.key(read.url) in ({read.key} if model == read.key else views)
         return {one.key for one in urls.reads}
 
     def assert_uploads_are_those_of(self, *invitations):

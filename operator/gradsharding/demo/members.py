@@ -17,7 +17,7 @@ from gradsharding.client.connection.store import Store
 from gradsharding.demo import training
 from gradsharding.demo.averaging import MEMORY_MIB
 from gradsharding.documents.urls import UrlSet
-from gradsharding.members.issuing import Issuer
+from gradsharding.members.issuing import Issuer, register_clients
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.sdk.urls import series_scope
 
@@ -78,7 +78,9 @@ def issue(store: EmbeddedStore, bucket: str, series: SeriesSpec) -> list[UrlSet]
     signing = Store(store.endpoint, bucket, store.access_key, store.secret_key, region=store.region)
     issuer = Issuer(signing, _LIFETIME)
     request = series_scope(series, Runtime()).request
-    return [issuer.issue(f"client-{number}", request) for number in range(CLIENTS)]
+    clients = [f"client-{number}" for number in range(CLIENTS)]
+    register_clients(store.bucket(bucket), request, clients)
+    return [issuer.issue(client, request) for client in clients]
 
 
 @contextmanager

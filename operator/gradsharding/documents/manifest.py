@@ -265,6 +265,11 @@ class Manifest:
         ]
 
     @property
+    def update_count(self) -> int:
+        """The number of updates that the round found. A site's view lists only its own."""
+        return int(self.document.get("updates", len(self.participants) + len(self.left_out)))
+
+    @property
     def members(self) -> list[str]:
         """The names of the members when collection ended. Empty if anyone's update counted."""
         return list(self.document.get("members", ()))
@@ -543,6 +548,7 @@ _FIELDS = {
     "metrics": record(others=record({"mean": number, "count": count}, {"weight": count})),
     "warnings": list_of(record({"code": text, "message": text})),
     "warned": WARNED,
+    "updates": count,
     "plan": nullable(_PLAN),
     "attempts": list_of(_ATTEMPT),
     "attempt_kernels": _strings,

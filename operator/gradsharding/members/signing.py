@@ -65,7 +65,9 @@ class Signer:
     ) -> UrlSet:
         """Sign a grant. ``uploads`` has the ID of each round's multipart upload, if any."""
         urls = {
-            location: self.sign("GET", location)
+            location: self.sign(
+                "GET", ObjectLocation(location.bucket, grant.views.get(location.key, location.key))
+            )
             for location in (pointer, *grant.reads, *grant.phases)
         }
         writes = [

@@ -76,6 +76,8 @@ class StoredPlan:
     """With late updates, the prefixes that the round read, oldest first. Otherwise empty."""
     secure: SecurePlan | None = None
     """The parameters that unmask the participants' sum, if their updates are masked."""
+    salt: str = ""
+    """With noise, random text. Sites see the digest, which could confirm a guess of an ETag."""
 
     @property
     def companions(self) -> tuple[StateVector | PatchOutput, ...]:
@@ -177,6 +179,8 @@ class StoredPlan:
             fields["prefixes"] = list(self.prefixes)
         if self.secure:
             fields["secure"] = self.secure.to_json()
+        if self.salt:
+            fields["salt"] = self.salt
         return fields
 
     @classmethod
@@ -237,6 +241,7 @@ class StoredPlan:
                 absent=tuple(document.get("absent", ())),
                 prefixes=tuple(document.get("prefixes", ())),
                 secure=SecurePlan.from_json(document["secure"]) if "secure" in document else None,
+                salt=document.get("salt", ""),
             )
             if plan.digest != hashlib.sha256(body).hexdigest():
                 raise ContractError("the stored plan has fields that this build does not support")

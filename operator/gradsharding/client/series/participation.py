@@ -171,7 +171,7 @@ class RoundCounts:
             self.unknown += self._is_counting
 
     def _count_contributors(self, manifest: Manifest) -> None:
-        self._contributors = len(manifest.participants) + len(manifest.left_out)
+        self._contributors = manifest.update_count
 
     @property
     def _is_counting(self) -> bool:

@@ -459,7 +459,7 @@ class Requests(NamedTuple):
     puts: int
 
 
-ROUND = Requests(7, 12)
+ROUND = Requests(8, 12)
 """Operator requests per round."""
 
 MEASURING = Requests(5, 4)

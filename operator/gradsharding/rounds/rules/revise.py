@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from gradsharding.errors import ObjectGone, RoundFailed, StoreRefused
 from gradsharding.planning.inputs.dtypes import dtypes_of, elect
@@ -195,6 +197,8 @@ def put_plan(context: Context, plan: Plan) -> Step:
     A crash in between leaves orphaned uploads, which are aborted however the round ends.
     """
     plan = plan.with_uploads({key: context.output.create_upload(key) for key in plan.uploads})
+    if plan.noise_multiplier is not None:
+        plan = replace(plan, salt=secrets.token_hex(16))
     context.round_store.put_plan(plan)
     return Step(RoundPhase.REDUCING)
 

@@ -1,14 +1,17 @@
 """Read what the store holds of a round, which decides the rule that a reconciliation applies."""
 
 from dataclasses import dataclass
+from functools import partial
 
 from gradsharding.documents.manifest import Manifest
 from gradsharding.rounds.rules.committed import output_and_own_manifest, own_manifest
 from gradsharding.rounds.rules.context import Context
 from gradsharding.rounds.state.outcome import Decision, Verdict
 from gradsharding.rounds.state.output import ExpectedOutput, Output
+from gradsharding.rounds.state.overlap import read_both
 from gradsharding.rounds.state.round_store import Listing
 from gradsharding.rounds.state.step import Calls
+from gradsharding.rounds.views import readers_of
 from gradsharding_reducer.task import ContractError
 
 
@@ -21,12 +24,14 @@ class StoredRound:
         decided: The Failed outcome of any revision, or else the outcome of the highest one.
         output: The object under the output key. It is not read for a round that has failed.
         committed: This round's manifest, if the output that it commits exists.
+        readers: The sites with URL files, if they were read along with an expected output.
     """
 
     listing: Listing
     decided: Decision | None
     output: Output | None
     committed: Manifest | None
+    readers: list[str] | None = None
 
 
 def read_stored(context: Context, calls: Calls, expected: ExpectedOutput | None) -> StoredRound:
@@ -48,7 +53,12 @@ def read_stored(context: Context, calls: Calls, expected: ExpectedOutput | None)
     # These reads must not overlap the listing: if a rival's cleanup has emptied that, only a later
     # read is sure to find the output. They are repeated after this process has stored a plan or an
     # outcome, since that write also succeeds after a rival's cleanup.
-    output, committed = round_store.while_preparing(
-        listing, lambda: output_and_own_manifest(context, expected)
+    read_result = partial(
+        round_store.while_preparing, listing, partial(output_and_own_manifest, context, expected)
     )
-    return StoredRound(listing, decided, output, committed)
+    if expected is None:
+        return StoredRound(listing, decided, *read_result())
+    result, readers = read_both(
+        read_result, lambda: readers_of(context.output, context.keys.output)
+    )
+    return StoredRound(listing, decided, *result, readers)

@@ -112,7 +112,7 @@ MEAN = f"""
     list, stat put,
     list, stat, put_new,
     stat, complete_upload,
-    stat get, put,
+    stat get get, put,
     list list_uploads, delete, delete"""
 KRUM = f"""
     get list, stat, list, {HEADERS}, put_new,
@@ -122,7 +122,7 @@ KRUM = f"""
     list, stat put,
     list, stat, put_new,
     stat, complete_upload,
-    stat get, put,
+    stat get get, put,
     list list_uploads, delete, delete"""
 MOMENTUM = f"""
     get list, stat, stat, read, list, read, {HEADERS}, {SAMPLES},
@@ -131,7 +131,7 @@ MOMENTUM = f"""
     list, stat, put_new,
     stat, stat, stat, list_parts list_parts, complete_upload,
     stat, stat, read, stat, read, complete_upload,
-    stat get, stat, put,
+    stat get get, stat, put,
     list list_uploads list_uploads, delete, delete"""
 """The waves of each round, with one line per reconciliation."""
 
@@ -194,7 +194,7 @@ def test_waiting_round_plans_in_eight_waves_and_commits_in_seven(bucket, platfor
     round_ = waiting_round(bucket)
     upload(bucket, "1.safetensors", tensors(1))
     planning = "stat, list list, stat read_first, read, create_upload, put_new, list, stat put"
-    committing = "list, stat, put_new, stat, complete_upload, stat get, put"
+    committing = "list, stat, put_new, stat, complete_upload, stat get get, put"
     bucket.store.before = waves = Waves(f"{planning}, {committing}")
     assert round_.collection.peek()
     assert run(round_, platform, pauses=AT_ONCE).reason == "Succeeded"

@@ -1,0 +1,229 @@
+"""What a site's URLs reveal of a round: the model, its own outcome and totals."""
+
+import hashlib
+import json
+from functools import partial
+
+import pytest
+import safetensors.numpy
+from simulation.determinism import observed_maps
+from support.access_world import World, series
+from support.inline_platform import InlinePlatform
+from support.memory_store import MemoryStore
+from support.role_models import BASE, NOISE, aggregate, changes, model
+from support.round_kit import OUTPUT, PREFIX, Clock, make_round, run, tensors, upload
+from support.stepped_series import initial_tensors, model_key, update_key
+
+from gradsharding import parallel
+from gradsharding.api.pointer import Pointer
+from gradsharding.documents.manifest import Manifest
+from gradsharding.errors import StoreUnreachable
+from gradsharding.members.grants import RECENT_ROUNDS
+from gradsharding.rounds.state.output import read_output
+from gradsharding.rounds.views import add_readers, readers_of, view_key
+
+NAMES = ("north", "south", "outcome", "absent")
+SPEC = series(NAMES, rounds=20)
+UPDATE = safetensors.numpy.save(initial_tensors(99), {"num_examples": "31337"})
+
+
+@pytest.fixture
+def world():
+    with MemoryStore() as store:
+        yield World(store)
+
+
+def close_round(world, session):
+    """Aggregate north and south, reject a third, and open the next round."""
+    number = session.progress.current
+    world.bucket.put(update_key(number, "south"), UPDATE)
+    world.bucket.put(update_key(number, "outcome"), b"not a model")
+    world.commit(session)
+    world.open(session)
+
+
+def opened(world, spec=SPEC):
+    session = world.session(spec)
+    world.open(session)
+    return session
+
+
+def readable(world, invitation):
+    reads = world.read(invitation).urls.reads
+    return {read.key: world.bucket.get(world.key(read.url)) for read in reads}
+
+
+def view_of(world, invitation, number=1):
+    return Manifest.from_json(readable(world, invitation)[f"{model_key(number)}.manifest.json"])
+
+
+@pytest.mark.parametrize("is_invited_later", [False, True])
+def test_member_reads_nothing_of_the_other_updates(world, is_invited_later):
+    session = opened(world)
+    if is_invited_later:
+        close_round(world, session)
+    invitations = {name: world.invite(name, SPEC) for name in NAMES}
+    if not is_invited_later:
+        close_round(world, session)
+
+    whole = Manifest.from_json(world.bucket.get(f"{model_key(1)}.manifest.json"))
+    south = hashlib.md5(world.bucket.get(update_key(1, "south"))).hexdigest()
+    assert south in [update.etag for update in whole.participants]
+    for name, invitation in invitations.items():
+        seen = b"".join(readable(world, invitation).values())
+        assert (south.encode() in seen) == (name == "south")
+        assert (b"south" in seen) == (name == "south")
+        assert b"31337" not in seen
+        view = view_of(world, invitation)
+        assert (view.parts, view.output, view.config) == (whole.parts, whole.output, whole.config)
+        assert view.update_count == 3
+        own = update_key(1, name)
+        for listed in ("participants", "left_out"):
+            rows = [row for row in getattr(view, listed) if row.etag]
+            assert rows == [row for row in getattr(whole, listed) if row.key == own]
+
+
+def test_no_views_without_invitations_or_url_files(world):
+    close_round(world, opened(world))
+    assert not [info for info in world.bucket.list("") if info.key.endswith(".view")]
+
+
+def test_restarted_runner_writes_only_missing_views(world):
+    session = opened(world)
+    invitation = world.invite("north", SPEC)
+    close_round(world, session)
+    close_round(world, session)
+    world.bucket.delete([view_key(model_key(1), "north")])
+    requests = world.record()
+    world.keeper(NAMES).renew(Pointer.from_json(world.bucket.get("latest.json"), "test"))
+    assert [key for op, key in requests if op == "put"] == [view_key(model_key(1), "north")]
+    assert view_of(world, invitation).participants[0].key == update_key(1, "north")
+
+
+def test_pointer_waits_for_the_views(world):
+    def fail(operation, key):
+        if key.endswith("north.view"):
+            raise StoreUnreachable("connection reset")
+
+    session = opened(world)
+    invitation = world.invite("north", SPEC)
+    world.store.before = fail
+    with pytest.raises(StoreUnreachable):
+        close_round(world, session)
+    assert json.loads(world.bucket.get("latest.json"))["round"] == 1
+    world.record()
+    world.open(session)
+    assert view_of(world, invitation).participants[0].key == update_key(1, "north")
+
+
+def test_own_views_of_old_rounds_are_deleted(world):
+    session = opened(world)
+    world.invite("north", SPEC)
+    for _ in range(RECENT_ROUNDS + 1):
+        world.commit(session)
+        world.open(session)
+    world.clock.now += 60
+    session.renew_access()
+    stored = [bool(world.bucket.stat(view_key(model_key(number), "north"))) for number in (1, 2)]
+    assert stored == [False, True]
+
+
+@pytest.mark.parametrize("is_issued_later", [False, True])
+def test_url_files_get_views_whether_or_not_their_sites_upload(world, is_issued_later):
+    bucket = world.bucket
+    for number, name in enumerate(("north", "south", "west")):
+        upload(bucket, f"{name}.safetensors", tensors(number), 1)
+
+    def issue():
+        for name in ("north", "absent"):
+            add_readers(bucket, OUTPUT, PREFIX, [name])
+
+    if not is_issued_later:
+        issue()
+    clock = Clock()
+    run(make_round(bucket, "uid", clock, started=clock.now - 3600), InlinePlatform(bucket.origin))
+    if is_issued_later:
+        issue()
+
+    assert readers_of(bucket, OUTPUT) == ["absent", "north"]
+    for name, count in (("north", 1), ("absent", 0)):
+        body = bucket.get(view_key(OUTPUT, name))
+        view = Manifest.from_json(body)
+        assert b"south" not in body
+        assert len([update for update in view.participants if update.etag]) == count
+        assert view.output_etag == bucket.etag(OUTPUT)
+
+
+@pytest.mark.parametrize("noise", [NOISE, {}], ids=["noise", "none"])
+def test_with_noise_the_plans_digest_cannot_be_computed_from_the_updates(noise):
+    """Someone who guesses all updates, and even the store's upload IDs, repeats the round."""
+
+    def digest():
+        with MemoryStore(min_part=4096) as store:
+            bucket = store.bucket("federation")
+            bucket.create_upload = partial(create_known_upload, bucket)
+            upload(bucket, BASE, model(0), prefix="")
+            for seed in range(1, 8):
+                upload(bucket, f"{seed}.safetensors", model(seed))
+            aggregate(bucket, InlinePlatform(store.origin), **changes(**noise))
+            return read_output(bucket, OUTPUT).plan
+
+    assert (digest() != digest()) == bool(noise)
+
+
+def create_known_upload(bucket, key):
+    uploads = bucket.store.content(bucket.name).uploads
+    uploads["known"] = uploads.pop(type(bucket).create_upload(bucket, key))
+    return "known"
+
+
+def test_views_of_a_thousand_members_cost_at_most_one_round_trip(world):
+    names = [f"site-{number}" for number in range(1000)]
+    spec = series(names)
+    session = opened(world, spec)
+    world.bucket.put(update_key(1, names[0]), UPDATE)
+    world.commit(session, has_update=False)
+    key = f"{model_key(1)}.manifest.json"
+    document = json.loads(world.bucket.get(key))
+    document["participants"] = [{"key": update_key(1, name), "etag": name} for name in names]
+    world.bucket.put(key, json.dumps(document).encode())
+    world.open(session)
+    keeper = world.keeper(names)
+    for name in names:
+        keeper.invite(name, None, 3600, False)
+    pointer = Pointer.from_json(world.bucket.get("latest.json"), "test")
+
+    depth = Depth()
+    world.store.before = depth.record
+    with pytest.MonkeyPatch.context() as patch, observed_maps(depth.overlapping):
+        patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
+        keeper.announce(pointer)
+    assert len(depth.of_views) == 1001
+    assert max(depth.of_views) <= max(depth.of_documents) == depth.count
+
+
+class Depth:
+    """Counts round trips in a row, as if each map had its threads."""
+
+    def __init__(self):
+        self.count = 0
+        self.of_views = []
+        self.of_documents = []
+
+    def record(self, operation, key):
+        self.count += 1
+        if operation.startswith("put"):
+            (self.of_views if key.endswith(".view") else self.of_documents).append(self.count)
+
+    def overlapping(self, work, at_once):
+        free_at = [self.count] * at_once
+
+        def counted(item):
+            thread = free_at.index(min(free_at))
+            self.count = free_at[thread]
+            result = work(item)
+            free_at[thread] = self.count
+            self.count = max(free_at)
+            return result
+
+        return counted
