@@ -8,6 +8,7 @@ from chaos.checks import round_keys, update_keys
 from chaos.history import MANIFEST_SUFFIX
 from support.e2e.training import NAMES, POINTER, model_key
 
+from gradsharding.rounds.views import ANYONE, view_key
 from gradsharding.secure.phases import Phase, message_key, published_key
 
 CLEANUP_SECONDS = 30
@@ -63,6 +64,7 @@ def _kept_keys(rounds):
         keys.add(model_key(number) + MANIFEST_SUFFIX)
         keys.add(model_key(number) + ".series.json")
         keys.add(model_key(number) + ".sites.series.json")
+        keys.update(view_key(model_key(number), name) for name in (ANYONE, *NAMES))
         keys.add(f"training/{number}/updates.owner.series.json")
     return keys
 

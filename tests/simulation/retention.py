@@ -63,7 +63,7 @@ class Retention:
         """Rounds and invitations clean up after themselves. That includes uncommitted outputs."""
         if "state/" in key or key.endswith(".patch"):
             return round_of(key) not in self._ledger.manifests
-        return ".round/" in key or key.startswith(f"{POINTER}.access/")
+        return ".round/" in key or ".views/" in key or key.startswith(f"{POINTER}.access/")
 
     def _expires_with(self, key):
         """Return the round that has to expire before an object is deleted, or None."""

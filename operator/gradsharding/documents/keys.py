@@ -12,6 +12,7 @@ MANIFEST_SUFFIX = ".manifest.json"
 PATCH_SUFFIX = ".patch"
 ROUND_STORE_SUFFIX = ".round/"
 SERIES_SUFFIX = ".series.json"
+VIEWS_SUFFIX = ".views/"
 
 
 def prefix_of(key: str, prefixes: Iterable[str], default: str = "") -> str:

@@ -5,12 +5,12 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.documents.keys import MANIFEST_SUFFIX
+from gradsharding.documents.keys import MANIFEST_SUFFIX, VIEWS_SUFFIX
 from gradsharding.documents.urls import ObjectLocation
 from gradsharding.members.documents import concurrently
 from gradsharding.rounds.results import committed_manifest
 from gradsharding.rounds.state.overlap import read_both
-from gradsharding.rounds.views import ANYONE, Views, view_key, views_prefix
+from gradsharding.rounds.views import ANYONE, Views, view_key
 from gradsharding.store import Bucket
 
 
@@ -70,7 +70,7 @@ class MemberViews:
     def _load(self, model: str) -> _Round | None:
         manifest, etags = read_both(
             lambda: committed_manifest(self._output, model),
-            lambda: {info.key: info.etag for info in self._output.list(views_prefix(model))},
+            lambda: {info.key: info.etag for info in self._output.list(model + VIEWS_SUFFIX)},
         )
         number = self._series.round_of(model)
         prefix = None if number is None else self._series.updates_location(number)[1]

@@ -8,7 +8,7 @@ import json
 from collections.abc import Collection
 from typing import Any
 
-from gradsharding.documents.keys import ROUND_STORE_SUFFIX
+from gradsharding.documents.keys import VIEWS_SUFFIX
 from gradsharding.documents.manifest import LEFT_OUT, Manifest
 from gradsharding.errors import StoreUnreachable
 from gradsharding.formats.names import member_of
@@ -28,14 +28,9 @@ _AT_ONCE = 64
 """The number of connections that a bucket keeps open for reuse."""
 
 
-def views_prefix(model: str) -> str:
-    """Return the prefix of all views of a model's manifest."""
-    return f"{model}{ROUND_STORE_SUFFIX}views/"
-
-
 def view_key(model: str, site: str) -> str:
     """Return the key of a view. With ``.json``, a site named ``plan`` would pass for a plan."""
-    return f"{views_prefix(model)}{site}.view"
+    return f"{model}{VIEWS_SUFFIX}{site}.view"
 
 
 class Views:
@@ -122,4 +117,4 @@ def _add(output: Bucket, model: str, sites: Collection[str]) -> bool:
 
 
 def _readers_key(model: str) -> str:
-    return f"{model}{ROUND_STORE_SUFFIX}readers.json"
+    return f"{model}{VIEWS_SUFFIX}readers"

@@ -15,7 +15,12 @@ from typing import NamedTuple
 from gradsharding.api.spec import RoundSpec
 from gradsharding.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL_BYTES
 from gradsharding.documents.evaluation import SUFFIX as EVALUATIONS_SUFFIX
-from gradsharding.documents.keys import MANIFEST_SUFFIX, ROUND_STORE_SUFFIX, SERIES_SUFFIX
+from gradsharding.documents.keys import (
+    MANIFEST_SUFFIX,
+    ROUND_STORE_SUFFIX,
+    SERIES_SUFFIX,
+    VIEWS_SUFFIX,
+)
 from gradsharding.errors import ModelWarning, RoundFailed, StoreRefused
 from gradsharding.formats.config_dtype import CONFIG_FILE, main_dtype, stated_dtypes
 from gradsharding.formats.header import listed
@@ -191,6 +196,7 @@ def _model_files(names: Collection[str], spec: RoundSpec, folder: str) -> list[s
             or file.startswith(".")
             or file.endswith((MANIFEST_SUFFIX, SERIES_SUFFIX))
             or ROUND_STORE_SUFFIX in name
+            or VIEWS_SUFFIX in name
             or f".json{EVALUATIONS_SUFFIX}" in name  # sites write these, next to the pointer
             or _NOT_LOADED.fullmatch(file)
             or (not parents and _WEIGHTS.fullmatch(file))

@@ -28,7 +28,7 @@ def test_estimate_matches_worked_example():
     found = estimate(Work(64_000_000, 1_000, 2), 512, 1, 1)
     assert (found.sizing.part_bytes, found.sizing.range_bytes) == (32_000_500, 32_002_048)
     # Each client downloads eight ranges, and uploads four parts.
-    assert found.gets == 7 + 2 + 4 + 1 + 2 * 8
+    assert found.gets == 8 + 2 + 4 + 1 + 2 * 8
     assert found.puts == 12 + 2 + 1 + 2 * (4 + 3)
     share = 512 / 1769
     upload = 0.074 + max(32.0005 / 60, 32.0005e6 * XEON.write / share)
@@ -39,7 +39,7 @@ def test_estimate_matches_worked_example():
     assert found.billed_seconds == pytest.approx(busy)
     assert found.seconds == pytest.approx(busy + 18 * 0.074 + 0.003)
     assert found.usd_functions == pytest.approx(busy * 0.5 * 0.0000166667 + 0.0000002)
-    assert found.usd_store == pytest.approx(30 * 0.0000004 + 29 * 0.000005)
+    assert found.usd_store == pytest.approx(31 * 0.0000004 + 29 * 0.000005)
 
 
 def test_arm_is_a_fifth_cheaper_at_same_speed():
@@ -115,7 +115,7 @@ def test_cost_uses_billed_durations():
     )
     assert found["gb_seconds"] == 3.0
     assert (found["calls"], found["estimated_calls"]) == (2, 0)
-    assert found["gets"] == 7 + 2 + 2 + (3 + 1) + 3
+    assert found["gets"] == 8 + 2 + 2 + (3 + 1) + 3
     assert found["puts"] == 12 + 2 + 3 + 2
     store = found["gets"] * 0.0000004 + found["puts"] * 0.000005
     assert found["usd_x86_64"] == pytest.approx(3 * 0.0000166667 + 0.0000004 + store, abs=1e-9)
