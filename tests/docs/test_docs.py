@@ -309,6 +309,7 @@ def test_every_field_of_a_manifest_is_listed():
         "buffers",
         "quantized",
         "warnings",
+        "warned",
         *of_a_base,
     }
     assert manifest_fields("Participants") >= manifest["participants"][0].keys()
