@@ -51,7 +51,8 @@ class Attendance:
         return self._views[self._scheduler.actor.owner]
 
     def record_opening(self, owned):
-        self._opened.setdefault(owned.number, owned.opened)
+        # A runner that stalls after announcing the round starts it later than its rival.
+        self._opened[owned.number] = min(owned.opened, self._opened.get(owned.number, owned.opened))
         self._quorums.setdefault(owned.number, owned.spec.updates.min_count)
 
     def quorum_at_opening(self, number):

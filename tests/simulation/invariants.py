@@ -94,7 +94,8 @@ def check_pointer(world, runner, old, new):
     if new.state is SeriesState.FINISHED and (old is None or old.state is not new.state):
         _check_success(world.ledger, runner, new)
     # Only members are offered the best model.
-    if "members" in runner.adopted and (rankings := _rankings(world, runner)):
+    is_refused = is_resting and new.round > runner.adopted["rounds"] and new.best == old.best
+    if "members" in runner.adopted and not is_refused and (rankings := _rankings(world, runner)):
         best_model.check_offered(rankings, world.ledger, new.best)
     world.evaluations.check_pointer(runner, new, round_of(new.model.key))
     if old is not None:

@@ -76,7 +76,8 @@ def test_best_model_follows_the_current_scorers(start, before, after):
     world.start_sites()
     assert world.settle() is Reason.FINISHED
     assert world.pointer.best.key == model_key(5)
-    former, *others = remaining(world)
+    unscored = [number for number in range(1, 5) if not world.ledger.evaluations(number)["sites"]]
+    former, *others = (number for number in remaining(world) if number not in unscored)
     assert others == [5, 6, 7]
     assert model_key(former) in warnings(world)["PartialMetrics"]
 

@@ -207,17 +207,18 @@ def test_round_beyond_a_lowered_limit_is_closed_while_it_aggregates(start):
     world.edit(rounds=1)
     world.scheduler.run(10)
     assert world.pointer.state is SeriesState.AGGREGATING
-    assert world.settle() is Reason.FINISHED
+    assert world.settle() is Reason.INVALID_SPEC
 
 
 def test_lowering_rounds_to_a_deleted_round_does_not_train_it_again(start):
-    world = start(rounds=2)
+    world = start(rounds=3)
     world.settle()
     world.delete_folder(1)
+    world.delete_folder(2)
     world.edit(rounds=1)
     assert world.settle() is Reason.MODEL_MISSING
-    assert world.pointer.model.key == model_key(2)
-    world.edit(rounds=2)
+    assert world.pointer.model.key == model_key(3)
+    world.edit(rounds=3)
     assert world.settle() is Reason.FINISHED
 
 
@@ -227,6 +228,8 @@ def test_lowering_rounds_applies_after_going_back(start):
     world.discard(3)
     world.settle()
     world.edit(rounds=1)
+    assert world.settle() is Reason.INVALID_SPEC
+    world.discard(2)
     assert world.settle() is Reason.FINISHED
     assert world.pointer.model.key == model_key(1)
 
@@ -269,7 +272,7 @@ def test_operator_finishes_after_a_rival_has_ended_a_longer_series():
         world.start_runner(RIVAL)
         world.settle()
         world.stop_runner(RIVAL)
-        world.edit(rounds=2)
+        world.discard(3, rounds=2)
         main.frozen_until = 0.0
         assert world.settle() is Reason.FINISHED
         assert world.pointer.model.key == model_key(2)

@@ -122,10 +122,14 @@ def test_report_names_a_successful_round_that_the_model_lacks(start):
     skip_round_2_and_train_round_3(world, 1.0)
     world.settle()
     assert report_of(world).warnings == ()
+    # Only an earlier release would repeat round 2 while it can see that round 3 has started.
+    record_key = "3/model.safetensors.series.json"
+    record = world.ledger.objects.pop(record_key)
     world.edit(onRoundFailure="Stop", rounds=2)
     world.reach(2)
     world.start_sites()
-    world.settle()
+    world.run_until(lambda: world.pointer.has_ended)
+    world.ledger.objects[record_key] = record
     assert report_of(world).warnings == ()
     world.edit(rounds=3)
     (warning,) = report_of(world).warnings

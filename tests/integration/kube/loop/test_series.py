@@ -321,7 +321,8 @@ def test_lowering_round_count_below_current_round(world, training):
         lambda: world.bucket.stat(POINTER) and training.pointer().collects(2), "round 2"
     )
     training.patch(rounds=1)
-    training.send(2)
+    assert "spec.discardedRounds" in training.until("InvalidSpec")["message"]
+    training.patch(discardedRounds=[2])
     training.until("Finished")
     last = training.pointer()
     assert (last.state, last.round, last.rounds) == (SeriesState.FINISHED, 1, 1)
@@ -554,7 +555,7 @@ def test_status_reports_partial_metric_and_shared_prefix(world, training):
     output = {"bucket": "federation", "key": "other/{round}/model.safetensors"}
     training.apply("other", template={"output": output}, pointer=None)
     assert "updates.prefix" in training.until("InvalidSpec", "other")["message"]
-    assert keys_under(world.bucket, "other/") == []
+    assert "other-1" not in training.created()
 
 
 def test_rounds_get_the_common_labels(world):

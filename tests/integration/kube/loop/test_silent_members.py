@@ -57,11 +57,11 @@ def test_jump_of_the_clock_renews_the_deadline_under_any_policy(world, eager):
     assert training.created() == ["digits-1"]
 
 
-def test_lowering_rounds_ends_the_wait(world, eager):
+def test_discarding_the_last_round_ends_the_wait(world, eager):
     training = start(world, members=members("12"), rounds=2)
     training.send(1)
     training.until_round(2, "MembersSilent")
-    training.patch(rounds=1)
+    training.patch(rounds=1, discardedRounds=[2])
     training.until("Finished")
     assert training.rounds() == ["digits-1"]
 
