@@ -49,7 +49,7 @@ integration-slow: .venv/ready $(KERNELS)  ## Run the simulation and the slow uni
 	$(BIN)/pytest $(PER_CORE) -m "$(REGULAR) and slow" $(WITH_SLOW) $(ARGS)
 
 # These tests often wait for a process, so four workers keep two cores busy.
-integration-real: .venv/ready $(KERNELS)  ## Run the tests with real stores and processes, the guides' commands and all earlier releases
+integration-real: .venv/ready $(KERNELS)  ## Run the tests with real stores and processes, the guides' commands and all stored formats
 	$(BIN)/pytest -n 4 --dist loadgroup -m "$(REGULAR) and not newest_release" tests/compatibility $(INTEGRATION) $(addprefix --ignore=,$(BENCHMARKS) $(OF_TOOLS)) $(ARGS)
 
 integration-tools: .venv/ready $(KERNELS)  ## Test the project's scripts, packaging, AWS stack and test tools
@@ -178,7 +178,7 @@ chaos: .venv/ready  ## Run a series under random faults, on a kind cluster of it
 node-test: .venv/ready  ## Freeze the node of reducers, the operator and a site, on a kind cluster of its own (or CLUSTER=NAME)
 	$(ON_KIND) --workers 2 -- $(BIN)/pytest -m cluster tests/nodes $(ARGS)
 
-upgrade-test: .venv/ready  ## Upgrade from earlier releases in the middle of a round, on a kind cluster of its own
+upgrade-test: .venv/ready  ## Upgrade from the last release in the middle of a round, on a kind cluster of its own
 	$(BIN)/python tests/upgrade/run.py $(ARGS)
 
 clean:  ## Remove environments, caches and generated output

@@ -1,7 +1,7 @@
 """Find the members' multipart uploads that are stuck, once half of their round's time has passed.
 
 An invited site cannot start another upload, so ``receipts`` issues one. A single PUT may be too
-large, and a site tries it only from 0.10.0 on, if it has no parts or can rule out an outage.
+large, and a site tries it only if it has no parts or can rule out an outage.
 """
 
 from collections.abc import Callable

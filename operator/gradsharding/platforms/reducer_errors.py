@@ -7,7 +7,7 @@ from gradsharding_reducer.invocation.failures import DISK_CAUSE, STORE_CAUSE, Fa
 
 
 def failure_type(document: str) -> type[FunctionFailed]:
-    """Return the exception to raise. Reducers before 0.8.0 name no cause, nor does a crash."""
+    """Return the exception to raise. A crash names no cause."""
     try:
         cause = json.loads(document)["cause"]
     except (ValueError, KeyError, TypeError, RecursionError):

@@ -46,7 +46,7 @@ class Request:
     """Called after each slice of the body, with the bytes that this attempt has sent so far."""
 
     def __str__(self) -> str:
-        # Coordinators up to 0.9.0, and those that use Lambda, find the source by these words.
+        # Lambda passes on only the message, so the coordinator finds the source by these words.
         verb = "reading" if self.method == "GET" else "writing"
         return f"{verb} {self.kind}" + ("" if self.source is None else f" {self.source}")
 

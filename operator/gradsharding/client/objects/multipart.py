@@ -159,8 +159,8 @@ class MultipartUpload:
     ) -> int | None:
         """Return the part size of an interrupted upload to AWS, if it is below this call's.
 
-        Releases before 0.8.0 sent smaller parts, and so does a site while it uses a proxy. The
-        size is the one at which this content has the MD5 of a stored part.
+        A site sends smaller parts while it uses a proxy. The size is the one at which this content
+        has the MD5 of a stored part.
         """
         if not stored:
             return None

@@ -76,7 +76,7 @@ class DropoutNotice:
             if is_collecting(self._store, self._pointer_key, pointer.round, until):
                 put_bytes(self._store.other(pointer.bucket), self._key, self._body, until)
                 log.info("round %d: sent the notice that this site sits it out", pointer.round)
-        except GradsShardingError as error:  # the runner of an earlier release signs no URL for it
+        except GradsShardingError as error:  # the round can end without the notice
             log.info("round %d: cannot send the dropout notice: %s", pointer.round, error)
             self._is_lost = isinstance(error, StoreUnreachable | StoreNotWritable)
 

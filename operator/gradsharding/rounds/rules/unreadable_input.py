@@ -37,7 +37,7 @@ def describe_input(plan: Plan, index: int) -> str:
 def failed_input_in(message: str) -> FailedInput | None:
     """Find the input in the message of a reducer that has sent no ``FailedInput``.
 
-    Reducers up to 0.9.0 send none, and Lambda passes on only an error's class and message.
+    Lambda passes on only an error's class and message.
     A failure that is not the store's has none either, but its input is only named.
     """
     found = _SOURCE.search(message)

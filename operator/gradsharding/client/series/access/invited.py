@@ -120,7 +120,7 @@ class InvitedAccess(SeriesAccess):
         self._renewal.refresh_urls(until)
 
     def status_keys(self) -> dict[str, str]:
-        """Return those in the access document. A runner up to 0.10.0 offers none."""
+        """Return those in the access document."""
         return {notice.key: notice.bucket for notice in self._renewal.index.urls.status}
 
     def require_open(self, pointer: Pointer) -> Pointer:
