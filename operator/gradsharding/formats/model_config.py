@@ -119,10 +119,13 @@ def meaning_of(files: Mapping[str, bytes]) -> dict[str, Any]:
 def meaning_with_order(files: Mapping[str, bytes]) -> dict[str, Any]:
     """Add the order of the labels to ``meaning_of``, in the form that an update's mark gives."""
     meaning = meaning_of(files)
-    if "id2label" in meaning:  # which is only a digest if there are many labels
-        labels = _document(_GENERIC_NAME, files[_GENERIC_NAME])["id2label"]
-        meaning |= label_order(labels_mark(labels))
-    return meaning
+    if meaning.keys().isdisjoint({"id2label", "label_names"}):
+        return meaning
+    config = _document(_GENERIC_NAME, files[_GENERIC_NAME])  # the meaning abridges many labels
+    labels = config.get("id2label") or config.get("label_names")
+    if isinstance(labels, list):  # as timm writes them
+        labels = dict(enumerate(labels))
+    return meaning | label_order(labels_mark(labels)) if isinstance(labels, dict) else meaning
 
 
 def check_config_size(name: str, size: int) -> None:

@@ -87,7 +87,10 @@ def fill(bucket, encoded=True, change=lambda values, _seed: values):
             values |= {"b": values["b"].astype(BF16), "half": values["half"].astype("f8")}
         if seed == 5:
             values = dict(reversed(values.items()))
-        metadata = {"num_examples": str(seed), **(DELTAS if encoded else {})}
+        metadata = {
+            "num_examples": str(seed),
+            **(DELTAS if encoded else dict.fromkeys(DELTAS, "Weights")),
+        }
         if seed == 1:
             halves = [dict(list(values.items())[i::2]) for i in (0, 1)]
             for name, body in encoded_checkpoint(halves, encodings, metadata).items():

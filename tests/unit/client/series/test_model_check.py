@@ -168,6 +168,15 @@ def test_unselected_tensors_are_not_compared(bucket, saved):
     assert (bucket.stat(KEY) is not None, verdict(bucket, spec)) == (True, "")
 
 
+def test_update_that_lacks_most_of_the_model_is_not_uploaded(bucket, saved):
+    spec = start(bucket, "FedAvg")
+    with pytest.raises(UpdateError, match=r"lacks 1 of 2 tensors.*'w'") as raised:
+        Federation(urls=urls(bucket)).upload(file := saved({"b": B}))
+    assert bucket.stat(KEY) is None
+    bucket.put(KEY, file.read_bytes())
+    assert str(raised.value).rpartition("reject the update: ")[2] in verdict(bucket, spec)
+
+
 def test_difference_that_the_round_accepts_warns(bucket):
     spec = start(bucket, "FedAvg")
     with pytest.warns(ModelWarning, match="missing.*'b'"):

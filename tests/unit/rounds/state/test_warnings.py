@@ -109,7 +109,7 @@ def test_long_names_leave_room_for_the_fix(bucket):
     ],
 )
 def test_fedavgm_that_equals_fedavg(bucket, fields, warns):
-    fill(bucket)
+    fill(bucket, deltas=fields["updates_content"] == "Deltas")
     assert ("NoMomentum" in planned(bucket, **fields)) == warns
 
 
